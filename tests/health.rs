@@ -1,6 +1,6 @@
-//! Checks that ordinary failures raise all three signals: the sentence on the console's first page,
-//! the exit code of `rocketctl health`, and the alert whose expression is evaluated on the scraped
-//! metrics.
+//! Checks that each ordinary failure is reported in three ways: by a sentence on the console's
+//! first page, by the exit code of `rocketctl health`, and by a Prometheus alert. The alert's
+//! expression is evaluated on the scraped metrics.
 //!
 //! The servers are real processes. `./test.sh health` runs this with `promtool` and private mounts.
 
@@ -24,9 +24,9 @@ const TOPIC: &str = "orders";
 const GROUP: &str = "billing";
 const ALERTS: &str = "../charts/rocketcluster-operator/files/monitoring/alerts.yaml";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two sends of the load.
+/// The pause between two sends while the test generates load.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
-/// A backlog slightly above the minimum lag for the alert `RocketMQBacklogGrows`.
+/// A backlog slightly above the threshold of the alert `RocketMQBacklogGrows`.
 const LARGE_BACKLOG: i64 = 10_100;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -48,7 +48,7 @@ struct ServerPorts {
 
 struct Process {
     child: Child,
-    /// Prometheus' job, and the address of the metrics.
+    /// The Prometheus job name of this server, and the address at which it serves its metrics.
     scrape_target: Option<(&'static str, String)>,
 }
 
@@ -59,8 +59,8 @@ impl Drop for Process {
     }
 }
 
-/// The name servers `n0`, `n1` and, with failover, `n2`; the brokers `b0`, `b1` and so on; the
-/// console.
+/// The processes of a test cluster: the name servers, the brokers and the console. The name servers
+/// are called `n0`, `n1` and, with failover, `n2`. The brokers are called `b0`, `b1` and so on.
 struct Cluster {
     processes: BTreeMap<String, Process>,
     name_servers: String,
@@ -304,7 +304,8 @@ impl Cluster {
         )
     }
 
-    /// The value of each series, with the labels that Prometheus adds.
+    /// Scrapes the metrics of all servers. Returns the value of each series, including the labels
+    /// that Prometheus would add.
     async fn scrape(&self) -> BTreeMap<String, String> {
         let mut samples = BTreeMap::new();
         for (job, address) in self.processes.values().flat_map(|p| &p.scrape_target) {
@@ -328,7 +329,8 @@ impl Cluster {
         samples
     }
 
-    /// The alerts whose expressions are true for these two scrapes, a minute apart.
+    /// Returns the alerts whose expressions are true for these two scrapes. The scrapes are treated
+    /// as if they were taken a minute apart.
     async fn true_alerts(&self, scrapes: [&BTreeMap<String, String>; 2]) -> BTreeSet<String> {
         let series = scrapes[1].iter().map(|(series, value)| {
             let before = scrapes[0].get(series).map_or("_", String::as_str);
@@ -338,7 +340,8 @@ impl Cluster {
         let groups = rules["groups"].as_array().unwrap().iter();
         let rules = Vec::from_iter(groups.flat_map(|group| group["rules"].as_array().unwrap()));
 
-        // Each expression is expected to be empty, so promtool prints those that are not.
+        // Tell promtool to expect an empty result from every expression. It then prints the
+        // expressions that have a result, which are the true alerts.
         let marked = rules.iter().map(|rule| {
             let name = rule["alert"].as_str().unwrap();
             let expr = rule["expr"].as_str().unwrap();
@@ -372,7 +375,8 @@ impl Cluster {
         alerts
     }
 
-    /// Causes a failure under load, and waits for all three signals.
+    /// Causes a failure under load, and waits until the console, `rocketctl health` and an alert
+    /// all report it.
     async fn expect(&self, signals: Signals<'_>, failure: impl AsyncFnOnce()) {
         let master = self.master().await;
         let before = self.scrape().await;
@@ -428,9 +432,10 @@ impl Drop for Cluster {
 
 #[derive(Clone, Copy)]
 struct Signals<'a> {
-    /// The reason of the finding, which also determines the name of the alert.
+    /// The reason that the expected health finding has. The reason also determines the name of the
+    /// expected alert.
     reason: Reason,
-    /// A part of the finding's message.
+    /// Text that the message of the expected health finding must contain.
     sentence: &'a str,
     exit_code: i32,
     /// The percentage of the messages that is consumed; see [`Cluster::load`].
@@ -446,7 +451,8 @@ const fn signals(reason: Reason, exit_code: i32, sentence: &str) -> Signals<'_> 
     }
 }
 
-/// Sends a signal to these servers. A number stands for a member of `broker-a`; 0 is the master.
+/// Sends the Unix signal `signal` to `servers`, and expects the failure to be reported as `signals`
+/// describes. A number in `servers` stands for a member of `broker-a`; 0 is the master.
 async fn lose(mode: Mode, signal: Signal, servers: &[&str], signals: Signals<'_>) {
     let cluster = Cluster::start(mode, false).await;
     let members = cluster.members().await;
@@ -595,7 +601,8 @@ async fn failing_backup_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, true).await;
     let replace_bucket = async || {
         let bucket = cluster.directory.join("bucket");
-        // Retry, because the sidecar may recreate the directory in between.
+        // Retry, because the backup sidecar may recreate the directory between the removal and the
+        // write.
         eventually("a file instead of the bucket", async || {
             let _ = fs::remove_dir_all(&bucket);
             fs::write(&bucket, "")

@@ -1,10 +1,10 @@
 //! Authentication and authorization of requests, shared by remoting and gRPC.
 //!
-//! Authentication produces a [`Principal`]. A protocol decodes its request once, into a type that
-//! implements [`AccessControlledRequest`], and [`Principal::authorize`] wraps it in [`Authorized`].
-//! The functions that serve requests accept only that wrapper, so the check cannot be skipped, and
-//! it covers exactly the names that they use. The decisions themselves are made in
-//! [`broker_core::access`].
+//! Authentication produces a [`Principal`]. Each protocol decodes a request once, into a type that
+//! implements [`AccessControlledRequest`]. [`Principal::authorize`] checks the decoded request and
+//! wraps it in [`Authorized`]. Request handlers accept only that wrapper. So the check cannot be
+//! skipped, and it covers exactly the topic and group names that the handler uses. The decisions
+//! themselves are made in [`broker_core::access`].
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -51,7 +51,7 @@ const WAITING_TOPICS: [&str; 5] = [
     ROCKSDB_TRANS_HALF_TOPIC,
     TRANS_CHECK_MAX_TIME_TOPIC,
 ];
-/// Topics with the broker's records about other topics and their groups.
+/// Internal topics in which the broker keeps records about other topics and their consumer groups.
 const BOOKKEEPING_TOPICS: [&str; 4] = [
     TRANS_OP_HALF_TOPIC,
     ROCKSDB_TRANS_OP_HALF_TOPIC,
@@ -107,7 +107,8 @@ impl Authorizer {
         }
     }
 
-    /// Whether the accounts of `plain_acl.yml` decide.
+    /// Whether access is decided by the accounts in `plain_acl.yml`, rather than by RocketMQ 5.3's
+    /// ACL.
     pub(crate) fn is_plain(&self) -> bool {
         self.plain_acl.is_some()
     }
@@ -125,7 +126,8 @@ impl Authorizer {
         }
     }
 
-    /// The version of the accounts in force. It differs from all earlier versions.
+    /// The version number of the current accounts. Each change of the accounts yields a number that
+    /// was not used before.
     fn generation(&self) -> u64 {
         match &self.plain_acl {
             Some(acl) => acl.accounts().generation(),
@@ -248,8 +250,8 @@ impl Authorizer {
         true
     }
 
-    /// Whether this request is a reply through the cluster's reply topic, which every account of
-    /// `plain_acl.yml` may send, as in RocketMQ 4.9.
+    /// Whether this request sends a reply through the cluster's reply topic. As in RocketMQ 4.9,
+    /// every account of `plain_acl.yml` may send such a reply.
     fn is_open_reply_topic(&self, code: i32, topic: &str) -> bool {
         let is_reply = matches!(
             code,
@@ -400,7 +402,7 @@ fn reads_shared_topic(resource: &RequestedAclResource<'_>) -> bool {
         && is_shared_topic(&resource.name)
 }
 
-/// Whether a topic has the messages or the state of other topics.
+/// Whether this is an internal topic that holds messages or state of other topics.
 pub(crate) fn is_shared_topic(name: &str) -> bool {
     WAITING_TOPICS.contains(&name)
         || BOOKKEEPING_TOPICS.contains(&name)
@@ -437,8 +439,8 @@ struct AuthenticatedIdentity {
     protocol: ClientProtocol,
     /// `None` if a whitelist has exempted the request from authentication.
     user: Option<Arc<str>>,
-    /// The last permission that was granted. It saves the search in the user's policies while a
-    /// producer keeps sending to one topic.
+    /// Caches the last permission that was granted. While a producer keeps sending to one topic,
+    /// this avoids searching the user's policies for each send.
     last_permitted: Mutex<Option<CachedPermission>>,
     quota: Option<Arc<QuotaLimiter>>,
     /// The latest [`Authorizer::generation`] in which `quota` was confirmed to be the user's quota.
@@ -446,7 +448,8 @@ struct AuthenticatedIdentity {
 }
 
 struct CachedPermission {
-    /// [`Authorizer::generation`] and the request's code.
+    /// The [`Authorizer::generation`] in which the permission was granted, and the code of the
+    /// request that it was granted for.
     generation_and_code: (u64, i32),
     resource: RequestedAclResource<'static>,
 }
@@ -464,8 +467,8 @@ pub(crate) trait AccessControlledRequest {
 /// The resources of one request.
 pub(crate) type AclResources<'a> = SmallVec<[RequestedAclResource<'a>; 2]>;
 
-/// A request that its principal may send. Only [`Principal::authorize`] makes one, and it cannot be
-/// changed afterwards.
+/// A request that has passed authorization. Only [`Principal::authorize`] creates this wrapper, and
+/// the request cannot be changed afterwards.
 pub(crate) struct Authorized<R> {
     principal: Principal,
     request: R,
@@ -515,8 +518,8 @@ impl Principal {
         self.identity.as_ref()?.user.as_deref()
     }
 
-    /// Whether to trust the fields that mark a request as forwarded. With access control, they are
-    /// trusted only if a broker has signed the request on behalf of this client.
+    /// Whether to trust the fields that mark a request as forwarded. With access control, these
+    /// fields are trusted only if a broker has signed the request on behalf of this client.
     pub(crate) fn may_be_forwarded(&self) -> bool {
         let identity = self.identity.as_ref();
         identity.is_none_or(|identity| identity.protocol == ClientProtocol::Forwarded)
@@ -613,8 +616,8 @@ impl Principal {
         Ok(())
     }
 
-    /// Checks the permissions of a request that has no [`AccessControlledRequest`] type. If it is
-    /// denied, `describe` returns what the audit log records as its subject.
+    /// Checks the permissions of a request that has no [`AccessControlledRequest`] type. If the
+    /// request is denied, `describe` is called to get the subject of the audit log line.
     pub(crate) fn check<'a>(
         &self,
         code: i32,
@@ -666,8 +669,8 @@ impl Principal {
             .authorize(code, client_ip, user, |_| true, permissions)
     }
 
-    /// Checks the permission for the topic of a stored message, which a request names only by its
-    /// position. A denial does not reveal the topic to the client.
+    /// Checks the permission for the topic of a stored message. This is for requests that identify
+    /// a message only by its log position. A denial does not reveal the topic to the client.
     pub(crate) fn check_stored(
         &self,
         code: i32,
@@ -797,8 +800,8 @@ impl Principal {
     }
 }
 
-/// Adds a client's address and user to a request that is forwarded to another broker. They replace
-/// any values that the client has set itself.
+/// Adds a client's address and user to the ext fields of a request that is forwarded to another
+/// broker. Any values that the client has put into these fields are overwritten.
 pub(crate) fn identify_client_in(
     request: RemotingCommand,
     address: SocketAddr,

@@ -13,11 +13,12 @@ use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogService;
 
-/// The longest time for which a hanging write can hold up all connections.
+/// The interval at which the watchdog checks the event loop. It bounds how long a hanging write can
+/// block all connections.
 const EVENT_LOOP_WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Calls [`EventLoop::relieve`] periodically. It has its own thread, because any other thread may
-/// be blocked on the same disk.
+/// A watchdog that calls [`EventLoop::relieve`] periodically. The watchdog has its own thread,
+/// because a hanging disk may block any other thread as well as the event loop.
 struct EventLoopWatchdog {
     event_loop: EventLoop,
     signal: Arc<ServiceWakeupSignal>,
@@ -95,8 +96,8 @@ impl BackgroundServices {
 
     /// Stops all services. Blocks.
     ///
-    /// `stop_replication` is called before the state log service stops, so that the last step of
-    /// that service applies every record that replication has brought.
+    /// `stop_replication` is called before the state log service stops. The last step of that
+    /// service then applies every record that was received through replication.
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.stop_appending();
         // Save the delivery offsets of delayed messages again. On a former master, the last

@@ -1,7 +1,9 @@
-//! Counts a consumer group's backlog: the messages of a queue that it has yet to receive, except
-//! those that its tag filter excludes (upstream `ConsumerLagCalculator.calculateMessageCount`).
+//! Counts a consumer group's backlog: the messages of a queue that the group has yet to receive.
+//! Messages that the group's tag filter excludes are not counted (upstream
+//! `ConsumerLagCalculator.calculateMessageCount`).
 //!
-//! Metrics and statistics use this count. A scale-in does not, because a subscription can change.
+//! Metrics and statistics use this count. A scale-in does not rely on it, because a group may
+//! change its subscription and then receive the excluded messages.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -11,14 +13,17 @@ use broker_core::client::{FilteredRunEnd, FilteredRunKey};
 use broker_core::filter::SubscriptionFilter;
 use store::{MessageFilter, ReadError};
 
-/// Limit on the ConsumeQueue entries read for one backlog, like upstream's `maxConsumeQueueScan`.
+/// The maximum number of ConsumeQueue entries that are read to count one backlog, like upstream's
+/// `maxConsumeQueueScan`.
 const MAX_ENTRIES_PER_BACKLOG: i64 = 20_000;
-/// Limit on the ConsumeQueue entries read for a whole scrape or request: 20 MB.
+/// The maximum number of ConsumeQueue entries that are read for a whole metrics scrape or request.
+/// This many entries take 20 MB.
 const MAX_ENTRIES: i64 = 1_000_000;
-/// One backlog may read at most one fiftieth of what is left of [`MAX_ENTRIES`], so that some
-/// entries are left for all other backlogs.
+/// The scan for one backlog may use at most one fiftieth of the remaining [`MAX_ENTRIES`] budget,
+/// so that part of the budget is left for the other backlogs.
 const REMAINDER_DIVISOR: i64 = 50;
-/// Every backlog may read this many entries, which takes no longer than reading one.
+/// The scan for a backlog may always read this many ConsumeQueue entries. That takes no longer than
+/// reading a single entry.
 const MIN_ENTRIES_PER_BACKLOG: i64 = 64;
 
 /// The messages in a range of queue offsets that match a group's filter.
@@ -27,8 +32,8 @@ pub(crate) struct Backlog {
     /// No matching message lies before this offset.
     pub(crate) first_offset: i64,
     /// The number of matching messages. If the range is too long for one scan, this is an estimate.
-    /// Each further scan of such a range skips the excluded messages that were found at its start,
-    /// so it eventually reaches the first matching message.
+    /// In that case, the next scan skips the non-matching messages that were found at the start of
+    /// the range. Repeated scans therefore eventually reach the first matching message.
     pub(crate) message_count: i64,
 }
 
@@ -131,8 +136,8 @@ impl<'a> BacklogScanner<'a> {
     }
 }
 
-/// Extrapolates the backlog of `offsets` from a sample. `matches` says for each of the first
-/// messages of the range whether it matches the filter.
+/// Extrapolates the backlog in `offsets` from a sample. The sample consists of the first messages
+/// of the range, and `matches` yields for each of them whether it matches the filter.
 fn estimate(offsets: Range<i64>, matches: impl Iterator<Item = bool>) -> Backlog {
     let mut scanned_count = 0;
     let mut match_count = 0;

@@ -1,5 +1,5 @@
-//! Starts and stops a broker: opens the store, binds the ports, registers and serves, and does the
-//! reverse at the end.
+//! Starts and stops a broker. At the start, it opens the store, binds the ports, registers with the
+//! name servers and serves clients. At shutdown, it undoes these steps.
 
 use std::io;
 use std::net::SocketAddr;
@@ -63,22 +63,25 @@ use crate::{gateway, registration, role_change, system_queues};
 
 /// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
-/// If more sends than this wait for the log, a worker thread answers them, so that the store's
-/// thread can continue to write or flush.
+/// The maximum number of waiting sends that a store thread acknowledges itself. If more sends are
+/// waiting for the log, a worker thread acknowledges them, so that the store thread can continue to
+/// write or flush.
 const MAX_INLINE_ACKS: usize = 8;
-/// Limit of pulls that are answered directly when a batch of messages arrives; further ones are
-/// answered on another thread.
+/// The maximum number of waiting pulls that are answered on the current thread when a batch of
+/// messages arrives. Further pulls are answered on another thread.
 const MAX_INLINE_WAKEUPS: usize = 64;
-/// Interval of small periodic work: statistics, timeouts of flushes.
+/// The interval of small periodic tasks, such as updating statistics and checking for flush
+/// timeouts.
 const TICK: Duration = Duration::from_secs(1);
-/// While the disk is slow, responses to sends that wait for no flush are delayed for at most this
-/// long. Clients give up after 3 s.
+/// The maximum time for which a slow disk delays the response to a send that does not require a
+/// flush. Clients give up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
-/// At shutdown, slaves get at least this long to copy the end of the log, even if waiting for them
-/// has already used up the grace period.
+/// The minimum time that slaves get at shutdown to copy the end of the log. It applies even if an
+/// earlier wait for the slaves has used up the grace period.
 const MIN_LAST_DRAIN: Duration = Duration::from_secs(1);
 const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
-/// A connection that leaves more output than this unread is no longer read from.
+/// The maximum number of output bytes that may be queued for a connection. If the client leaves
+/// more unread, the broker stops reading from that connection.
 const OUTBOX_LIMIT: usize = 4 * 1024 * 1024;
 
 /// Why a broker did not start, as one line for the user.
@@ -140,8 +143,8 @@ fn migrated_users(directory: &Path) -> Result<Vec<AclUser>, plain::PlainAclError
     Ok(users)
 }
 
-/// Returns the configuration of the store, after checking that the store can be opened. If it
-/// cannot, no file is changed.
+/// Returns the configuration of the store, after checking that the store can be opened. If the
+/// check fails, no file has been changed.
 async fn checked_store_config(
     settings: &BrokerSettings,
     tls: &Arc<TlsContext>,
@@ -166,8 +169,8 @@ async fn checked_store_config(
     Ok(config)
 }
 
-/// Reads the Raft state of a dledger member and binds its port. Tells `store_config` how far the
-/// log is committed. Returns `None` if the broker is not a dledger member.
+/// Reads the Raft state of a dledger member, and binds the member's port. Records in `store_config`
+/// how far the log is committed. Returns `None` if the broker is not a dledger member.
 fn prepare_dledger(
     settings: &BrokerSettings,
     store_config: &mut store::StoreConfig,
@@ -205,9 +208,10 @@ async fn persist_metadata(state: &BrokerState) {
     state.metadata.groups.persist();
 
     if !state.state_log.is_attached() {
-        // The state does not come from the log yet, for example because another program has written
-        // the files. Wait until they are rewritten with this broker's checksum. Otherwise, after a
-        // crash, they would again look foreign and take precedence over the log.
+        // The metadata does not come from the state log yet, for example because another program
+        // has written the JSON files. Wait until the files are rewritten with this broker's
+        // checksum. Otherwise, after a crash, they would still look like another program's files,
+        // and would again take precedence over the log.
         let writer = Arc::clone(&state.metadata.config_writer);
         let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
     }
@@ -215,9 +219,9 @@ async fn persist_metadata(state: &BrokerState) {
 
 /// Warns if the store has messages of topics that `topics.json` lacks.
 fn warn_of_lost_topics(state: &BrokerState) {
-    // Skip the brokers on which topics may be missing for now. A slave copies its topics from its
-    // master, and a dledger member may not know yet that the state records of its topics are
-    // committed.
+    // Do not warn on brokers that may lack topics only temporarily. A slave still has to copy the
+    // topics from its master. A dledger member may not know yet that the state records of its
+    // topics are committed.
     let settings = &state.node.settings;
     if settings.dledger.is_some() || settings.raw_config.broker_role == BrokerRole::Slave {
         return;
@@ -246,8 +250,8 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Opens the store, binds the ports and starts all parts. Returns when the broker serves; it
-    /// registers with the name servers right afterwards.
+    /// Opens the store, binds the ports and starts all components. Returns once the broker serves
+    /// requests. The broker registers with the name servers right afterwards.
     pub async fn start(settings: BrokerSettings) -> Result<Arc<Self>, BrokerStartError> {
         Self::start_with_clock(settings, Arc::new(SystemClock)).await
     }
@@ -417,8 +421,8 @@ impl Broker {
         }
     }
 
-    /// The response of `/readyz`: ready if the broker is registered with a name server and
-    /// writable, or else the reason.
+    /// The result for `/readyz`. The broker is ready if it is registered with a name server and is
+    /// writable. Otherwise the error gives the reason.
     pub fn ready(&self) -> Result<(), http::HealthProbeFailure> {
         http::HealthCheck::ready(&*self.health)
     }
@@ -768,8 +772,8 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     result
 }
 
-/// Starts the background services. A broker that starts as master, without having to ask other
-/// members, takes the lead first.
+/// Starts the background services. If the broker starts as master without having to ask other
+/// members, it takes the master role first.
 pub(crate) fn start_background_services(
     state: &Arc<BrokerState>,
     services: &BackgroundServices,
@@ -870,8 +874,8 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
 }
 
 fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
-    // A store thread should get back to writing or flushing soon, so it leaves a large number of
-    // responses to another thread.
+    // A store thread should get back to writing or flushing soon. So if many responses are waiting,
+    // it lets another thread send them.
     let should_offload =
         !EventLoop::is_current() && state.pending_send_acks.waiting() > MAX_INLINE_ACKS;
     state.watermark_moved(marks, should_offload);
@@ -1208,8 +1212,8 @@ impl ClientPortListeners {
     }
 }
 
-/// Binds a remoting port and its VIP channel port, and adds them to `ports`. Port 0, which the
-/// system chooses, has no VIP channel. Returns the local address of the main port.
+/// Binds a remoting port and its VIP channel port, and adds both to `ports`. If the port is 0, the
+/// system chooses one, and no VIP channel is bound. Returns the local address of the main port.
 fn bind_remoting(
     address: SocketAddr,
     requires_tls: Option<bool>,

@@ -1,5 +1,5 @@
-//! The program `mqbroker`: upstream's options, upstream's line with "boot success", and a one-line
-//! error if it cannot start.
+//! The program `mqbroker`. It takes the same options as upstream's, and prints the same "boot
+//! success" line. If it cannot start, it prints a one-line error.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -25,12 +25,13 @@ use crate::proxy_config::{DEFAULT_GRPC_PORT, ProxyConfig};
 
 /// Exit code for wrong options.
 const EXIT_USAGE: u8 = 2;
-/// Stack size of the threads that serve connections. It is small to save memory, and their calls
-/// are not deep.
+/// Stack size of the threads that serve connections. The stacks are small to save memory, which is
+/// possible because these threads have no deep call chains.
 const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
-/// Longest delay of the "boot success" line. A script may start what the broker is waiting for, a
-/// name server or a slave, only after it has seen that line.
+/// The "boot success" line is printed after this time at the latest, even if the broker is not
+/// serving yet. The broker may be waiting for a name server or a slave that a script starts only
+/// after it has seen that line.
 const BOOT_LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The RocketMQ broker.
@@ -202,7 +203,8 @@ fn load(
     Ok((config, file_hash, warnings))
 }
 
-/// Returns where a key was set: in the environment or in the file. `None` if in neither.
+/// Returns whether a config key was set in the environment or in the config file. Returns `None` if
+/// it was set in neither.
 fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     if !config::properties::from_environment([key], |name| std::env::var(name).ok()).is_empty() {
         let variable = config::properties::environment_name(key);
@@ -213,7 +215,8 @@ fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     Some(ConfigValueOrigin::File(path.clone(), line))
 }
 
-/// Adds to a configuration error where the rejected value was set, if that is known.
+/// Extends a configuration error with the place where the rejected value was set, if that place is
+/// known.
 fn with_key_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyhow::Error {
     let config::broker::ConfigError::Refused { key, .. } = &error else {
         return error.into();
@@ -224,7 +227,8 @@ fn with_key_source(error: config::broker::ConfigError, options: &BrokerArgs) -> 
     }
 }
 
-/// Fails if the broker would need a system property that cannot take effect.
+/// Fails if one of the given JVM system properties cannot take effect in this broker, although the
+/// broker would need it.
 fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> anyhow::Result<()> {
     ensure!(
         properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),
@@ -244,13 +248,13 @@ fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> 
     Ok(())
 }
 
-/// Returns the settings that `mqbroker --enable-proxy` would use with this file, for a broker
-/// embedded in another program. `set_defaults` changes the defaults, which the file and the
-/// environment still override.
+/// Returns the settings for a broker that is embedded in another program. They are the settings
+/// that `mqbroker --enable-proxy` would use with this config file. `set_defaults` changes the
+/// defaults, which the file and the environment still override.
 ///
 /// # Errors
 ///
-/// The reason for which `mqbroker` would not start.
+/// Fails if `mqbroker` would refuse to start, and with the same reason.
 pub fn embedded_settings(
     file: Option<&Path>,
     set_defaults: impl FnOnce(&mut BrokerConfig),
@@ -267,8 +271,9 @@ pub fn embedded_settings(
     settings(&mut options, &line, set_defaults)
 }
 
-/// If `-c` names a sample file of Apache's image that does not exist here, removes the option and
-/// returns the keys and values that the file has in that image. Otherwise returns nothing.
+/// Handles a `-c` option that names one of the sample config files of Apache's container image. If
+/// that file does not exist here, removes the option and returns the keys and values that the file
+/// has in Apache's image. In all other cases, returns an empty list.
 fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static str)> {
     let Some(path) = &options.config else {
         return Vec::new();
@@ -506,8 +511,9 @@ pub fn serve_health_check(broker: &Arc<Broker>, name_server: Option<String>) {
 async fn wait_until_serving(broker: &Broker) {
     let node = &broker.state.node;
     let config = node.config();
-    // Do not wait if there is no name server to register with. Do not wait for an election either:
-    // it needs the other members, which a script may start only after this broker's boot line.
+    // Do not wait if there is no name server to register with. Do not wait for an election either.
+    // An election needs the other members, and a script may start those only after this broker has
+    // printed its "boot success" line.
     if config.namesrv_addr.is_empty()
         || config.enable_dleger_commit_log
         || config.enable_controller_mode
@@ -523,7 +529,8 @@ async fn wait_until_serving(broker: &Broker) {
     }
 }
 
-/// Upstream's line after the start; scripts wait for "boot success".
+/// Returns the line that upstream prints after a successful start. Scripts wait for the words "boot
+/// success" in it.
 pub fn boot_line(broker: &Broker) -> String {
     let config = broker.state.node.config();
     let mut line = format!(
@@ -609,7 +616,8 @@ pub fn key_table() -> String {
 mod tests {
     use super::*;
 
-    /// If this fails after a change of the keys, run `mqbroker --keys > docs/broker-keys.md`.
+    /// If this test fails after a change to the config keys, run
+    /// `mqbroker --keys > docs/broker-keys.md`.
     #[test]
     fn the_key_table_of_the_documentation_is_current() {
         let path = "../docs/broker-keys.md";

@@ -1,4 +1,4 @@
-//! The context of requests that control a running part of the broker, and so need more than
+//! The context for requests that control a running part of the broker. Such requests need more than
 //! [`BrokerState`].
 
 use std::sync::{Arc, OnceLock};

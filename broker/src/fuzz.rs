@@ -1,6 +1,6 @@
-//! Parses random bytes as messages from other brokers and clients, and as files. The fuzzer in
-//! `tests/fuzz/` calls these functions indefinitely, and this module's tests call them a limited
-//! number of times.
+//! Fuzz targets that parse random bytes as files, or as messages from other brokers and clients.
+//! The fuzzer in `tests/fuzz/` calls these functions indefinitely, and this module's tests call
+//! them a limited number of times.
 
 use broker_raft::entry::HardState;
 use controller::epochs::MasterEpochHistory;
@@ -84,8 +84,8 @@ pub fn pop_checkpoints(bytes: &[u8]) {
     crate::pop::checkpoints::fuzz(bytes);
 }
 
-/// Parses `bytes` as a state file of a member of a group that elects its master. The first byte
-/// selects the file, and the rest is its content without the checksum.
+/// Parses `bytes` as one of the state files that a broker keeps if its group elects its master. The
+/// first byte selects the file. The remaining bytes are the file's content without the checksum.
 pub fn replica_state(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, content)) => raft_state(content),
@@ -109,8 +109,8 @@ fn raft_state(content: &[u8]) {
     }
 }
 
-/// Decodes `lines` as an epoch file, both as they are and after a valid header, and checks the
-/// invariants of the resulting history.
+/// Decodes `lines` as an epoch file twice: once unchanged, and once with a valid header prepended.
+/// Checks the invariants of the resulting epoch history.
 fn epochs(lines: &str) {
     let _ = MasterEpochHistory::decode(lines);
 

@@ -1,10 +1,12 @@
 //! Determines which topics a consumer group reads. Statistics, metrics, tools and the operator all
 //! rely on this module.
 //!
-//! Offsets outlive a subscription, so some of a group's offsets may be stale. An offset is
-//! considered stale only if the group has members online, all of them subscribe only to other
-//! topics (upstream `AdminBrokerProcessor`), and none of them reads the topic without a
-//! subscription.
+//! Offsets outlive a subscription, so some of a group's offsets may be stale. The offsets for a
+//! topic are considered stale only if all of the following hold:
+//!
+//! - The group has members online.
+//! - All members subscribe only to other topics (upstream `AdminBrokerProcessor`).
+//! - No member reads the topic without a subscription.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +20,7 @@ use crate::pop::lite_lag::bound_parent;
 pub(crate) struct ConsumerGroupTopics<'a> {
     broker: &'a BrokerState,
     group: &'a str,
-    /// The topics that its members subscribe to, or read without a subscription.
+    /// The topics that the group's members subscribe to, or read without a subscription.
     consumed_topics: BTreeSet<String>,
     /// Whether the group is known to read no topics other than [`Self::consumed_topics`].
     are_all_topics_known: bool,
@@ -70,8 +72,8 @@ impl<'a> ConsumerGroupTopics<'a> {
         topics
     }
 
-    /// Whether a member has no subscription, because it assigns its queues itself. Such a consumer
-    /// may read for a long time before it commits.
+    /// Whether the group has a member without a subscription, that is, a consumer that assigns
+    /// queues to itself. Such a consumer may read for a long time before it commits an offset.
     pub(crate) fn assigns_queues(&self) -> bool {
         !self.are_all_topics_known && self.broker.clients.consumers.group(self.group).is_some()
     }
@@ -98,7 +100,8 @@ impl<'a> ConsumerGroupTopics<'a> {
     }
 }
 
-/// The groups that have offsets for this topic, or a member that reads it.
+/// Returns the groups that have offsets for this topic, or that have a member which reads the
+/// topic.
 pub(crate) fn groups_of_topic(broker: &BrokerState, topic: &str) -> BTreeSet<String> {
     let mut online_groups = broker.clients.consumers.all();
     online_groups.retain(|group, members| {
@@ -112,7 +115,8 @@ pub(crate) fn groups_of_topic(broker: &BrokerState, topic: &str) -> BTreeSet<Str
     groups
 }
 
-/// The original topic of one of this group's pop retry topics; `None` if `retry_topic` is not one.
+/// If `retry_topic` is one of this group's pop retry topics, returns the original topic. Otherwise
+/// returns `None`.
 pub(crate) fn popped_topic<'a>(
     broker: &BrokerState,
     group: &str,

@@ -1,4 +1,5 @@
-//! The facts about a broker's health, for its metrics and for `rocketctl health` and the console.
+//! Collects the facts about a broker's health. They are used by the broker's metrics, by
+//! `rocketctl health` and by the console.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,12 +14,13 @@ use protocol::health::{BrokerHealthReport, ExhaustedQuota, ReplicaCounts};
 use crate::context::BrokerContext;
 use crate::replication::ha;
 
-/// How long a failed send or a throttled request stays in the report.
+/// How long a failed send or a throttled request stays in the health report.
 const RECENT: Duration = Duration::from_secs(30);
-/// The most exhausted quotas in a report, which has to fit into a header.
+/// The maximum number of exhausted quotas that a health report lists. The report has to fit into a
+/// header.
 const MAX_EXHAUSTED_QUOTAS: usize = 16;
-/// A slave that has missed more heartbeats than this is not counted, even if its connection is
-/// open.
+/// A slave that has missed more heartbeats than this counts as unresponsive, even if its connection
+/// is still open.
 const MAX_MISSED_HEARTBEATS: i64 = 2;
 
 /// Collects the current facts about this broker's health.

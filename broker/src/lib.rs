@@ -2,7 +2,7 @@
 //! servers.
 //!
 //! A request is handled completely on its connection's task ([`processor`]). Responses that have to
-//! wait for the disk are in [`broker_core::ack`], and pulls that wait for messages in
+//! wait for the disk are held in [`broker_core::ack`]. Pulls that wait for messages are held in
 //! [`broker_core::longpolling`]. Nothing on a connection's task blocks.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

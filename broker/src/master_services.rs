@@ -1,4 +1,5 @@
-//! The services that only one member of a group runs: the master, or the slave that acts for it.
+//! The services that run on only one member of a broker group. That member is the master, or a
+//! slave that acts as the master.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use broker_core::service::{NextStep, Service, ServiceMode, ServiceRunner, Servic
 use crate::pop::revive::PopReviveService;
 use crate::transaction::transaction_check::TransactionCheckService;
 
-/// Pause after a thread could not be started.
+/// The pause before the next attempt when a service's thread could not be started.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Starts and stops the master-only services together.
@@ -33,7 +34,8 @@ impl MasterOnlyServices {
         }
     }
 
-    /// Starts the services that are not running yet. Messages that are due go to `destination`.
+    /// Starts the services that are not running yet. The services deliver messages that become due
+    /// to `destination`.
     ///
     /// # Errors
     ///
@@ -49,12 +51,13 @@ impl MasterOnlyServices {
             DueMessageDestination::OwnLog => self
                 .pop_revive
                 .start(PopReviveService::new(state).service()),
-            // A slave cannot store leases, so popped messages wait for the master.
+            // Do not start the pop revive service on a slave, because a slave cannot store leases.
+            // Popped messages are redelivered only when the master is back.
             DueMessageDestination::OtherMasters(_) => Ok(()),
         }
     }
 
-    /// Stops all services. Blocks until their deliveries have ended.
+    /// Stops all services. Blocks until the message deliveries in progress have ended.
     pub fn stop(&self) {
         self.delay_level_delivery.stop();
         self.state.timers.end_delivery();
@@ -63,8 +66,8 @@ impl MasterOnlyServices {
     }
 }
 
-/// Runs the master-only services while the broker is master. It is a service of its own, because
-/// stopping them blocks and a role change must not block.
+/// Runs the master-only services while the broker is master. Stopping these services blocks, but a
+/// role change must not block. The supervisor therefore runs as a separate service.
 pub(crate) struct MasterServiceSupervisor {
     services: Arc<MasterOnlyServices>,
     has_started_services: bool,

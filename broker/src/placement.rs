@@ -1,5 +1,6 @@
-//! Keeps the queue counts of each ordered topic on all broker groups up to date, by polling the
-//! other groups' masters in rounds. The rules are in [`broker_core::metadata::topic::placement`].
+//! Each master keeps a table of how many queues every broker group has for each ordered topic. This
+//! module keeps that table up to date, by polling the other groups' masters in rounds. The rules
+//! are in [`broker_core::metadata::topic::placement`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +21,10 @@ use crate::forward::FORWARD_TIMEOUT;
 /// The ext field of GET_ORDER_QUEUES with which a master announces that its own queues have
 /// changed.
 pub(crate) const HAS_CHANGED: &str = "hasChanged";
-/// The interval of the periodic rounds, which make up for lost announcements.
+/// How often a master polls the other masters for their queue counts. These periodic rounds make up
+/// for lost announcements of changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
-/// The time until the next round after one has failed.
+/// How long to wait after a failed round of polling before starting the next round.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The response to GET_ORDER_QUEUES: [`OrderTopicQueueCounts`] as text, by topic.
@@ -49,9 +51,9 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     rows.collect()
 }
 
-/// Sets this broker group's own entry in `queues`. The count comes from the configuration and not
-/// from the routes, because a name server shows queues as read-only even if their broker is only
-/// restarting.
+/// Sets this broker group's own entry in `queues`. The count comes from this broker's
+/// configuration. The routes are not used, because a name server shows queues as read-only even if
+/// their broker is only restarting.
 fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQueueCounts) {
     let own_group = broker.node.name();
     if perm::is_writable(broker.node.config().broker_permission) {
@@ -110,8 +112,8 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let (mut masters, is_registered) = registered_masters(broker).await;
     masters.remove(broker.node.name());
 
-    // On an announcement, the other masters fetch this broker's counts. They can find this broker
-    // only once it is registered, so the announcement is kept until then.
+    // When the other masters receive an announcement, they fetch this broker's queue counts. They
+    // can find this broker only once it is registered, so the announcement is postponed until then.
     let announces = is_registered && *must_announce;
     if announces {
         *must_announce = false;
@@ -226,9 +228,9 @@ async fn store_merged_counts(
     }
 }
 
-/// The addresses of this cluster's masters by broker name, and whether the list can be trusted to
-/// be complete. The list is trusted if it includes this broker's group; otherwise the name server
-/// or this broker has only just started.
+/// Returns the addresses of this cluster's masters by broker name, and whether that list can be
+/// trusted to be complete. The list is trusted only if it includes this broker's group. If the
+/// group is missing, the name server or this broker has only just started.
 async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, bool) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     match broker.routes.admin().masters(Some(cluster)).await {
@@ -239,8 +241,9 @@ async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, 
         Err(AdminError::ClusterNotFound { .. }) => (BTreeMap::new(), false),
         Err(error) => {
             tracing::debug!(%error, "cannot get the list of masters from any name server");
-            // A broker can serve gRPC clients without name servers. If it has never registered with
-            // one, assume that it is alone, so that the empty list is complete.
+            // A broker can serve gRPC clients without name servers. If this broker has never
+            // registered with a name server, assume that it is the only broker. The empty list then
+            // counts as complete.
             let is_alone = !broker.node.registrar.state().ever_registered();
             (BTreeMap::new(), is_alone)
         }

@@ -1,7 +1,8 @@
 //! Reads `rmq-proxy.json`, the configuration file of upstream's proxy.
 //!
-//! The broker serves gRPC itself. Each key of the file therefore takes effect in the broker, or is
-//! listed in a warning, or fails the start if ignoring it would weaken security.
+//! The broker serves gRPC itself, so there is no separate proxy. A key of the file either takes
+//! effect in the broker, or is ignored and listed in a warning. If ignoring a key would weaken
+//! security, the broker refuses to start.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,8 @@ const OTHER_KEYS: &[&str] = &[
     "tlsKeyPassword",
 ];
 
-/// Upstream's `ProxyConfig` and `AuthConfig`. Empty if the command line does not ask for a proxy.
+/// The settings of upstream's `ProxyConfig` and `AuthConfig`. They are empty if the command line
+/// does not ask for a proxy.
 #[derive(Default)]
 pub(crate) struct ProxyConfig {
     path: PathBuf,
@@ -225,7 +227,8 @@ impl ProxyConfig {
     }
 }
 
-/// Parses the proxy's configuration file. A missing `conf/rmq-proxy.json` has no keys.
+/// Parses the proxy's configuration file. If `conf/rmq-proxy.json` is missing, it is treated as a
+/// file without keys.
 fn read_keys(path: &Path) -> anyhow::Result<Value> {
     let context = || format!("cannot read {}", path.display());
     let may_be_missing = path.ends_with("conf/rmq-proxy.json");

@@ -1,19 +1,21 @@
-//! Registers this broker with every name server: with all topics at startup and every 30 s, and
-//! with changed topics at once. Unregisters it at shutdown.
+//! Registers this broker with every name server. The broker registers all its topics at startup and
+//! every 30 s, and registers a changed topic at once. At shutdown, the broker is unregistered.
 //!
 //! Registration has its own thread and runtime, so that slow disks and busy connections never delay
 //! it. The names in `namesrvAddr` are resolved periodically, so name servers can be added, removed
 //! and moved without a restart of the broker. One connection to each name server stays open,
 //! because a name server removes a broker whose connection closes.
 //!
-//! A large topic table is sent in several frames. Each frame has its own version, because name
-//! servers of 4.x accept topics only with a version that they do not have yet. Upstream splits the
-//! table with `enableSplitRegistration`; we do so whenever it is too large for one frame. If a name
-//! server already has the version of a large table, it gets only a registration without topics.
+//! A large topic table is sent in several frames. Each frame has its own data version, because 4.x
+//! name servers accept topics only with a version that they do not have yet. Upstream splits the
+//! table only with `enableSplitRegistration`; we split it whenever it is too large for one frame.
+//! If a name server already has the current version of a large table, the broker sends it only a
+//! registration without topics.
 //!
-//! A broker registers with its current role ([`broker_core::node::role`]), and again after each
-//! change of role. While its role is `Undecided` it is not registered. A slave learns its master's
-//! address from the responses, and asks every second while it does not know one.
+//! A broker registers with its current role ([`broker_core::node::role`]), and registers again
+//! after each change of role. While its role is `Undecided`, the broker is not registered. A slave
+//! learns its master's address from the responses to its registrations. As long as it knows no
+//! master, the slave asks again every second.
 //!
 //! With `enableSlaveActingMaster`, name servers must notice quickly that a broker is gone. So the
 //! broker sends them heartbeats, and includes a heartbeat timeout in its registration.
@@ -52,12 +54,13 @@ const PERIOD_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
 /// up to [`MAX_RETRY_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Limit for unregistering, so that a name server cannot delay the stop for long.
+/// The timeout for unregistering. It keeps a slow name server from delaying the broker's shutdown
+/// for long.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limit for resolving the names of the name servers.
+/// The timeout for resolving the host names of the name servers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limit for asking a name server for the cluster's masters, and for asking a master to create a
-/// topic.
+/// The timeout for asking a name server for the cluster's masters, and for asking a master to
+/// create a topic.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval in which a slave asks again when the name servers know no master of its group.
 const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,16 +75,17 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// starts after its slave, is back within this time.
 const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
 
-/// The maximum size of the topics in one frame. A name server parses such a frame in a few
-/// milliseconds, and answers clients between two frames. Even together, the frames that a name
-/// server receives at the same time stay far below the 16 MiB that it accepts.
+/// The maximum size in bytes of the topics in one registration frame. A name server parses such a
+/// frame in a few milliseconds, and answers clients between two frames. Even if several frames
+/// arrive at the same time, their total stays far below the 16 MiB that a name server accepts.
 const TOPIC_BYTES_PER_FRAME: usize = 1024 * 1024;
-/// Size of a topic in JSON, without its name, which occurs twice, and without its attributes.
+/// The size of a topic in JSON, in bytes. It excludes the topic's attributes and its name, which
+/// occurs twice.
 const TOPIC_BYTES: usize = 160;
 
-/// Handles the notification NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the
-/// smallest id of a group has changed. The broker registers at once, because the response to a
-/// registration tells it the new master, or that there is none.
+/// Handles NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the smallest broker id
+/// of a group has changed. The broker registers at once, because the response to a registration
+/// names the new master, or says that there is none.
 fn on_min_broker_id_change(
     registrar: &NamesrvRegistrar,
     name: &str,
@@ -131,13 +135,14 @@ pub fn start(
 struct NameServer {
     configured_address: String,
     log_throttle: LogThrottle,
-    /// The connection of the last registration. When it closes, the name server removes the broker.
+    /// The connection on which the last registration was sent. When this connection closes, the
+    /// name server removes the broker.
     connection: Option<Arc<Connection>>,
     retry_delay: Duration,
     /// Time of the next complete registration.
     next_registration_at: Instant,
-    /// Only one registration is sent at a time, so that an older one never arrives after a newer
-    /// one.
+    /// Whether a registration is in flight. Only one is sent at a time, so that an older
+    /// registration never arrives after a newer one.
     is_registration_in_flight: bool,
     /// Whether a complete registration became due while another registration was in flight.
     must_register_again: bool,
@@ -244,15 +249,15 @@ struct RegistrationResponse {
     /// The order topics, if the response contained them.
     order_topics: Option<KVTable>,
     /// The master's address, as the name server reports it to a slave. `None` if no registration
-    /// was sent, because the name server already had the version of the topic table.
+    /// was sent, because the name server already had the current version of the topic table.
     master: Option<MasterAddress>,
 }
 
 /// Combines the `reports` of all name servers into the master's address. Each report has the time
 /// at which it was received.
 ///
-/// The newest report that names a master other than this broker wins. If no report does, the master
-/// is gone. Without any report, `previous` is returned.
+/// The newest report that names a master other than this broker wins. If there are reports but none
+/// names such a master, the master is gone. If there are no reports at all, `previous` is returned.
 ///
 /// The previous replication address (`ha_address`) is kept unless a report replaces it, as in
 /// upstream, so that a restart of a name server does not interrupt a working stream.
@@ -314,11 +319,11 @@ struct RegistrationWorker {
     in_flight_registrations: JoinSet<RegistrationOutcome>,
     /// The sequence number of the last topic change that this thread has received.
     last_topic_change_seq: u64,
-    /// Entries of `namesrvAddr` that could not be resolved.
+    /// A log throttle for each entry of `namesrvAddr` that could not be resolved.
     unresolved_addr_log_throttles: BTreeMap<String, LogThrottle>,
     missing_master: MissingMasterTracker,
-    /// Whether this broker last registered as the elected master, so that name servers may still
-    /// show it in that role.
+    /// Whether this broker's last registration was as the elected master. If so, name servers may
+    /// still list it in that role.
     was_master: bool,
 }
 
@@ -394,8 +399,8 @@ impl RegistrationWorker {
     ) {
         let config = broker.node.config();
         if self.namesrv_addr != config.namesrv_addr {
-            // Finish the registrations in flight first, so that none arrives at a name server after
-            // the broker has left it.
+            // Finish the registrations in flight first. Otherwise one of them could arrive at a
+            // name server after the broker has stopped using that name server.
             self.await_registrations(broker).await;
             self.namesrv_addr.clone_from(&config.namesrv_addr);
             self.unresolved_addr_log_throttles.clear();
@@ -417,7 +422,7 @@ impl RegistrationWorker {
     }
 
     /// Schedules registrations with the broker's new id. A negative id means that the broker has no
-    /// role, and unregisters it.
+    /// role, in which case the broker is unregistered.
     async fn handle_role_change(&mut self, broker_id: i64) {
         match broker_id {
             ..0 => tracing::info!("leaving the routes until this broker has a role"),
@@ -512,7 +517,8 @@ impl RegistrationWorker {
         self.publish_status();
     }
 
-    /// Warns that `namesrvAddr` is empty. It warns only once, because that may be intended.
+    /// Warns that `namesrvAddr` is empty. The warning is logged only once, because an empty value
+    /// may be intended.
     fn warn_without_name_server(&mut self) {
         let is_first_warning = self
             .unresolved_addr_log_throttles
@@ -645,9 +651,9 @@ impl RegistrationWorker {
         }
     }
 
-    /// Whether this broker is registered as the elected master, but has another `role` now.
-    /// Registering with that role before the successor does would leave the routes without a
-    /// master.
+    /// Whether this broker is still registered as the elected master, although `role` is no longer
+    /// master. If the broker registered its new role before its successor has registered as master,
+    /// the routes would be left without a master.
     fn is_former_master(&self, role: &RoleState) -> bool {
         self.was_master && role.role != ReplicaRole::Master
     }
@@ -729,9 +735,10 @@ impl RegistrationWorker {
         }
     }
 
-    /// Sends BROKER_HEARTBEAT (904) to the name servers, if acting masters are enabled. Name
-    /// servers of 4.x ignore it, and only expect a registration every 120 s. Returns the delay
-    /// until the next heartbeat.
+    /// Sends BROKER_HEARTBEAT (904) to the name servers, if acting masters are enabled. Returns the
+    /// delay until the next heartbeat.
+    ///
+    /// 4.x name servers ignore this request, and only expect a registration every 120 s.
     fn send_heartbeats(&self, broker: &BrokerState) -> Duration {
         let config = broker.node.config();
         let period_ms = u64::try_from(config.broker_heartbeat_interval).unwrap_or(1_000);
@@ -919,8 +926,8 @@ impl RegistrationWorker {
             .filter_map(|s| s.last_reported_master.clone());
         Leadership::of(broker).update_master(|current_master| {
             let reported = reported_master(reports, current_master, &broker.node.address());
-            // A name server that has just restarted does not know the master for a while. If the
-            // master answers this slave, its address is kept.
+            // A name server that has just restarted does not know the master for a while. So keep
+            // the master's address as long as the master still answers this slave.
             let is_kept = reported.address.is_none() && broker.metadata_sync.is_master_reachable();
             if !is_kept && *current_master != reported {
                 match &reported.address {
@@ -951,8 +958,8 @@ impl RegistrationWorker {
         }
     }
 
-    /// Waits for registrations in flight, so that none of them arrives after the unregistration,
-    /// and so that their broker ids are known.
+    /// Waits for the registrations in flight to finish. This ensures that none of them arrives
+    /// after the unregistration, and that the broker ids under which they registered are known.
     async fn await_registrations(&mut self, broker: &BrokerState) {
         let deadline = Instant::now() + UNREGISTER_TIMEOUT;
         while let Ok(Some(joined)) =
@@ -1038,8 +1045,8 @@ impl RegistrationWorker {
         self.publish_status();
     }
 
-    /// Publishes the progress of the registrations to other threads, and wakes those that wait for
-    /// their topic changes to be registered.
+    /// Publishes the progress of the registrations to other threads. Wakes the threads that are
+    /// waiting for their topic changes to be registered.
     fn publish_status(&self) {
         let registered_count = self.servers.values().filter(|s| s.is_registered()).count();
         self.state
@@ -1071,9 +1078,9 @@ impl RegistrationWorker {
     }
 }
 
-/// The values whose change requires a new registration: the broker id, and the term of a master.
-/// The term is included because a re-elected master may not have noticed that another member
-/// registered as master in between.
+/// Returns the broker id and, for a master, its term. If either value changes, the broker must
+/// register again. The term is included because a re-elected master may not have noticed that
+/// another member registered as master in between.
 fn registration_key(role: &RoleState) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
@@ -1120,8 +1127,8 @@ enum TopicSelection<'a> {
     Some(&'a [String]),
 }
 
-/// Whether a registration first asks if the name server already has this version of the topic
-/// table.
+/// Whether the broker, before it registers, asks the name server if it already has this version of
+/// the topic table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VersionCheck {
     /// Do not ask: the topics are always sent.
@@ -1132,8 +1139,8 @@ enum VersionCheck {
     NothingIfCurrent,
 }
 
-/// One registration. Its frames are encoded when they are sent, so that a large table is never in
-/// memory as text.
+/// One registration with a name server. Each frame is encoded only when it is sent, so that a large
+/// topic table is never in memory as text all at once.
 #[derive(Clone)]
 struct Registration {
     /// The sequence number of the last topic change that this registration contains.
@@ -1232,8 +1239,9 @@ impl Registration {
         let end = frame_end(&self.topics, start);
         let mut version = self.version;
         if end < self.topics.len() {
-            // All frames but the last get a unique negative counter, which no complete table has.
-            // So the name server has the real version only once it has received all topics.
+            // Every frame except the last gets a unique negative version counter, which a complete
+            // table never has. So the name server stores the real version only once it has received
+            // all topics.
             version.counter = -1 - i64::try_from(start).unwrap_or(0);
         }
 

@@ -7,19 +7,21 @@ use broker_core::state::{DurabilityWaitError, MasterUnavailableReason};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::{PutError, ReadError};
 
-/// The start of the remark that rejects a delivery time. The response code is that of any illegal
-/// message, so only the remark distinguishes it (upstream
+/// The start of the remark with which a broker rejects a delivery time. All illegal messages get
+/// the same response code, so only the remark identifies this case (upstream
 /// `SendMessageProcessor.handlePutMessageResult`).
 const ILLEGAL_TIME_REMARK: &str = "timer message illegal";
 
-/// A request that is answered with an error code.
+/// The error with which a request is rejected. It determines the code and the remark of the
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RequestError {
     pub(crate) code: i32,
     pub(crate) remark: String,
     /// For a forbidden pull, one of the constants in [`forbidden`](mod@forbidden); otherwise 0.
     pub(crate) forbidden_type: i32,
-    /// Whether the request failed only because this broker is not the master. Nothing has changed.
+    /// Whether the request failed only because this broker is not the master. In that case the
+    /// request has changed nothing.
     pub(crate) is_not_master: bool,
     /// Whether this is a MESSAGE_ILLEGAL that rejects the delivery time. gRPC has its own code for
     /// that case.
@@ -49,7 +51,8 @@ impl RequestError {
         }
     }
 
-    /// An error for a request that this broker cannot serve, but the next master may.
+    /// Creates the error for a request that this broker cannot serve because it is not the master.
+    /// The next master may be able to serve the request.
     pub(crate) fn not_master(code: i32, remark: impl Into<String>) -> Self {
         Self {
             is_not_master: true,
@@ -57,7 +60,7 @@ impl RequestError {
         }
     }
 
-    /// A pull that is not permitted.
+    /// Creates the error for a pull that is not permitted.
     pub(crate) fn forbidden(forbidden_type: i32, remark: impl Into<String>) -> Self {
         Self {
             forbidden_type,
@@ -65,7 +68,8 @@ impl RequestError {
         }
     }
 
-    /// A delivery time that is not a number or too far ahead, or a recall that comes too late.
+    /// Creates the error for a delivery time that is not a number or is too far in the future. A
+    /// recall that comes too late gets the same error.
     #[cold]
     pub(crate) fn illegal_delivery_time(max_delay_ms: i64) -> Self {
         let remark = format!(
@@ -169,7 +173,8 @@ impl From<CustomHeaderError> for RequestError {
 }
 
 impl RequestError {
-    /// The error for a change of topics, groups or users that the log has rejected.
+    /// Creates the error for a change of topics, groups or users that was not made because it could
+    /// not be appended to the log.
     pub(crate) fn unchanged(error: PutError) -> Self {
         let code = match &error {
             PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,

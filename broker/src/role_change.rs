@@ -13,23 +13,27 @@ use tokio_util::sync::CancellationToken;
 use crate::processor::client_manage::notify_members;
 use crate::{forward, pull};
 
-/// Interval at which the member records that its process is running, so that it detects a freeze.
+/// The interval at which the broker records that its process is running. A longer gap between two
+/// such records shows that the process was frozen.
 const TICK: Duration = Duration::from_millis(500);
-/// A consumer that has not pulled from a new master within this time is assumed to be waiting for a
-/// lost pull.
+/// If a consumer has not pulled from a new master within this time, it is assumed to be still
+/// waiting for the response to a pull that it sent to the former master.
 const FIRST_PULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which the consumers of a stalled group are notified to rebalance.
+/// The interval at which the consumers of a group are notified to rebalance, if the group has not
+/// pulled from the new master.
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(300);
-/// How long a group's members stay hidden after the first of them has asked for the member list.
-/// All other members must ask within this time. It is generous, because the first request may
-/// predate the notification, and because the members reach the former master's address at different
-/// times.
+/// How long a forced rebalance hides the members of a consumer group from the group's member list.
+/// The time starts when the first member asks for the list, and all other members must ask before
+/// it ends. The value is generous for two reasons: the first request may have been sent before the
+/// rebalance notification, and the members reach the former master's address at different times.
 const REVOCATION_TIME: Duration = Duration::from_secs(1);
-/// How long a forced rebalance may take. Consumers query the former master's address, which may be
-/// unreachable at first. After this time their pulls time out anyway.
+/// The time limit of a forced rebalance. A rebalance can be slow, because consumers query the
+/// former master's address, which may be unreachable at first. After this time, the consumers'
+/// pending pulls time out anyway.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Reacts to this broker's role changes until `stop` is cancelled. Does nothing with fixed roles.
+/// Reacts to this broker's role changes until `stop` is cancelled. Does nothing if the broker has a
+/// fixed role.
 pub(crate) async fn follow(broker: Arc<BrokerState>, stop: CancellationToken) {
     if broker.node.elects_master() {
         tokio::select! {
@@ -41,8 +45,8 @@ pub(crate) async fn follow(broker: Arc<BrokerState>, stop: CancellationToken) {
 }
 
 /// Invalidates cached routes on each role change, and releases long polls when this broker stops
-/// being master. Also records every [`TICK`] that the process is running, so that a freeze is
-/// detected.
+/// being master. Once per [`TICK`], it also records that the process is running, so that a freeze
+/// can be detected.
 async fn follow_roles(broker: &Arc<BrokerState>) {
     let mut roles = broker.node.role.subscribe();
     let mut previous_role = roles.borrow_and_update().role;
@@ -58,7 +62,8 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
         let current_role = roles.borrow_and_update().role;
         broker.routes.invalidate();
         if previous_role == ReplicaRole::Master && current_role != ReplicaRole::Master {
-            // The consumers of these polls ask again, and are then forwarded to the new master.
+            // Release the long polls. Their consumers then poll again, and the new requests are
+            // forwarded to the new master.
             pull::resume_on_blocking_pool(broker, broker.suspended_polls.take_all());
             broker.suspended_polls.wake_all_pops();
         }

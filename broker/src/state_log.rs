@@ -15,9 +15,10 @@ use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 const TICK: Duration = Duration::from_millis(200);
 /// Interval at which the consumer offsets are recounted, so that deletions make room for new ones.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum average rate at which the file of consumer offsets is written. While the log holds
-/// the offsets, the file is needed only to switch back to Apache's broker. So a large file is
-/// written less often than `flushConsumerOffsetInterval` says.
+/// The maximum average rate at which the consumer offset file is written. To stay below this rate,
+/// a large file is written less often than `flushConsumerOffsetInterval` says. This is acceptable
+/// because the log holds the offsets, and the file is needed only to switch back to Apache's
+/// broker.
 const EXPORT_BYTES_PER_SECOND: u64 = 8 * 1024;
 
 /// Periodically appends or applies state changes, exports the JSON files and expires lite topics.
@@ -81,7 +82,8 @@ impl StateLogService {
     }
 }
 
-/// Appends or applies the changes of the state.
+/// Runs one step of the state log. A master appends its state changes to the log, and other brokers
+/// apply the replicated changes.
 pub(crate) fn tick(state: &BrokerState) {
     let state_log = &state.state_log;
     state_log.tick();

@@ -1,5 +1,5 @@
-//! The memory that an idle connection retains from its requests is small, or is charged to the
-//! memory budget.
+//! Checks the memory that an idle connection still holds from its earlier requests. That memory
+//! must be small, or be charged to the memory budget.
 //!
 //! This program has one test, because it measures the heap of the whole process.
 
@@ -50,7 +50,8 @@ async fn invoke(stream: &mut TcpStream, frame: &[u8]) -> RemotingCommand {
     RemotingCommand::decode(&response).unwrap()
 }
 
-/// The everyday requests with each of their fields enlarged in turn, and a large batch.
+/// Returns common requests in several variants, each with one field enlarged. Also returns a large
+/// batch send.
 fn large_requests() -> Vec<(String, RemotingCommand)> {
     let queue = [("consumerGroup", "G"), ("topic", "T"), ("queueId", "0")];
     let pop = [

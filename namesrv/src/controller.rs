@@ -33,7 +33,7 @@ pub(crate) use self::settings::ControllerSettings;
 use self::state::SharedLeadership;
 use self::transport::{MAX_QUEUED_MESSAGES, RaftPeerSender, RaftThreadEvent};
 
-/// With fewer name servers than this, losing one of them loses the majority.
+/// The smallest number of name servers that keeps a majority when one of them fails.
 const MIN_FAULT_TOLERANT_PEERS: usize = 3;
 
 /// Why the controller cannot start from its directory.
@@ -176,8 +176,8 @@ impl ControllerServer {
 }
 
 impl ControllerRequestProcessor {
-    /// Whether the Raft thread is still running. If it has panicked, its receiver is dropped and
-    /// sending an event fails.
+    /// Whether the Raft thread is still running. If the thread has panicked, its event receiver has
+    /// been dropped, so sending it an event fails.
     pub(crate) fn is_running(&self) -> bool {
         self.raft_thread_events.send(RaftThreadEvent::Wake).is_ok()
     }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-/// Takes a client's IP address, and returns the address at which that client reaches the only
-/// broker. Returns `None` if the client can use the broker's registered address.
+/// Takes a client's IP address, and returns the address at which that client reaches the broker of
+/// a single-broker cluster. Returns `None` if the client can use the broker's registered address.
 pub type PublishedAddressFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
 /// Maps a broker's registered address to the address that a client gets. `None` omits the broker.
@@ -19,12 +19,13 @@ pub(crate) type AddressMapper = Box<dyn Fn(&str) -> Option<String>>;
 /// The kind of clients that a port of the name server serves.
 #[derive(Clone)]
 pub(crate) enum ListenerAudience {
-    /// Brokers, and clients that reach their registered addresses.
+    /// Brokers, and clients that can reach the brokers at the brokers' registered addresses.
     Internal,
     /// Clients of the external listener with this name. They get that listener's addresses from
     /// `EXTERNAL_ADDRESSES`, and cannot change anything.
     External(String),
-    /// Clients that may reach the only broker through a port mapping.
+    /// Clients of a single-broker cluster, which may have to reach the broker through a port
+    /// mapping.
     Published(PublishedAddressFn),
 }
 

@@ -15,8 +15,8 @@ pub fn controller_message(bytes: &[u8]) {
     }
 }
 
-/// Reads the bytes as the controller's log without its checksum, and checks that compaction
-/// preserves the log's end and its table.
+/// Reads the bytes as the controller's log file without its checksum. Checks that compaction
+/// changes neither the end of the log nor the table that the log describes.
 pub fn controller_log(bytes: &[u8]) {
     log::fuzz(bytes);
 }

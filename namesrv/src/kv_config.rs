@@ -1,6 +1,6 @@
 //! The key-value tables (requests 100–102 and 219). They are kept in memory and in one JSON file,
-//! which every change replaces as a whole. In practice they contain order topics: namespace
-//! `ORDER_TOPIC_CONFIG`.
+//! which is rewritten on every change. In practice the tables hold the configuration of ordered
+//! topics, in the namespace `ORDER_TOPIC_CONFIG`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 64;
 
 pub type KvNamespace = BTreeMap<String, String>;
 
-/// The file as upstream writes it.
+/// The content of the JSON file with the key-value tables, in upstream's format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct KvConfigFile {
@@ -137,7 +137,8 @@ impl KvConfigManager {
         self.replace(next)
     }
 
-    /// Writes the file first, so that the name server never serves an entry that it could not save.
+    /// Replaces all tables with `next`. The file is written first, so that the name server never
+    /// serves an entry that it could not save.
     fn replace(&mut self, next: BTreeMap<String, KvNamespace>) -> Result<(), KvConfigError> {
         let contents = KvConfigFile { config_table: next };
         self.write(&contents)

@@ -1,6 +1,6 @@
-//! The name server's request handlers, one for each request code. Most get the decoded request and
-//! respond immediately. A request that writes a file (KV tables, configuration) is handled on a
-//! blocking thread, which sends the response.
+//! The name server's request handlers, one for each request code. Most handlers get the decoded
+//! request and respond immediately. A request that writes a file (KV tables, configuration) is
+//! handled on a blocking thread, which sends the response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -39,14 +39,15 @@ use crate::state::NamesrvState;
 
 const ZONE_NAME: &str = "__ZONE_NAME";
 const ZONE_MODE: &str = "__ZONE_MODE";
-/// RocketMQ sends a CRC as an int that is never negative.
+/// Clears the sign bit of a CRC, because RocketMQ sends a CRC as a non-negative Java `int`.
 const CRC_MASK: u32 = 0x7fff_ffff;
 const FAQ: &str = "See https://rocketmq.apache.org/docs/bestPractice/06FAQ for further details.";
 
 /// The limit on the total size of requests that wait to write a file. Further requests are rejected
 /// with `SYSTEM_BUSY`.
 pub(crate) const MAX_PENDING_WRITE_BYTES: usize = 64 * 1024 * 1024;
-/// A request counts as at least this many bytes, however short it is.
+/// Each request counts as at least this many bytes toward `MAX_PENDING_WRITE_BYTES`, however short
+/// it is.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 pub(crate) struct NamesrvRequestProcessor {
@@ -57,8 +58,8 @@ pub(crate) struct NamesrvRequestProcessor {
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
 }
 
-/// The read-only requests. With `tls.server.authPeers`, only these are served without a
-/// certificate.
+/// The codes of the read-only requests. If `tls.server.authPeers` is set, a client without a
+/// certificate may send only these requests.
 const READ_ONLY: &[i32] = &[
     request::GET_ROUTEINFO_BY_TOPIC,
     request::GET_BROKER_CLUSTER_INFO,
@@ -74,8 +75,8 @@ const READ_ONLY: &[i32] = &[
     request::GET_NAMESRV_CONFIG,
 ];
 
-/// The state of one connection. It records whether a broker has registered through it, so that
-/// closing a client's connection needs no search of the tables.
+/// The state of one connection. It records whether a broker has registered through the connection.
+/// If none has, the route tables need not be searched when the connection closes.
 #[derive(Default)]
 pub(crate) struct NamesrvConnectionState {
     has_registered_broker: bool,
@@ -177,7 +178,8 @@ impl NamesrvRequestProcessor {
         Ok(())
     }
 
-    /// Returns the error response if this port or this peer may not use the request `code`.
+    /// Returns an error response if the request `code` is not allowed on this port or for this
+    /// peer.
     fn rejection(&self, connection: &Connection, code: i32) -> Option<RemotingCommand> {
         if self.is_external() && !external::SERVED.contains(&code) {
             return Some(RemotingCommand::error(
@@ -186,8 +188,8 @@ impl NamesrvRequestProcessor {
             ));
         }
 
-        // If this name server had a controller, these requests would have been passed to it and
-        // would not arrive here.
+        // Administrative requests for the controller reach this point only if this name server
+        // hosts no controller. Otherwise they would already have been passed to the controller.
         if is_admin_request(code) {
             return Some(RemotingCommand::error(
                 response::REQUEST_CODE_NOT_SUPPORTED,
@@ -392,8 +394,8 @@ impl NamesrvRequestProcessor {
         matches!(self.listener_audience, ListenerAudience::External(_))
     }
 
-    /// How to translate broker addresses for this client. Returns `None` if it gets the registered
-    /// addresses.
+    /// Returns the mapper that translates broker addresses for this client, or `None` if the client
+    /// gets the addresses that the brokers registered.
     fn address_mapping(&self, connection: &Connection) -> Option<AddressMapper> {
         match &self.listener_audience {
             ListenerAudience::Internal => None,
@@ -782,8 +784,8 @@ fn parse_registration(
 }
 
 /// Filters a route like upstream's `ZoneRouteRPCHook`. It keeps the broker groups whose names
-/// satisfy `in_zone`. It also keeps groups without a master in any zone: producers do not send to
-/// them, but consumers must still be able to read their messages.
+/// satisfy `in_zone`. It also keeps every group that has no master, regardless of its zone.
+/// Producers do not send to such a group, but consumers must still be able to read its messages.
 fn filter_by_zone(route: &mut TopicRouteData, in_zone: impl Fn(&str) -> bool) {
     let should_keep = |group: &BrokerData| {
         let has_master = group

@@ -29,7 +29,8 @@ pub const DEFAULT_BROKER_EXPIRED_MS: i64 = 120_000;
 /// `TopicValidator.SYNC_BROKER_MEMBER_GROUP_PREFIX`: routes of these topics never contain an acting
 /// master.
 const SYNC_BROKER_MEMBER_GROUP_PREFIX: &str = "rmq_sys_SYNC_BROKER_MEMBER_";
-/// Every broker creates this topic at start, so a table without it is incomplete.
+/// Every broker creates this topic at startup, so a registration without this topic does not carry
+/// the complete topic table.
 const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
 /// Bit 0 of `TopicSysFlag`: the topic is a unit topic.
 const FLAG_UNIT: i32 = 1;
@@ -38,9 +39,9 @@ const FLAG_UNIT_SUB: i32 = 2;
 
 /// Identifies a connection; newer connections have higher ids.
 ///
-/// A broker's entry belongs to the newest connection through which it has registered, not to the
-/// connection of the last registration. The two can differ, because a request on a connection that
-/// the broker has abandoned may be read late.
+/// A broker's entry belongs to the newest connection through which the broker has registered. This
+/// is not always the connection of the last registration, because the name server may read a late
+/// request from a connection that the broker has already abandoned.
 pub type ConnectionId = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -81,7 +82,7 @@ impl BrokerLiveInfo {
 
 #[derive(Clone, Debug)]
 struct BrokerGroupRouteEntry {
-    /// All topics of a broker share this string.
+    /// The name of the broker group. The routes of all its topics share this string.
     broker_name: Arc<str>,
     cluster: String,
     addr_by_broker_id: BTreeMap<i64, String>,
@@ -91,9 +92,10 @@ struct BrokerGroupRouteEntry {
 
 /// The effect of a registration on its broker group.
 struct GroupJoin {
-    /// The group's shared name, for new routes.
+    /// The group's name, as the shared string that new routes refer to.
     broker_name: Arc<str>,
-    /// The address that had the broker's id before; `None` if the id is new in the group.
+    /// The address that was registered under this broker id before; `None` if the id is new in the
+    /// group.
     previous_addr: Option<String>,
     /// Whether the broker's id is lower than the group's previous minimum.
     lowers_min_id: bool,
@@ -144,8 +146,8 @@ pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
     pub min_broker_id_change: Option<MinBrokerIdChange>,
-    /// The address of another live broker that had the same name and id until now. Clients no
-    /// longer reach it.
+    /// The address of another live broker that was registered with the same name and id, and that
+    /// this registration has replaced. Clients no longer reach the replaced broker.
     pub replaced_broker_addr: Option<String>,
     /// Set if `maxRoutes` left no room for new topics. The broker is still registered, and keeps
     /// its existing routes.
@@ -155,8 +157,8 @@ pub struct RegisterBrokerResult {
 /// Why a registration is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistrationError {
-    /// The registration contains a single topic, but its broker is unknown. It is an incremental
-    /// change to a table that this name server does not have.
+    /// The registration contains a single topic, so it is incremental. But the broker is unknown,
+    /// so this name server has no topic table to which it could apply the change.
     #[error("register broker failed")]
     FullRegistrationRequired,
     #[error("this name server takes {0} brokers (maxBrokers)")]
@@ -174,13 +176,13 @@ pub struct BrokerUnregistration {
     pub broker_name: String,
     pub broker_addr: String,
     pub broker_id: i64,
-    /// The closed connection that caused this unregistration, if any. The entry is kept if the
-    /// broker has since registered through another connection. Otherwise a broker that reconnects
+    /// The closed connection that caused this unregistration, if any. If the broker has since
+    /// registered through another connection, its entry is kept. Otherwise a broker that reconnects
     /// immediately would be missing from the routes until its next registration.
     pub closed_connection: Option<ConnectionId>,
 }
 
-/// The smallest broker id of a group has changed. Its members are notified (905) if
+/// A change of the smallest broker id in a group. The group's members are notified (request 905) if
 /// `notifyMinBrokerIdChanged` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MinBrokerIdChange {
@@ -461,8 +463,9 @@ impl RouteInfoManager {
         has_omitted_topics
     }
 
-    /// Records, from a master's full registration, whether its group is expected to stay. It is if
-    /// it has a writable topic; a read-only group may be about to be removed.
+    /// Records whether a broker group is expected to stay registered, judging by its master's full
+    /// registration. A group with a writable topic is expected to stay. A read-only group may be
+    /// about to be removed.
     fn update_expected_groups(&mut self, registration: &BrokerRegistration) {
         let limit = self.broker_groups.len() + MAX_MISSING_BROKER_GROUPS;
         let is_read_only = registration
@@ -517,7 +520,8 @@ impl RouteInfoManager {
         }
     }
 
-    /// The address and the entry of the master of the registration's group, if it is live.
+    /// Returns the address and the entry of the live master in the registering broker's group, if
+    /// there is one.
     fn live_master(&self, registration: &BrokerRegistration) -> Option<(&str, &BrokerLiveInfo)> {
         let addr = self.member_addr(&registration.broker_name, MASTER_ID)?;
         Some((addr, self.live_info(&registration.cluster, addr)?))
@@ -541,9 +545,9 @@ impl RouteInfoManager {
         self.broker_groups.values().map(routes).sum()
     }
 
-    /// Whether the previous holder of the registration's name and id, at `previous_addr`, is still
-    /// live. A group's new leader is not in conflict with the old one, because its state version is
-    /// higher.
+    /// Whether another live broker, at `previous_addr`, already has the name and id of this
+    /// registration. A group's new leader does not count as conflicting with the old leader,
+    /// because the new leader has a higher state version.
     fn has_live_conflict(
         &self,
         registration: &BrokerRegistration,
@@ -562,9 +566,9 @@ impl RouteInfoManager {
             && !holder.is_expired(now_ms)
     }
 
-    /// Replaces the broker's mappings of static topics by those in the registration. If the
-    /// registration is a complete table or a range of one, the mappings that it lacks are removed;
-    /// otherwise a new topic of the same name would look static.
+    /// Replaces the broker's static topic mappings by those in the registration. If the
+    /// registration carries a complete topic table, or a range of one, mappings that it does not
+    /// list are removed. Otherwise a new topic with the same name would appear to be static.
     fn update_mappings(&mut self, registration: &BrokerRegistration) {
         let is_covered = |topic: &str| match &registration.covered_topic_name_range {
             Some(range) => {
@@ -702,7 +706,7 @@ impl RouteInfoManager {
             .collect()
     }
 
-    /// Removes a group, and its cluster if that has no other group.
+    /// Removes a broker group. Also removes its cluster if this was the cluster's last group.
     fn remove_group(&mut self, cluster: &str, broker_name: &str) {
         self.broker_groups.remove(broker_name);
         if let Some(names) = self.broker_names_by_cluster.get_mut(cluster) {
@@ -713,8 +717,8 @@ impl RouteInfoManager {
         }
     }
 
-    /// Deletes the routes of `removed_groups`. Of the `shrunk_groups`, which have lost a member, it
-    /// makes those read-only that have no master and have `enableActingMaster` set.
+    /// Deletes the routes of `removed_groups`. `shrunk_groups` are the groups that have lost a
+    /// member. Such a group is made read-only if it has no master and has `enableActingMaster` set.
     fn update_routes_after_departures(
         &mut self,
         removed_groups: &BTreeSet<&str>,
@@ -793,8 +797,8 @@ impl RouteInfoManager {
             .collect()
     }
 
-    /// The brokers that have been silent for longer than their timeout. Each has its connection in
-    /// `closed_connection`.
+    /// Returns an unregistration for each broker that has been silent for longer than its timeout.
+    /// `closed_connection` is set to the broker's connection.
     pub fn expired(&self, now_ms: i64) -> Vec<BrokerUnregistration> {
         self.live_brokers
             .iter()

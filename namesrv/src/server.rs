@@ -1,4 +1,5 @@
-//! A running name server. One process may contain several, on different addresses or ports.
+//! A running name server. One process may run several name servers, on different addresses or
+//! ports.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -105,16 +106,16 @@ impl HealthCheck for NamesrvHealthCheck {
 }
 
 impl NameServer {
-    /// Starts a name server; it listens when this returns. Port 0 takes a free port, see
-    /// [`NameServer::address`].
+    /// Starts a name server, and returns once it is listening. If the configured port is 0, a free
+    /// port is chosen; see [`NameServer::address`].
     pub async fn start(config: NamesrvConfig) -> Result<Self, NamesrvStartError> {
         Self::start_as(config, true, None)
     }
 
-    /// Starts the name server of a single broker that is reached through a port mapping.
+    /// Starts the name server for a single broker that clients reach through a port mapping.
     ///
-    /// `port` is an additional port that serves all requests. In its responses, the broker's
-    /// address is replaced by the one that `published` returns for the client.
+    /// `port` is an additional port that serves all requests. In responses on that port, the
+    /// broker's address is replaced by the address that `published` returns for the client.
     pub async fn start_published(
         config: NamesrvConfig,
         port: u16,
@@ -222,8 +223,8 @@ impl NameServer {
         self.address
     }
 
-    /// The address of the controller's port; `None` without `enableControllerInNamesrv`. With a
-    /// single entry in `controllerDLegerPeers`, port 0 takes a free port.
+    /// The address of the controller's port, or `None` if `enableControllerInNamesrv` is off. If
+    /// `controllerDLegerPeers` has a single entry and its port is 0, a free port is chosen.
     pub fn controller_address(&self) -> Option<SocketAddr> {
         self.controller.as_ref().map(|(address, _)| *address)
     }
@@ -234,8 +235,8 @@ impl NameServer {
     }
 
     /// Returns a function that gives the result of `/livez`, for the container's health check.
-    /// Unlike `/readyz`, it does not wait for a broker to register, because the brokers may be
-    /// started only after this check succeeds.
+    /// Unlike `/readyz`, the function does not require a registered broker, because brokers may not
+    /// be started until this check succeeds.
     pub(crate) fn liveness_probe(&self) -> impl Fn() -> Result<(), HealthProbeFailure> + use<> {
         let health = Arc::clone(&self.health);
         move || health.live()
@@ -265,7 +266,8 @@ impl NameServer {
 struct RouteListener {
     socket: TcpListener,
     audience: ListenerAudience,
-    /// Overrides `tls.server.mode` for plaintext connections.
+    /// If set, decides whether this port rejects plaintext connections, regardless of
+    /// `tls.server.mode`.
     requires_tls: Option<bool>,
 }
 
@@ -279,7 +281,7 @@ fn load_tls(config: &NamesrvConfig) -> Result<Arc<TlsContext>, tls::TlsSetupErro
     TlsContext::for_server(settings)
 }
 
-/// The connection settings that all ports of the name server start from.
+/// Builds the base connection settings for all ports of the name server.
 fn build_server_config(
     config: &NamesrvConfig,
     tls: &Arc<TlsContext>,
@@ -337,7 +339,8 @@ fn bind_additional_listeners(
     Ok(listeners)
 }
 
-/// Binds the controller's port and starts the controller. Returns it with the bound address.
+/// Binds the controller's port and starts the controller. Returns the controller and the bound
+/// address.
 fn start_controller_server(
     mut settings: ControllerSettings,
     ip: IpAddr,
@@ -351,8 +354,8 @@ fn start_controller_server(
     Ok((address, controller))
 }
 
-/// Starts the server for probes and metrics. Returns `None` if the port is 0, or if it is the
-/// default port and cannot be used.
+/// Starts the HTTP server for probes and metrics. Returns `None` if the port is set to 0, or if the
+/// port is left at its default and cannot be used.
 fn start_http(
     address: SocketAddr,
     is_default_port: bool,
@@ -412,7 +415,7 @@ fn spawn_listeners(
     tasks
 }
 
-/// Binds a port. `purpose` is the configuration key that an error names.
+/// Binds a port. `purpose` is the port's configuration key, which is used in error messages.
 fn bind(
     address: SocketAddr,
     purpose: &'static str,

@@ -1,5 +1,5 @@
-//! The state that all connections of a name server share, and the tasks that unregister brokers in
-//! batches and expire silent ones.
+//! The state that all connections of a name server share, and two background tasks. One task
+//! unregisters brokers in batches, and the other expires brokers that have fallen silent.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,20 +27,21 @@ use crate::route_info::{
 /// Time between the start and the first search for silent brokers, as in upstream's
 /// `NamesrvController`.
 const FIRST_SCAN: Duration = Duration::from_secs(5);
-/// A name server is ready after this time even without a registration: perhaps no broker exists
-/// yet.
+/// After this time, a name server reports that it is ready even if no broker has registered,
+/// because the cluster may have no brokers yet.
 const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 
 pub(crate) struct NamesrvState {
     pub(crate) config: ArcSwap<NamesrvConfig>,
-    /// The lock is held for one look-up or one registration, but not while a response is encoded.
+    /// The route table. Its lock is held for one look-up or one registration, but not while a
+    /// response is encoded.
     pub(crate) routes: RwLock<RouteInfoManager>,
     pub(crate) kv: RwLock<KvConfigManager>,
     pub(crate) metrics: NamesrvMetrics,
     pub(crate) tls: Arc<TlsContext>,
     pub(crate) ignored_namespaces: IgnoredNamespaceLog,
     /// The connections through which brokers have registered. They are needed to disconnect expired
-    /// brokers and to notify group members (905).
+    /// brokers, and to notify the members of a broker group (request code 905).
     broker_connections: Mutex<HashMap<ConnectionId, Weak<Connection>>>,
     unregistration_queue: mpsc::Sender<BrokerUnregistration>,
     has_any_broker_registered: AtomicBool,
@@ -79,7 +80,8 @@ impl NamesrvState {
         self.started.elapsed()
     }
 
-    /// Monotonic time, so that a change of the wall clock expires no broker.
+    /// Returns the monotonic time in milliseconds. The wall clock is not used, because a jump of
+    /// that clock could expire brokers.
     pub(crate) fn now_ms(&self) -> i64 {
         i64::try_from(self.uptime().as_millis()).unwrap_or(i64::MAX)
     }
@@ -99,8 +101,8 @@ impl NamesrvState {
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
     ) -> Result<RegisterBrokerResult, RegistrationError> {
-        // Store the connection before the broker's entry, so that every visible entry has its
-        // connection.
+        // Store the connection before the broker is added to the routes, so that the connection of
+        // every broker in the routes can be found.
         self.broker_connections
             .lock()
             .insert(connection.id(), Arc::downgrade(connection));
@@ -220,8 +222,8 @@ impl NamesrvState {
         self.notify_min_broker_id_changed(min_broker_id_notices);
     }
 
-    /// Applies queued unregistrations until `shutdown`. All that are waiting are applied as one
-    /// batch.
+    /// Applies queued unregistrations until `shutdown` is cancelled. All unregistrations that are
+    /// in the queue at one time are applied as one batch.
     pub(crate) async fn run_unregistrations(
         self: Arc<Self>,
         mut queue: mpsc::Receiver<BrokerUnregistration>,

@@ -1,5 +1,5 @@
-//! A name server in a process with a low limit on open files. The limit applies to the whole
-//! process, so this test has a program of its own.
+//! Tests a name server in a process with a low limit on open files. The limit applies to the whole
+//! process, so this test has its own test binary.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -1,5 +1,5 @@
-//! Why a reconcile stopped. The next one runs after a pause, which grows with each failure of the
-//! same object.
+//! The errors that stop a reconcile. The next reconcile runs after a delay, which grows each time
+//! the same object fails.
 
 /// Why a reconcile stopped.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// The reason for a condition, and the label for a metric.
+    /// Returns a short name for the error. It is used as the `reason` of a status condition and as
+    /// the label of a metric.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Api { source, .. } if is_invalid(source) => operator_core::status::OBJECT_INVALID,
@@ -58,7 +59,7 @@ impl Error {
     }
 }
 
-/// Adds to an error what the operator was doing.
+/// Adds context to an error: a description of what the operator was doing.
 pub(crate) trait KubeResultExt<T> {
     fn during(self, action: impl FnOnce() -> String) -> Result<T, Error>;
 }

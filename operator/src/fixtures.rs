@@ -47,7 +47,7 @@ type FakeObjectKey = (String, String, String);
 #[derive(Clone, Default)]
 pub(crate) struct FakeKubeState {
     pub(crate) objects: BTreeMap<FakeObjectKey, Value>,
-    /// The fields that each field manager applied last.
+    /// The fields that the last server-side apply has set in each object.
     applied: BTreeMap<FakeObjectKey, Value>,
     last_number: u64,
     /// A log of the write calls, such as `PATCH services/demo-namesrv`. It does not include Events.
@@ -57,14 +57,14 @@ pub(crate) struct FakeKubeState {
     /// The recorded Events of type `Warning`.
     pub(crate) warnings: Vec<String>,
     calls: usize,
-    /// The number of the write call that fails, and whether it fails before or after it takes
-    /// effect.
+    /// The planned crash: the sequence number of the write call that will fail, and whether the
+    /// call fails before or after it takes effect.
     pub(crate) crash: Option<(usize, CrashPoint)>,
     pub(crate) crashed: bool,
     /// Brokers that the name servers do not list.
     pub(crate) unregistered: BTreeSet<String>,
-    /// The highest number of pods that were missing or not ready at the same time, after all had
-    /// been ready.
+    /// The highest number of pods that were missing or not ready at the same time. Counting begins
+    /// once all pods have been ready.
     pub(crate) worst: usize,
     all_were_there: bool,
     /// The number of pods at the last tick if all of them were ready, and otherwise 0.
@@ -85,13 +85,14 @@ pub(crate) struct FakeKubeState {
     pub(crate) failover: BTreeMap<String, failover::FakeFailoverGroup>,
     /// Whether the controller is unavailable: the name servers run, but have no quorum.
     pub(crate) controller_is_down: bool,
-    /// Groups whose brokers restart together, because failover is turned on or off.
+    /// The broker groups that are turning failover on or off. All brokers of such a group restart
+    /// together.
     changes_mode: BTreeSet<String>,
     /// Descriptions of the invariant violations that have occurred.
     pub(crate) violations: Vec<String>,
     /// The current config values of the running brokers, by pod.
     pub(crate) values: BTreeMap<String, BTreeMap<String, String>>,
-    /// The broker addresses for external clients that each name server knows, by pod.
+    /// For each name server pod, the addresses that it gives to external clients for the brokers.
     pub(crate) announced: BTreeMap<String, BTreeMap<String, String>>,
     /// Whether the storage class forbids volume expansion.
     pub(crate) no_growth: bool,
@@ -103,7 +104,7 @@ pub(crate) struct FakeKubeState {
     pub(crate) evicts_none: Option<String>,
     /// The number of read-only calls so far.
     pub(crate) reads: usize,
-    /// Clusters whose servers let every request time out.
+    /// The clusters in which every request to a server times out.
     pub(crate) unreachable: BTreeSet<String>,
     /// Every past version of each RocketCluster, so that a watch can return a stale one.
     versions: BTreeMap<FakeObjectKey, Vec<Value>>,
@@ -267,7 +268,8 @@ impl FakeKube {
                 if plural == "services" && object["spec"]["clusterIP"] != "None" {
                     object["spec"]["clusterIP"] = Value::Null;
                 }
-                // Volumes are named after the uids of their claims.
+                // The record lists volume names, which contain the uids of their claims and so
+                // differ between runs. Keep only the number of volumes.
                 let annotations = object["metadata"].get_mut("annotations");
                 if let Some(text) = annotations.and_then(|all| all.get_mut(ANNOTATION_RECORD)) {
                     let mut record: Value = serde_json::from_str(text.as_str().unwrap()).unwrap();
@@ -286,7 +288,7 @@ impl FakeKube {
             .collect()
     }
 
-    /// Makes the write call fail that comes `calls` calls from now.
+    /// Schedules a failure of the n-th write call from now, where n is `calls`.
     pub(crate) fn crash_after(&self, calls: usize, when: CrashPoint) {
         let mut state = self.state();
         let at = state.calls + calls;
@@ -492,7 +494,8 @@ impl FakeKube {
         }
 
         state.reads += usize::from(parts.method == Method::GET);
-        // A failed read has the same effect as a crash before the next write.
+        // Only writes are numbered as crash points. A failed read needs no test of its own, because
+        // it has the same effect as a crash before the next write.
         state.calls += usize::from(parts.method != Method::GET);
         let call = state.calls;
         let crash = state
@@ -1068,7 +1071,7 @@ impl FakeKubeState {
             .map(|(_, object)| object)
             .collect();
 
-        // `json!` would copy the items.
+        // Build the JSON text by hand, because `json!` would copy the items.
         let version = self.last_number;
         let items = serde_json::to_string(&items).unwrap();
         let list = format!(
@@ -1120,8 +1123,8 @@ impl FakeKubeState {
     }
 }
 
-/// Merges ports by their number. Ports that others added are kept, and a duplicate name is an
-/// error.
+/// Merges the existing ports in `before` into the ports of `spec`, matching them by port number.
+/// Ports that only `before` has are kept. Fails if two of the merged ports have the same name.
 fn merge_ports(spec: &mut Value, before: &Value) -> Result<(), String> {
     let (Some(ports), Some(before)) = (spec["ports"].as_array().cloned(), before.as_array()) else {
         return Ok(());

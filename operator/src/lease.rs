@@ -1,7 +1,7 @@
-//! Elects one of several replicas with a Lease, by the rule of Kubernetes' client-go: a candidate
-//! takes over a Lease only after it has seen it **unchanged for its full duration, measured with
-//! its own monotonic clock**. The times in the Lease are for people; no decision depends on the
-//! clock of another machine.
+//! Elects one of several replicas with a Lease. The rule is that of Kubernetes' client-go: a
+//! candidate takes over a Lease only after the Lease has stayed **unchanged for its full duration,
+//! measured with the candidate's own monotonic clock**. The timestamps in the Lease are only
+//! informational, so no decision depends on the clock of another machine.
 //!
 //! Losing the Lease does no harm: every write of the operator can be repeated, and brokers and name
 //! servers do not need the operator.
@@ -29,9 +29,10 @@ const RETRY: Duration = Duration::from_secs(2);
 /// What a candidate does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderLeaseAction {
-    /// Take the Lease: it is ours, or free, or has not changed for its duration.
+    /// Take the Lease, because this replica already holds it, it is free, or it has not changed for
+    /// its full duration.
     Take,
-    /// Wait: another replica holds it.
+    /// Wait, because another replica holds the Lease.
     Wait,
 }
 
@@ -89,9 +90,9 @@ impl LeaderElector {
         }
     }
 
-    /// Waits for the Lease, runs `work` while holding it, and then releases it. The token given to
-    /// `work` is cancelled when the Lease is lost or when `shutdown` is cancelled. Returns whether
-    /// the Lease was lost.
+    /// Acquires the Lease, runs `work` while holding the Lease, and then releases the Lease. The
+    /// token given to `work` is cancelled when the Lease is lost or when `shutdown` is cancelled.
+    /// Returns whether the Lease was lost.
     pub async fn lead(
         mut self,
         shutdown: CancellationToken,
@@ -135,14 +136,15 @@ impl LeaderElector {
                 "the Lease could not be renewed: stopping"
             );
             term.cancel();
-            // Wait for `work` to end, but only until another replica may take over. A controller
-            // that is still listing its objects ignores the cancellation.
+            // Wait for `work` to end, but only until another replica may take over. The timeout is
+            // needed because a controller that is still listing its objects ignores the
+            // cancellation.
             let _ = tokio::time::timeout(DURATION - RENEW_DEADLINE, running_work).await;
         }
         is_lost
     }
 
-    /// Keeps renewing the Lease. Returns once that has failed for [`RENEW_DEADLINE`].
+    /// Keeps renewing the Lease. Returns once no renewal has succeeded for [`RENEW_DEADLINE`].
     async fn renew_loop(&mut self) {
         let mut renewed_at = Instant::now();
         while renewed_at.elapsed() < RENEW_DEADLINE {
@@ -166,8 +168,9 @@ impl LeaderElector {
         }
     }
 
-    /// Creates the Lease, or writes this replica into it if it is ours, free or expired. Returns
-    /// false if another replica holds it.
+    /// Creates the Lease if it does not exist. If the Lease is free, expired or already held by
+    /// this replica, records this replica as its holder. Returns false if another replica holds the
+    /// Lease.
     async fn take_or_renew(&mut self) -> kube::Result<bool> {
         let now = MicroTime(Timestamp::now());
         let Some(mut lease) = self.api.get_opt(&self.name).await? else {
@@ -238,8 +241,8 @@ impl LeaderElector {
     }
 }
 
-/// Returns the identity of the replica that leads. To be sure that it is still running, this waits
-/// until it renews the Lease.
+/// Returns the identity of the leading replica. To be sure that the leader is still running, this
+/// function waits until the leader renews the Lease.
 pub async fn leader(client: Client, namespace: &str, name: &str) -> anyhow::Result<String> {
     let api: Api<Lease> = Api::namespaced(client, namespace);
     let started_at = Instant::now();

@@ -20,8 +20,8 @@ struct ReasonMetricLabels {
     reason: String,
 }
 
-/// The labels of a RocketCluster's condition. Their names avoid those that Prometheus attaches to
-/// the operator's own pod.
+/// The labels of the metric for a RocketCluster's condition. The label names are chosen not to
+/// collide with the labels that Prometheus adds to describe the operator's own pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ConditionMetricLabels {
     cluster_namespace: String,
@@ -29,8 +29,8 @@ struct ConditionMetricLabels {
     condition: &'static str,
 }
 
-/// The conditions that are exported as metrics. The other conditions carry the same information, in
-/// the form that other tools expect.
+/// The conditions that are exported as metrics. The remaining conditions are not exported, because
+/// they only repeat the same information in the form that other tools expect.
 const CONDITIONS: [&str; 7] = [
     READY,
     AVAILABLE,
@@ -152,7 +152,7 @@ impl OperatorMetrics {
     pub(crate) fn set_leader(&self, is_leader: bool) {
         self.leader.set(i64::from(is_leader));
         if !is_leader {
-            // The next leader reports the clusters.
+            // Stop exporting the clusters' conditions, because the next leader exports them.
             self.conditions.clear();
         }
     }
@@ -162,8 +162,8 @@ impl OperatorMetrics {
         for (labels, condition) in condition_labels(namespace, name) {
             let current = conditions.iter().find(|c| c.type_ == condition);
             match current.map(|c| c.status.as_str()) {
-                // Availability is unknown, so remove its series. A 0 would report an outage that
-                // nobody has observed.
+                // It is unknown whether the cluster is available, so remove the time series for
+                // this condition. A value of 0 would report an outage that nobody has observed.
                 Some("Unknown") if condition == AVAILABLE => drop(self.conditions.remove(&labels)),
                 status => {
                     let value = i64::from(status == Some("True"));

@@ -28,11 +28,13 @@ use crate::lease::{self, LeaderElector};
 use crate::metrics::OperatorMetrics;
 use crate::traces::TracerGuard;
 
-/// How often free memory is returned to the operating system. Each time takes a few milliseconds.
+/// How often free memory is returned to the operating system. Returning it takes a few
+/// milliseconds.
 const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Read timeout of requests to the API server. Without it, a request to a server whose node is lost
-/// would block its reconcile forever. It is longer than a watch, which the server ends after 290 s.
+/// The read timeout of requests to the API server. Without a timeout, a request to an API server
+/// whose node is lost would block its reconcile forever. The timeout must be longer than a watch,
+/// which the API server ends after 290 s.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs the operator until it receives SIGTERM or SIGINT.
@@ -74,7 +76,8 @@ fn init_tracing(log_format: LogFormat) -> Option<TracerGuard> {
     tracer
 }
 
-/// Spawns a task that cancels `shutdown` on SIGTERM or SIGINT, and ends once it is cancelled.
+/// Spawns a task that cancels `shutdown` on SIGTERM or SIGINT. The task ends once `shutdown` is
+/// cancelled.
 fn spawn_signal_handler(shutdown: CancellationToken) -> std::io::Result<JoinHandle<()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -180,7 +183,8 @@ fn client_with_read_timeout(mut config: Config) -> kube::Result<Client> {
 }
 
 /// Periodically returns free memory to the operating system. After hundreds of clusters were
-/// changed at once, most of the process's memory is free, but glibc would keep it.
+/// changed at once, most of the process's memory is free, but glibc does not release that memory by
+/// itself.
 async fn trim_memory() {
     let mut tick = tokio::time::interval(MEMORY_TRIM_INTERVAL);
     loop {
@@ -194,7 +198,8 @@ async fn trim_memory() {
     }
 }
 
-/// Checks an installation: the CRDs are served, and a replica is the leader.
+/// Checks an installation of the operator: the API server must serve the CRDs, and one operator
+/// replica must be the leader.
 pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
     runtime.block_on(async {
@@ -207,7 +212,7 @@ pub fn check_installation(args: OperatorRunArgs) -> anyhow::Result<()> {
 }
 
 /// Checks that every CRD is installed and that the operator may list its objects. Without this
-/// check at startup, either mistake would show only as watches that fail repeatedly.
+/// check at startup, a missing CRD or permission would show only as watches that fail repeatedly.
 async fn check_crds(client: &Client, args: &OperatorRunArgs) -> anyhow::Result<()> {
     check_crd_served::<RocketCluster>(client, args).await?;
     check_crd_served::<RocketTopic>(client, args).await?;
@@ -240,7 +245,7 @@ impl remoting::http::HealthCheck for OperatorHealth {
         Ok(())
     }
 
-    // A replica that is waiting for the Lease is ready too.
+    // A replica also counts as ready while it waits for the leader Lease.
     fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()
     }

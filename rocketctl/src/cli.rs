@@ -215,8 +215,8 @@ fn run_rocketctl(args: &[OsString]) -> ExitCode {
     let code = run_arguments(args);
 
     // `health` uses the exit codes 1 and 2 to describe the cluster, and exits with them directly. A
-    // failure that arrives here is one of the command itself, so it needs a different code. Parse
-    // leniently, because the failure may be a usage error.
+    // failure that reaches this point means that the command itself has failed, so it needs a
+    // different exit code. Parse the arguments leniently, because the failure may be a usage error.
     let lenient_parser = Cli::command().ignore_errors(true);
     let is_health = |matches: ArgMatches| matches.subcommand_name() == Some("health");
     if code != ExitCode::SUCCESS
@@ -239,8 +239,9 @@ fn run_arguments(args: &[OsString]) -> ExitCode {
     let global = cli.global.clone();
     let needs_brokers = cli.command.needs_registered_brokers();
 
-    // If no broker is registered, report that instead of the error that it caused. Skip this check
-    // if a server did not answer, because that error is already the real cause.
+    // If the command fails while no broker is registered, report the missing brokers as the cause.
+    // Skip this check if the command failed because a server did not answer, since that is already
+    // the real cause.
     let result = run(cli).map_err(|error| {
         let is_unanswered = error
             .chain()
@@ -373,9 +374,9 @@ fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
         exit_on_stop_signal()?;
     }
 
-    // Backups do not connect to a RocketMQ server, so they need no credentials. Reading them would
-    // fail in the sidecar, which has a secret key (to verify the operator's requests) but no access
-    // key.
+    // Backup commands do not connect to a RocketMQ server, so they need no credentials. Reading the
+    // credentials would even fail in the backup sidecar, which has a secret key (to verify the
+    // operator's requests) but no access key.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
         connect_as(CliCredentialSources {
             prefers_local_credentials: matches!(cli.command, Command::Up(_) | Command::Status(_)),
@@ -383,8 +384,8 @@ fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
         });
     }
 
-    // `consume` and `logs` exist only for their output and may run forever, so they must end when
-    // their reader does.
+    // `consume` and `logs` exist only for their output and may run forever, so they must exit when
+    // their output pipe is closed. All other commands keep running.
     if !matches!(cli.command, Command::Consume(_) | Command::Logs(_)) {
         output::outlive_reader();
     }

@@ -20,8 +20,8 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 pub(crate) struct CliCredentialSources {
     /// The settings from options, environment variables and files.
     pub(crate) user_supplied_config: ClientConfig,
-    /// The directory of the local clusters. Their credentials and certificates are found
-    /// automatically.
+    /// The directory that holds the local clusters. The credentials and certificates of these
+    /// clusters are found automatically.
     pub(crate) local_clusters: Option<LocalClustersRootDir>,
     /// Whether a local cluster's credentials override `user_supplied_config`. This is set for
     /// commands that manage local clusters.
@@ -30,7 +30,7 @@ pub(crate) struct CliCredentialSources {
 
 static CREDENTIAL_SOURCES: Mutex<Option<CliCredentialSources>> = Mutex::new(None);
 
-/// Sets how [`client`] connects.
+/// Sets the sources from which [`client`] takes its credentials and TLS settings.
 pub(crate) fn connect_as(sources: CliCredentialSources) {
     *CREDENTIAL_SOURCES.lock() = Some(sources);
 }

@@ -8,7 +8,7 @@ use clap::Args;
 /// What a command is about to do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageLoss {
-    /// The messages stay stored, but consumers skip them. This is easily done by mistake, so a
+    /// The messages stay stored, but consumers skip them. It is easy to cause this by mistake, so a
     /// script must pass `--yes`.
     Hidden,
     /// The messages are deleted, which is the purpose of the command. A script needs no `--yes`.
@@ -33,8 +33,8 @@ impl ConfirmArgs {
         self.confirm(MessageLoss::Deleted, "Acknowledged messages may be lost")
     }
 
-    /// Asks the user to confirm `effect`, a sentence without its period, and fails unless the
-    /// command may proceed. Call this before the first change.
+    /// Asks the user to confirm `effect`, and fails unless the command may proceed. `effect` is a
+    /// sentence without its final period. Call this before the command changes anything.
     pub(crate) fn confirm(&self, loss: MessageLoss, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());
@@ -42,7 +42,8 @@ impl ConfirmArgs {
 
         let input = std::io::stdin();
 
-        // A script cannot be asked. It may delete messages, but needs `--yes` to hide them.
+        // Without a terminal, the caller is a script and cannot answer a prompt. A script may
+        // delete messages, but needs `--yes` to make consumers skip messages.
         if !input.is_terminal() {
             ensure!(
                 loss == MessageLoss::Deleted,

@@ -1,4 +1,4 @@
-//! The command `console`, and the console of `rocketctl up --console`.
+//! Runs the web console, for the commands `rocketctl console` and `rocketctl up --console`.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,8 +11,8 @@ use clap::Args;
 use remoting::{ClientConfig, RemotingClient, listen};
 use tokio_util::sync::CancellationToken;
 
-/// Short timeouts keep pages responsive: a server that does not respond in time is shown as
-/// unknown.
+/// The timeout for connecting to a server. It is short to keep pages responsive. If a server does
+/// not respond in time, the console shows its state as unknown.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -62,8 +62,8 @@ pub(crate) fn default_address() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, console::DEFAULT_PORT).into()
 }
 
-/// A console whose port is already bound, so that a port conflict is reported before anything else
-/// starts.
+/// A console server that has bound its port but does not serve yet. The port is bound early, so
+/// that a port conflict is reported before anything else starts.
 pub(crate) struct ConsoleServer {
     listener: listen::UnregisteredTcpListener,
     address: SocketAddr,

@@ -66,7 +66,8 @@ const OLD_GROUP: &str = "rocketmq.apache.org/";
 /// Upstream's default of `brokerClusterName`.
 const DEFAULT_CLUSTER_NAME: &str = "DefaultCluster";
 
-/// The objects of one of the kinds that apache/rocketmq-operator defines.
+/// Returns the objects of the given `kind`, which is one of the kinds that apache/rocketmq-operator
+/// defines.
 fn old_operator_objects<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
     let has_kind = |object: &&Value| {
         let api_version = object["apiVersion"].as_str().unwrap_or_default();
@@ -148,7 +149,8 @@ enum MasterElectionBackend {
     Controller,
 }
 
-/// Keys of controller mode that `spec.mode` and `spec.broker.failover` replace.
+/// The `broker.conf` keys of Apache's controller mode. In a RocketCluster, `spec.mode` and
+/// `spec.broker.failover` replace them.
 const CONTROLLER_KEYS: [&str; 6] = [
     "enableControllerMode",
     "controllerAddr",
@@ -241,8 +243,8 @@ impl LegacyCluster<'_> {
         (config, is_sync == Some(true))
     }
 
-    /// Removes the authentication and TLS keys, which `spec.security` replaces, and warns about
-    /// those that were in use.
+    /// Removes the authentication and TLS keys from `config`, because `spec.security` replaces
+    /// them. Adds a warning about the keys that were in use.
     fn remove_security_keys(&mut self, config: &mut Map<String, Value>) {
         let is_security = |key: &str| {
             AUTHENTICATION_KEYS
@@ -362,7 +364,8 @@ const POD_FIELDS: [(&str, &str); 7] = [
     ("podAnnotations", "annotations"),
 ];
 
-/// Copies those of the [`POD_FIELDS`] that are set and not empty in `old`, under their new names.
+/// Returns the [`POD_FIELDS`] of `old` under their new names. Fields that are unset or empty are
+/// left out.
 fn pod_settings(old: &Value) -> Map<String, Value> {
     POD_FIELDS
         .into_iter()
@@ -679,7 +682,8 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     Some(old.into_converted(new_spec))
 }
 
-/// Removes the keys from `spec.broker.config` that are now fields of the spec.
+/// Removes the keys with the cluster's and the brokers' names from `spec.broker.config`, because
+/// the spec has its own fields for these names.
 fn remove_name_keys(spec: &mut Map<String, Value>) {
     if let Some(config) = spec["broker"]["config"].as_object_mut() {
         config.retain(|key, _| !["brokerName", "brokerClusterName"].contains(&key.as_str()));

@@ -32,10 +32,11 @@ pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
 const ACCESS_KEY: &str = "ROCKETMQ_ACCESS_KEY";
 const SECRET_KEY: &str = "ROCKETMQ_SECRET_KEY";
 
-/// Builds credentials from the two environment variables, or returns `None` if neither is set.
+/// Builds credentials from the values of `ROCKETMQ_ACCESS_KEY` and `ROCKETMQ_SECRET_KEY`. Returns
+/// `None` if neither is set.
 ///
-/// Setting only one is an error. If it were ignored, this program could fall back to signing as the
-/// super user of a local cluster.
+/// Setting only one of the variables is an error. If that variable were ignored instead, this
+/// program could fall back to signing as the super user of a local cluster.
 fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Option<Credentials>> {
     for (name, value) in [(ACCESS_KEY, &access_key), (SECRET_KEY, &secret_key)] {
         if value.as_ref().is_some_and(String::is_empty) {

@@ -70,7 +70,8 @@ pub(crate) struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    /// The local cluster that a command acts on: the command's own argument, or else `--local`.
+    /// Returns the name of the local cluster that a command acts on. The command's own `argument`
+    /// takes precedence over `--local`.
     pub(crate) fn local_cluster(&self, argument: Option<String>) -> Option<String> {
         argument.or_else(|| self.local.clone())
     }
@@ -142,8 +143,9 @@ impl GlobalArgs {
         let options = self.tls_options()?;
         let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
 
-        // Only the client's setting matters. The file may be shared with a server and enforce TLS
-        // for that server, which does not turn on TLS for this client.
+        // Only `connects_with_tls` decides whether this client uses TLS. The settings file may be
+        // shared with a server and require TLS for that server, but that does not turn on TLS for
+        // this client.
         if !settings.connects_with_tls {
             return Ok(None);
         }
@@ -159,8 +161,9 @@ impl GlobalArgs {
         LocalClustersRootDir::new(self.data_dir.clone())
     }
 
-    /// The name server addresses: from `-n` or `NAMESRV_ADDR`, else the name server in this
-    /// container, else the name servers of the running local cluster.
+    /// Returns the name server addresses. `-n` or `NAMESRV_ADDR` takes precedence. The next choice
+    /// is the name server in this container, and the last choice is the name servers of the running
+    /// local cluster.
     pub(crate) fn name_servers(&self) -> anyhow::Result<String> {
         match self.namesrv.clone().or_else(container::health::name_server) {
             Some(addresses) => Ok(addresses),

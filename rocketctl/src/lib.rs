@@ -1,6 +1,6 @@
-//! `rocketctl`, a single executable that contains the local cluster runner (`up`, `down`, `status`,
-//! `logs`), mqadmin's commands, a small producer and consumer, a load generator, and the servers.
-//! The executable's name or its first argument selects a server.
+//! `rocketctl` is a single executable. It contains the local cluster runner (`up`, `down`,
+//! `status`, `logs`), mqadmin's commands, a small producer and consumer, a load generator, and the
+//! servers. A server is selected by the executable's name or by the first argument.
 //!
 //! The main modules are:
 //!

@@ -263,10 +263,10 @@ struct CliProducer<'a> {
     admin: AdminClient,
     args: &'a SendArgs,
     queues_with_master_address: Vec<(MessageQueue, String)>,
-    /// The queue selected by `--message-group` or `--lite-topic`. It is kept when the route
-    /// changes, to preserve the order of the messages.
+    /// The queue that `--message-group` or `--lite-topic` has selected. The producer keeps using
+    /// this queue when the route changes, to preserve the order of the messages.
     pinned_queue: Option<MessageQueue>,
-    /// Index of the first message's queue, modulo the number of queues.
+    /// The index of the queue that gets the first message. It is taken modulo the number of queues.
     first_queue_index: usize,
     extra_properties: BTreeMap<String, String>,
     sent_count: u64,
@@ -447,8 +447,8 @@ impl CliProducer<'_> {
 
 /// The queues to try for a message, one for each attempt.
 ///
-/// Beginning at index `start`, the first queue of each master is chosen, so that a retry goes to
-/// another master. The other queues follow only if there are fewer masters than attempts.
+/// The search begins at index `start` and picks one queue of each master, so that a retry goes to
+/// another master. Further queues are added only if there are fewer masters than attempts.
 fn failover_queues(
     queues: &[(MessageQueue, String)],
     start: usize,
@@ -507,7 +507,8 @@ struct CliConsumer {
     admin: AdminClient,
     topic: String,
     group: String,
-    /// Whether the user gave a group. Only such a group has stored offsets and other members.
+    /// Whether the user named a consumer group. Only a named group has stored offsets and can have
+    /// other members.
     has_explicit_group: bool,
     client_id: String,
     /// The subscription that is sent to brokers: `*`, or tags written as `a || b`.
@@ -624,7 +625,8 @@ struct QueueReaders {
     tasks: BTreeMap<MessageQueue, (String, JoinHandle<()>)>,
     /// The queues that have been read to their end at least once.
     ended: BTreeSet<MessageQueue>,
-    /// The queues that failed or left the route, and were not read to their end afterwards.
+    /// The queues that could not be read or were removed from the route, and have not been read to
+    /// their end since.
     failed: BTreeSet<MessageQueue>,
 }
 
@@ -764,7 +766,7 @@ async fn print_messages(
 /// Tells the user why the consumer has no queue to read yet.
 async fn explain_wait(admin: &AdminClient, error: &anyhow::Error) {
     match admin.cluster_info().await {
-        // Without any broker, every topic appears to be missing, so name the real cause.
+        // If no broker is registered, every topic appears to be missing, so report the real cause.
         Ok(cluster_info) if cluster_info.broker_addr_table.is_empty() => {
             eprintln!("waiting: no broker is registered");
         }
@@ -772,7 +774,7 @@ async fn explain_wait(admin: &AdminClient, error: &anyhow::Error) {
     }
 }
 
-/// Whether a broker has denied the user permission. Retrying would not help.
+/// Whether a broker has denied the user's request for lack of permission. Retrying would not help.
 fn is_forbidden(error: &anyhow::Error) -> bool {
     let refusal = error.downcast_ref::<AdminError>();
     refusal.and_then(AdminError::code) == Some(response_code::NO_PERMISSION)

@@ -10,8 +10,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// `println!` for results. If the reader has closed the output, as `head` does, the program ends
-/// without an error, unless [`outlive_reader`] was called.
+/// Like `println!`, for printing a command's results. If the reader has closed the output, as
+/// `head` does, the program ends without an error, unless [`outlive_reader`] was called.
 macro_rules! say {
     () => { $crate::output::write_out(format_args!("\n")) };
     ($($arg:tt)*) => { $crate::output::write_out(format_args!("{}\n", format_args!($($arg)*))) };
@@ -28,14 +28,15 @@ macro_rules! tell {
 
 static OUTLIVES_READER: AtomicBool = AtomicBool::new(false);
 
-/// Keeps the program running from now on if its output is closed. A command then finishes its work,
-/// and its exit code says whether the work succeeded.
+/// After this call, the program no longer exits when its output is closed. A command then finishes
+/// its work, and its exit code says whether the work succeeded.
 pub(crate) fn outlive_reader() {
     OUTLIVES_READER.store(true, Ordering::Relaxed);
 }
 
-/// Writes to standard output. If the reader has closed it, the program exits with 0, unless
-/// [`outlive_reader`] was called. After any other error it exits with 1.
+/// Writes to standard output. If the reader has closed the output, the program exits with code 0,
+/// unless [`outlive_reader`] was called. After any other write error, the program exits with code
+/// 1.
 pub(crate) fn write_out(text: fmt::Arguments<'_>) {
     let Err(e) = std::io::stdout().write_fmt(text) else {
         return;

@@ -44,7 +44,7 @@ impl MulticallProgram {
 
     /// Selects the program by the name of the executable, or else by the first argument. Returns
     /// the program and its arguments, which begin with the name that selected it. Returns `None` if
-    /// neither names such a program.
+    /// neither the executable's name nor the first argument is the name of a program.
     pub(crate) fn pick(args: &[OsString]) -> Option<(Self, &[OsString])> {
         let named_program = args
             .first()

@@ -2,13 +2,13 @@
 //! container in an application's tests.
 //!
 //! With a port mapping, the process does not know at which address clients reach it. gRPC clients
-//! include that address in their requests. Remoting clients do not, but a test first waits for the
-//! container with an HTTP readiness request. So the broker's port serves that request, and
-//! [`AdvertisedAddresses`] remembers its `Host` header. The name server then puts the remembered
-//! address into the routes for that client.
+//! include that address in their requests, but remoting clients do not. However, a test first waits
+//! for the container by sending an HTTP readiness request. The broker's port serves that request,
+//! and [`AdvertisedAddresses`] remembers the request's `Host` header. The name server then puts the
+//! remembered address into the routes for that client.
 //!
-//! The broker and the console use a second port of the name server, whose routes contain the
-//! broker's own address.
+//! The broker and the console connect to a second port of the name server. The routes that are
+//! served on that port contain the broker's own address.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -34,12 +34,12 @@ use crate::console::ConsoleServer;
 const READY_LINE: &str = "RocketCluster is ready";
 /// The size of a CommitLog file. It is small because files are preallocated and tests store little.
 const LOG_FILE_BYTES: i64 = 64 * 1024 * 1024;
-/// The maximum number of client hosts whose broker address is remembered. A further host evicts the
-/// oldest entry.
+/// The maximum number of client hosts for which a broker address is remembered. When the limit is
+/// reached, a new host evicts the oldest entry.
 const MAX_CLIENT_HOSTS: usize = 256;
 /// The timeout of the broker's first registration, and of each request that creates a topic or a
-/// group. It is generous because these requests wait for the disk, although they stay within this
-/// process.
+/// group. These requests do not leave the process, but they wait for the disk, so the timeout is
+/// generous.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGE_TYPE: &str = "message.type";
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -117,7 +117,7 @@ fn parse_endpoint(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-/// Where the remoting clients of each host reach the broker.
+/// The broker addresses that are advertised to remoting clients, for each client host.
 #[derive(Debug, Default)]
 struct AdvertisedAddresses {
     /// The address given with `--advertise`.
@@ -125,8 +125,9 @@ struct AdvertisedAddresses {
     /// Whether clients must authenticate. If so, the addresses in readiness requests are ignored,
     /// because those requests are not signed.
     has_access_control: bool,
-    /// The address that each host used in its latest readiness request, oldest first. Because the
-    /// addresses are kept per host, a host can misdirect only its own clients.
+    /// The broker address that each client host used in its latest readiness request, oldest entry
+    /// first. The addresses are kept per host, so a wrong address affects only the clients on the
+    /// host that sent it.
     address_by_client_ip: Mutex<VecDeque<(IpAddr, String)>>,
     is_ready: AtomicBool,
 }
@@ -275,8 +276,9 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     result
 }
 
-/// Starts the name server with two ports. Clients use `--namesrv-port`, whose routes contain the
-/// broker address from `addresses`. The broker and the console use a port that the system chooses.
+/// Starts the name server with two ports. Clients use `--namesrv-port`, where routes contain the
+/// broker address from `addresses`. The broker and the console use a second port, which the
+/// operating system chooses.
 async fn start_name_server(
     args: &StandaloneArgs,
     broker: &BrokerSettings,
@@ -295,7 +297,8 @@ async fn start_name_server(
     };
 
     let published_address = Arc::new(move |client: IpAddr| addresses.broker_address(client));
-    // Format the error instead of chaining it, because its message already contains its cause.
+    // Format the error instead of chaining it, because the error's message already includes the
+    // cause.
     NameServer::start_published(config, args.namesrv_port, published_address)
         .await
         .map_err(|error| anyhow!("the name server cannot start: {error}"))
@@ -360,8 +363,9 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
     Ok(())
 }
 
-/// Builds the request body for a `--group` option: the broker's current settings of the group, or
-/// the defaults for a new group, with the `requested` settings added.
+/// Builds the request body for a `--group` option. The body starts from the group's current
+/// settings on the broker, or from the defaults if the group is new. The `requested` settings are
+/// applied on top.
 fn group_update(broker: &Broker, requested: &SubscriptionGroupConfig) -> SubscriptionGroupConfig {
     let name = &requested.group_name;
     let mut group = match broker.state.metadata.groups.find(name) {

@@ -116,8 +116,8 @@ struct StoppedJavaDLedgerBroker {
     peer_ids: BTreeSet<String>,
 }
 
-/// Reads a broker's configuration file without validating its keys, because it may have values that
-/// only the Java broker supports.
+/// Reads a broker's configuration file without validating its keys, because the file may have
+/// values that only the Java broker supports.
 fn read_properties(file: &Path) -> Result<Properties> {
     let file_name = || file.display().to_string();
     let bytes = std::fs::read(file).with_context(file_name)?;

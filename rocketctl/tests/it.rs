@@ -40,8 +40,8 @@ use serde_json::Value;
 /// do not know each other's port ranges.
 static SINGLE_ADDRESS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
-/// Returns the spec of a dledger cluster with these additional fields. Its election timeout is
-/// long, so it suits only tests in which no member hangs.
+/// Returns the spec of a dledger cluster with the additional `fields`. The cluster's election
+/// timeout is long, so the spec suits only tests in which no member hangs.
 fn dledger(fields: &str, members: u32) -> String {
     let config = format!("{{electionTimeoutMs: {LONG_ELECTION_TIMEOUT_MS}}}");
     format!(
@@ -51,8 +51,8 @@ fn dledger(fields: &str, members: u32) -> String {
 
 struct LocalClusterFixture {
     directory: tempfile::TempDir,
-    /// A process that runs `rocketctl down` when its standard input closes, which also happens when
-    /// the test is interrupted.
+    /// A process that runs `rocketctl down` when its standard input closes. The input also closes
+    /// when the test is interrupted, so no cluster is left running.
     watchdog: Child,
 }
 
@@ -343,8 +343,9 @@ fn cluster_survives_crashes_changes_and_restarts() {
     );
 }
 
-/// Checks that a broker group is closed to producers before it is removed, and can be reopened. The
-/// last of three groups gets a topic that the others lack.
+/// Checks that a broker group is closed to producers before it is removed, and that a closed group
+/// can be reopened. The test uses three groups, and gives the last one a topic that the others
+/// lack.
 fn check_group_is_closed_before_removal_and_can_be_reopened(f: &LocalClusterFixture) {
     let last = f.pod("demo-broker-2-0")["address"].clone();
     let last = last.as_str().unwrap();
@@ -502,8 +503,9 @@ fn consumers_of_a_group_share_their_offsets() {
     );
 }
 
-/// Runs one command of each family. `cargo test --workspace --test clients mqadmin-ours` compares
-/// the complete output with that of Apache's tool.
+/// Runs one command of each family of `mqadmin` commands. A separate test,
+/// `cargo test --workspace --test clients mqadmin-ours`, compares the complete output with that of
+/// Apache's tool.
 #[test]
 fn commands_of_mqadmin_work_on_a_local_cluster() {
     let f = LocalClusterFixture::new();
@@ -620,8 +622,8 @@ fn users_and_certificates_come_from_the_same_file() {
         assert_eq!(mode & 0o777, 0o600, "{path}");
     }
 
-    // Commands for the local cluster need no credential options, even if they name its servers
-    // explicitly.
+    // Commands for the local cluster need no credential options, even if a command gives the
+    // addresses of the cluster's servers explicitly.
     f.ok(&["send", "-t", "invoices", "-m", "after"]);
     assert_eq!(f.bodies("invoices"), ["after", "before"]);
     let leader = eventually_blocking("a leader", || {
@@ -631,7 +633,8 @@ fn users_and_certificates_come_from_the_same_file() {
     let config = f.ok(&["mqadmin", "getBrokerConfig", "-b", address]);
     assert!(config.contains("authenticationEnabled"), "{config}");
 
-    // Other clients need a user, and have the permissions that the file grants.
+    // Other clients must authenticate as a user, and have the permissions that the manifest grants
+    // to that user.
     let send = |user: &str, password: &str, topic: &str| {
         let mut command = f.command(&["send", "-t", topic, "-m", "x"]);
         command
@@ -677,7 +680,7 @@ fn users_and_certificates_come_from_the_same_file() {
     ];
     f.fails(1, &list);
 
-    // The next start keeps the passwords, and deletes a user who is no longer in the file.
+    // The next start keeps the passwords, and deletes a user who is no longer in the manifest.
     f.ok(&["down"]);
     f.up(&f.file(spec), &[]);
     assert_eq!(secret("demo-rocketmq-admin/password"), admin);
@@ -802,7 +805,7 @@ fn master_slave_cluster_supports_rolling_restarts_mode_changes_and_reads_from_th
         table.contains("slave") && table.contains("0 B")
     });
 
-    // After a change of the mode only the masters restart, because slaves work the same way in both
+    // When the mode changes, only the masters restart, because slaves work the same way in both
     // modes.
     let slaves = |f: &LocalClusterFixture| -> Vec<Value> {
         ["demo-broker-0-1", "demo-broker-1-1"]
@@ -825,7 +828,7 @@ fn master_slave_cluster_supports_rolling_restarts_mode_changes_and_reads_from_th
         "a sync master answers when its slave has it"
     );
 
-    // Every pod gets the changed file, a slave before its master.
+    // This change affects every pod. Each slave is restarted before its master.
     f.up(&f.file(&spec("2m-2s-sync", "SYNC_FLUSH")), &[]);
     let since = |name: &str| f.pod(name)["since"].as_i64().unwrap();
     for group in 0..2 {
@@ -876,8 +879,8 @@ fn dledger_group_restarts_its_leader_last_and_survives_its_crash() {
         );
     }
 
-    // The leader is killed. Another member with all messages is elected, before or after the killed
-    // one is back.
+    // Kill the leader. Another member that has all messages is elected, either before or after the
+    // killed member is back.
     let mut led = None;
     eventually_blocking("a leader", || {
         led = leader(&f);
@@ -999,8 +1002,8 @@ fn dledger_group_scales_out_and_in_when_its_manifest_is_edited() {
         assert_eq!(now[..3], three, "nobody was restarted");
     }
 
-    // Two of five members may fail. The three others include new members, and members that returned
-    // with their old data.
+    // A group of five members survives the failure of two. The three survivors include newly added
+    // members, and members that have rejoined with their old data.
     for (_, pid) in &three[1..] {
         let pid = i32::try_from(pid.as_i64().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
@@ -1107,8 +1110,9 @@ fn broken_pipe_on_stdout_is_not_an_error() {
     );
 }
 
-/// The files have the keys of `conf/controller/cluster-3n-independent` in Apache's distribution.
-/// They name neither a `listenPort` nor a directory.
+/// The controllers' configuration files have the same keys as
+/// `conf/controller/cluster-3n-independent` in Apache's distribution. The files set neither a
+/// `listenPort` nor a directory.
 #[tokio::test]
 async fn three_controllers_without_name_servers_elect_a_leader() {
     struct Controller(std::process::Child);

@@ -57,7 +57,7 @@ impl Drop for Project {
     }
 }
 
-/// Returns the command that runs `rocketctl` in a new container on this network.
+/// Returns a command that runs `rocketctl` in a new container on the container network `network`.
 fn client(network: &str, name_servers: &str, line: &str) -> Command {
     let name = unique_name();
     let image = image("rocketctl");
@@ -119,8 +119,8 @@ fn the_example_runs_as_its_comment_says() {
     project.down();
 }
 
-/// Replaces each `image:` in a Compose file with our image for the start script that the service
-/// runs.
+/// Replaces each `image:` in a Compose file with one of our images. The start script that a service
+/// runs determines which image it gets.
 fn with_our_images(file: &str) -> String {
     let mut parts = file.split("apache/rocketmq:5.3.1");
     let head = parts.next().unwrap().to_owned();
@@ -147,8 +147,8 @@ fn a_file_for_apaches_image_keeps_its_messages_with_only_the_images_changed() {
     let rocketctl = |line: &str| client(&network, "namesrv1:9876", line);
     let up = || {
         run(&mut project.compose("up --detach --wait"));
-        // A broker is healthy once it has registered with one name server, so wait until both list
-        // all brokers.
+        // A broker counts as healthy once it has registered with one name server, so also wait
+        // until both name servers list all brokers.
         eventually_blocking("two masters and two slaves", || {
             let brokers = attempt(&mut rocketctl("cluster list"))?;
             let is_complete = brokers.matches(":10911").count() == 4;
@@ -163,8 +163,9 @@ fn a_file_for_apaches_image_keeps_its_messages_with_only_the_images_changed() {
     )));
     assert_contains(&sent, "broker-a");
     assert_contains(&sent, "broker-b");
-    // Check that no store is in a container's own layer. The messages alone would not show this,
-    // because a broker that has lost its store gets them back from its peer.
+    // Check that no store is in a container's own writable layer. Checking the messages would not
+    // reveal such a store, because a broker that has lost its store gets the messages back from its
+    // peer.
     for container in project.containers() {
         let changes = own_layer(&container);
         assert!(!changes.contains("commitlog"), "{changes}");

@@ -1,4 +1,4 @@
-//! Runs commands and containers. Arguments are split at white space.
+//! Runs commands and containers. Arguments are passed as one string, which is split at white space.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,7 +11,7 @@ pub(crate) fn setting(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set: use tests/containers/run.sh"))
 }
 
-/// The repository of this run's images.
+/// Returns the image repository that holds the images of this test run.
 pub(crate) fn repository() -> String {
     format!("{}/rocketcluster", setting("TEST_PREFIX"))
 }
@@ -20,15 +20,16 @@ pub(crate) fn image(program: &str) -> String {
     format!("{}/{program}:dev", repository())
 }
 
-/// A name for a container, a volume, a network or a project, which `run.sh` removes.
+/// Returns a unique name for a container, a volume, a network or a project. The name has a prefix
+/// by which `run.sh` finds and removes these resources.
 pub(crate) fn unique_name() -> String {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     format!("{}-{number}", setting("TEST_PREFIX"))
 }
 
-/// Runs a command. Returns its standard output if it succeeds, and all its output as the error if
-/// it fails.
+/// Runs a command. If the command succeeds, returns its standard output. If it fails, returns all
+/// of its output as the error.
 pub(crate) fn attempt(command: &mut Command) -> Result<String, String> {
     let output = command.output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
@@ -108,7 +109,7 @@ impl Container {
         self.inspect(".State.Running") == "true"
     }
 
-    /// Waits until the engine's health check has succeeded.
+    /// Waits until the container engine reports the container as healthy.
     pub(crate) fn await_healthy(&self) {
         eventually_blocking("a healthy container", || {
             assert!(self.is_running(), "it has ended");
@@ -124,8 +125,8 @@ impl Container {
         self.inspect(".State.ExitCode").parse().unwrap()
     }
 
-    /// Sends the stop signal as `docker stop` does, but without its time limit, and returns the
-    /// exit code.
+    /// Sends the stop signal as `docker stop` does, but does not kill the container after a time
+    /// limit. Returns the container's exit code.
     pub(crate) fn stop(&self) -> i32 {
         self.signal("TERM");
         self.await_exit()
@@ -139,7 +140,7 @@ impl Container {
         docker(&format!("exec {} {line}", self.name))
     }
 
-    /// The host's address for a published port.
+    /// Returns the address on the host at which the container's `port` is published.
     pub(crate) fn published(&self, port: u16) -> String {
         let mappings = run(&mut docker(&format!("port {} {port}", self.name)));
         let (_, port) = mappings.lines().next().unwrap().rsplit_once(':').unwrap();
@@ -156,7 +157,7 @@ impl Drop for Container {
     }
 }
 
-/// The paths that a container has added to its own layer or changed there.
+/// Lists the paths that a container has added or changed in its own writable layer.
 pub(crate) fn own_layer(container: &str) -> String {
     run(&mut docker(&format!("diff {container}")))
 }

@@ -1,5 +1,5 @@
-//! Tests of what the images declare, both when Docker builds them and in the archives of
-//! `deploy/images.sh`.
+//! Tests the metadata that the container images declare. They cover both the images that Docker
+//! builds and the image archives that `deploy/images.sh` writes.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! The images in a Docker engine. `run.sh` builds them and starts this program.
+//! Tests the container images in a Docker engine. `run.sh` builds the images and starts this
+//! program.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,12 +1,12 @@
-//! The snippets of `docs/application-tests.md`. `install.sh` has built a program around each, which
-//! sends a message with a stock client.
+//! Tests the code snippets in `docs/application-tests.md`. For each snippet, `install.sh` has built
+//! a program that runs the snippet and sends a message with a stock client.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use crate::docker::{assert_contains, run, setting};
 
-/// The directory in which `install.sh` has built the snippet.
+/// The directory in which `install.sh` has built the test program for `language`.
 fn installed(language: &str) -> PathBuf {
     PathBuf::from(setting("ROCKETCLUSTER_CACHE")).join(format!("containers/{language}"))
 }
@@ -21,8 +21,8 @@ fn assert_sends(command: &mut Command) {
     // Disable Ryuk and the startup checks, because both would pull images.
     command.env("TESTCONTAINERS_RYUK_DISABLED", "true");
     command.env("TESTCONTAINERS_CHECKS_DISABLE", "true");
-    // If this program runs in a container, the libraries would otherwise assume that the engine
-    // runs on that container's host.
+    // Without this override, the Testcontainers libraries would look for the container engine on
+    // the host if this test itself runs in a container.
     command.env("TESTCONTAINERS_HOST_OVERRIDE", "localhost");
     assert_contains(&run(command), "SEND_OK");
 }

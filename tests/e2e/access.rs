@@ -21,9 +21,9 @@ use crate::scenarios::{NAMESRV, RATE, cluster};
 /// The number of messages that each gRPC client sends.
 const MESSAGES: u32 = 200;
 
-/// One listener is exposed on the nodes and requires TLS. Another is internal and serves plaintext
-/// clients, as the cluster's own Services do. Each listener returns routes with its own addresses,
-/// over both protocols.
+/// The cluster has two listeners. One is exposed on the nodes and requires TLS. The other is
+/// internal and serves plaintext clients, as the cluster's own Services do. Each listener must
+/// return routes with its own addresses, over both remoting and gRPC.
 pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "multi-master", json!({}));
     demo["spec"]["security"] = json!({"tls": {"mode": "Permissive"}});
@@ -67,7 +67,8 @@ pub(crate) async fn clients_outside_and_inside_at_once(space: TestNamespace) -> 
             .start_traffic(JAVA[1], &inside.0, "inside", RATE)
             .await?,
     ];
-    // This program runs outside of the cluster.
+    // The test process itself runs outside of the Kubernetes cluster, so it can act as an outside
+    // client.
     let connect = |tls| {
         let client = RemotingClient::new(ClientConfig {
             tls,
@@ -164,8 +165,8 @@ fn check_routes(
     Ok(())
 }
 
-/// Volumes grow under load. No pod restarts and no volume is replaced, although volumes are deleted
-/// with their StatefulSet.
+/// Volumes are expanded under load. No pod may restart and no volume may be replaced. This must
+/// hold even though the expansion recreates the StatefulSet and the spec has `whenDeleted: Delete`.
 pub(crate) async fn volumes_grow_under_load(space: TestNamespace) -> Result<()> {
     let storage = json!({"storage": {"size": "1Gi", "whenDeleted": "Delete"}});
     space.apply(&cluster("demo", "2m-2s-sync", storage)).await?;

@@ -107,10 +107,10 @@ async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
     Ok(bodies.collect::<Vec<_>>().join(" "))
 }
 
-/// Some messages are consumed, a backup is requested, and the cluster keeps working until it is
-/// deleted. Two new clusters with other names are then restored: one has everything up to the last
-/// message, and the other has the state of the requested backup. In both, consumers continue at
-/// their offsets.
+/// Consumes some messages, requests a backup, and keeps using the cluster before deleting it. Then
+/// restores two new clusters with other names. One must have everything up to the last message, and
+/// the other must have the state of the requested backup. In both clusters, consumers must continue
+/// at their offsets.
 async fn begin_with_backups(
     space: TestNamespace,
     old: &str,
@@ -123,7 +123,8 @@ async fn begin_with_backups(
         old,
         json!({"groups": 1, "backup": to, "config": {"flushConsumerOffsetInterval": 100}}),
     );
-    // The sidecars then require signed requests, while this test's client needs no user.
+    // With `Permissive` authentication, the backup sidecars require signed requests, but this
+    // test's client can still connect without a user.
     old["spec"]["security"] = json!({"authentication": {"mode": "Permissive"}});
     space.apply(&s3(&space)).await?;
     space.apply(&old).await?;

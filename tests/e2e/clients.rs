@@ -1,4 +1,5 @@
-//! Unmodified clients in a pod, which act as an application in the cluster.
+//! Runs unmodified RocketMQ clients in a pod. The clients play the role of an application in the
+//! Kubernetes cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -21,7 +22,7 @@ pub(crate) const JAVA: [&str; 2] = ["4.9.8", "5.3.3"];
 /// hang stops by itself when no message arrives for five minutes.
 const LINE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Lines about a phase begin with this text.
+/// The prefix of the output line in which a client reports the results of a phase.
 const PHASE: &str = "phase ";
 
 /// The number of lines that are kept from the end of a client's error output.
@@ -38,7 +39,7 @@ fn failures_by_reason(errors: &str) -> BTreeMap<&str, usize> {
     kinds
 }
 
-/// A pod with all clients, in which commands run.
+/// A pod that contains all test clients. Tests run the clients as commands in this pod.
 #[derive(Clone)]
 pub(crate) struct ClientPod {
     space: TestNamespace,
@@ -59,7 +60,8 @@ pub(crate) struct TrafficReport {
     /// Messages received more than once.
     #[serde(default)]
     pub(crate) duplicates: u64,
-    /// The number of messages that precede, in their queue, a message that was sent earlier.
+    /// The number of messages that are out of order: each is stored in its queue ahead of a message
+    /// that was sent earlier.
     #[serde(default)]
     pub(crate) disordered: u64,
     /// The number of queue offsets that first held one message and later a different one.
@@ -172,8 +174,8 @@ impl ClientPod {
         self.exec(&[&program, arguments].concat())
     }
 
-    /// Starts a producer that checks its messages and a push consumer, and waits until messages
-    /// arrive.
+    /// Starts a producer and a push consumer, and waits until messages arrive. The producer keeps
+    /// track of its messages in order to check them.
     pub(crate) async fn start_traffic(
         &self,
         version: &str,
@@ -283,7 +285,8 @@ impl ClientPod {
         .await
     }
 
-    /// Reads with a new group from the first offset until `count` different messages have arrived.
+    /// Consumes with a new consumer group, starting at the first offset, until `count` different
+    /// messages have arrived.
     pub(crate) async fn consume(
         &self,
         namesrv: &str,
@@ -318,7 +321,8 @@ fn collect_errors(child: &mut Child) -> Option<JoinHandle<Vec<u8>>> {
     let mut stderr = child.stderr.take()?;
     Some(tokio::spawn(async move {
         let mut text = Vec::new();
-        // Ignore a read error, which would hide the client's more important one.
+        // Ignore a read error. Reporting it would hide the client's own error, which is more
+        // important.
         let _ = stderr.read_to_end(&mut text).await;
         text
     }))
@@ -381,8 +385,9 @@ impl RunningTraffic {
         lines[lines.len().saturating_sub(LAST_ERRORS)..].join("\n")
     }
 
-    /// Ends the current phase with the next acknowledged send, and returns the numbers since the
-    /// previous phase or the first message. The client keeps running.
+    /// Ends the current phase at the next acknowledged send, and returns the report for that phase.
+    /// A phase begins when the previous phase ends, and the first phase begins with the first
+    /// message. The client keeps running.
     pub(crate) async fn phase(&mut self) -> Result<TrafficReport> {
         let input = self.child.stdin.as_mut().context("its input")?;
         input.write_all(b"\n").await?;
@@ -393,12 +398,13 @@ impl RunningTraffic {
         Ok(report)
     }
 
-    /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if
-    /// one is missing.
+    /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if an
+    /// acknowledged message is missing.
     pub(crate) async fn end(mut self) -> Result<TrafficReport> {
-        // kubectl closes stdin under the write deadline of its last write, so renew that deadline:
-        // see findings/kubectl-exec-stale-write-deadline.sh. The client ignores the space. If the
-        // client has exited, its output says why.
+        // When kubectl closes stdin, it reuses the write deadline of its last write, and that
+        // deadline may have passed (see findings/kubectl-exec-stale-write-deadline.sh). Renew the
+        // deadline by writing a space, which the client ignores. The write fails if the client has
+        // exited, but then the client's output gives the reason.
         let stdin = self.child.stdin.as_mut().context("its input")?;
         let _ = stdin.write_all(b" ").await;
         self.final_report().await

@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 use crate::kubernetes::{TestNamespace, pod_incarnations, wait_until};
 use crate::scenarios::cluster;
 
-/// A console starts in a `restricted` namespace, shows the brokers, is restored after manual
-/// changes, and is removed when its field is removed from the spec. No broker restarts.
+/// A console starts in a `restricted` namespace and shows the brokers. The operator undoes manual
+/// changes to the console, and removes the console when it is removed from the spec. None of this
+/// restarts a broker.
 pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))

@@ -85,7 +85,8 @@ pub(crate) async fn credentials_are_renewed_under_load(space: TestNamespace) -> 
     Ok(())
 }
 
-/// Applies the RocketUser with this `passwordRenewal`, and returns its Secret when it is ready.
+/// Applies the RocketUser with this `passwordRenewal`, waits until the user is ready, and returns
+/// the user's Secret.
 async fn apply_user(space: &TestNamespace, renewal: Value) -> Result<SecretData> {
     let spec = json!({
         "clusterRef": {"name": "demo"}, "publish": ["orders"], "consume": ["orders"], "consumerGroups": ["c-*"],
@@ -107,8 +108,8 @@ async fn read(space: &TestNamespace, name: &str) -> Result<SecretData> {
         .collect()
 }
 
-/// Returns whether the broker accepts the user of one Secret on a new connection with the
-/// certificates of another Secret. Fails if it cannot connect.
+/// Opens a new connection with the certificates in `tls`, and returns whether the broker accepts
+/// the credentials in `user`. Fails if the connection cannot be opened.
 async fn sign_in(space: &TestNamespace, user: &SecretData, tls: &SecretData) -> Result<bool> {
     let pem = ClientTlsPemBundle {
         certificate: tls[CERTIFICATE].clone(),

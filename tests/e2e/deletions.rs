@@ -1,4 +1,4 @@
-//! No step of the operator completes a deletion that the spec does not ask for.
+//! Tests that the operator never completes a deletion that the spec does not ask for.
 
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -11,8 +11,9 @@ use crate::replicated::{block_pod_creation, unblock_pod_creation};
 use crate::scaling::{create, takes};
 use crate::scenarios::{NAMESRV, cluster};
 
-/// The claim of the only broker is deleted by mistake, and a change asks for a restart. The pod
-/// stays, and the remedy in `Degraded` saves all messages.
+/// The volume claim of the only broker is deleted by mistake, and then a spec change calls for a
+/// restart. The operator must not restart the pod. Following the remedy in the `Degraded` condition
+/// must save all messages.
 pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const CLAIM: &str = "data-demo-broker-0-0";
@@ -65,7 +66,8 @@ pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> R
     space.wait_replaced(POD, &old).await?;
     space.wait_ready("demo").await?;
     clients.consume(NAMESRV, "saved", COUNT).await?;
-    // Otherwise the volume would outlive the namespace.
+    // Set the reclaim policy back to `Delete`, because the volume would otherwise outlive the
+    // test's namespace.
     let reclaim = r#"{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}"#;
     let arguments = ["patch", "pv", volume, "-p", reclaim];
     space.kubectl(&arguments).await.map(drop)
@@ -112,7 +114,8 @@ pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Res
     .await?;
     space.apply(&manifest(1)).await?;
     wait_for_drain().await?;
-    // The cluster is not ready before the scale-in has ended.
+    // Wait only for the brokers, because the cluster as a whole is not ready until the scale-in has
+    // ended.
     wait_until("all brokers to be ready", async || {
         let status = space.wait_condition("demo", "Available").await?.status;
         let ready = status.and_then(|status| status.ready_brokers);
@@ -123,8 +126,8 @@ pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Res
     clients.consume(NAMESRV, TOPIC, COUNT).await.map(drop)
 }
 
-/// With both retention policies set to `Delete`, volumes are deleted on a scale-in and with the
-/// cluster, but not when somebody deletes a StatefulSet.
+/// Both retention policies are set to `Delete`. Volumes must then be deleted on a scale-in and when
+/// the cluster is deleted, but not when somebody deletes a StatefulSet.
 pub(crate) async fn a_deleted_stateful_set_keeps_its_volumes(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     let storage = json!({"whenScaled": "Delete", "whenDeleted": "Delete"});
@@ -162,8 +165,8 @@ pub(crate) async fn a_deleted_stateful_set_keeps_its_volumes(space: TestNamespac
     wait_for(&[]).await
 }
 
-/// `kubectl scale` stops a dledger group, and the operator starts it again with its messages. Only
-/// a scale-in by the operator deletes a volume.
+/// A user stops a dledger group with `kubectl scale`. The operator must start the group again with
+/// all its messages, because only a scale-in by the operator may delete a volume.
 pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const COUNT: u32 = 20;
@@ -210,8 +213,8 @@ pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespa
     .await
 }
 
-/// An environment variable refers to a Secret that is created only after the rollback. The operator
-/// then retries the same spec.
+/// An environment variable refers to a missing Secret, so the change is rolled back. When the
+/// Secret is created later, the operator retries the same spec.
 pub(crate) async fn a_late_secret_ends_a_rollback(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     space

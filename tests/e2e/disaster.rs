@@ -1,4 +1,5 @@
-//! A namespace is lost with its volumes and Secrets, and the same file is applied again.
+//! Tests recovery from a disaster: a namespace is lost with its volumes and Secrets, and the same
+//! manifest is applied again.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::topics::{admin, check_ready, list, object};
 
 /// The name of the scenario, from which the name of its namespace is derived.
 const SCENARIO: &str = "the_same_file_restores_a_lost_namespace";
-/// The name for the object store's own namespace, which survives the disaster.
+/// The name from which the namespace of the object store is derived. That namespace survives the
+/// disaster.
 const OUTSIDE: &str = "outside_of_a_lost_namespace";
 const GROUPS: i32 = 3;
 const MESSAGES: u32 = 60;
@@ -97,8 +99,8 @@ async fn lose_and_restore(space: &TestNamespace, outside: &TestNamespace) -> Res
     .await
 }
 
-/// Applies the manifest, waits until the brokers have the expected number of messages, and sends
-/// more as the user.
+/// Applies the manifest `file`, and waits until the brokers have `expected` messages. Then sends
+/// more messages, signed with the client user's credentials.
 async fn apply_and_send(
     space: &TestNamespace,
     file: &Value,
@@ -120,7 +122,8 @@ async fn apply_and_send(
     Ok(demo)
 }
 
-/// Returns the number of messages on all masters, read as the user `admin` with its current Secret.
+/// Returns the total number of messages on all masters. The requests are signed as the user
+/// `admin`, with the password that is currently in that user's Secret.
 async fn stored(space: &TestNamespace) -> Result<i64> {
     let secret = space.get::<Secret>("demo-rocketmq-admin").await?.data;
     let password = secret.and_then(|mut data| data.remove("password"));

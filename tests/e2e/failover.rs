@@ -75,7 +75,7 @@ pub(crate) async fn promote_on(
     Ok((pod, node))
 }
 
-/// Waits until the Service of a broker selects its own pod.
+/// Waits until a broker's Service selects that broker's pod again.
 async fn wait_given_back(space: &TestNamespace, pod: &str) -> Result<()> {
     wait_until(&format!("{pod} to have its Service"), async || {
         let service = space.get::<Service>(pod).await?;
@@ -92,8 +92,8 @@ async fn wait_given_back(space: &TestNamespace, pod: &str) -> Result<()> {
     .await
 }
 
-/// The machine of an asynchronous master and a name server loses power. The slave is promoted and
-/// takes over the master's Service, so that even clients that never refresh their routes keep
+/// A machine that runs an asynchronous master and a name server loses power. The slave is promoted
+/// and takes over the master's Service, so that even clients that never refresh their routes keep
 /// working.
 pub(crate) async fn a_slave_takes_over_from_a_lost_machine(space: TestNamespace) -> Result<()> {
     let world = &space.world;
@@ -138,8 +138,8 @@ pub(crate) async fn a_slave_takes_over_from_a_lost_machine(space: TestNamespace)
     let group = settled_group(&space, "demo").await?;
     ensure!(group.in_sync_set.len() == 2, "{group:?}");
     wait_given_back(&space, &master).await?;
-    // In this mode the last messages before the power cut may be lost, so do not wait for all of
-    // them to be consumed.
+    // With asynchronous replication, the last messages before the power cut may be lost. So do not
+    // wait until all sent messages have been consumed.
     let report = report.and(flow.phase().await?);
     ensure!(
         report.disordered == 0 && report.rewritten == 0,

@@ -1,4 +1,4 @@
-//! What `docs/status.md` promises about a chart that holds a RocketCluster.
+//! Tests what `docs/status.md` promises about a Helm chart that contains a RocketCluster.
 
 use std::env;
 use std::fs;
@@ -22,8 +22,8 @@ pub(crate) fn needs_helm4(_: &TestEnvironment) -> Option<String> {
         .then(|| format!("{HELM4} does not name a Helm 4"))
 }
 
-/// Helm's `--wait` returns only when the pods run with the change, and fails for a change that
-/// cannot become ready.
+/// Helm's `--wait` must return only after the pods run with the changed spec. It must fail if the
+/// cluster cannot become ready with that spec.
 pub(crate) async fn helm_waits_for_a_cluster(space: TestNamespace) -> Result<()> {
     let helm = env::var(HELM4)?;
     let chart = tempfile::tempdir()?;

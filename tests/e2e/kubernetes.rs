@@ -1,7 +1,8 @@
-//! Helpers of the scenarios: they create namespaces, apply manifests, wait, and collect information
-//! after a failure.
+//! Helpers for the end-to-end scenarios. They create namespaces, apply manifests, wait for
+//! conditions, and collect information after a failure.
 //!
-//! Reads use the client library. Commands that a user types (`kubectl`, `helm`) are run as such.
+//! Objects are read through the Kubernetes client library. Where a user would type a command
+//! (`kubectl`, `helm`), the tests run that same command.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -25,7 +26,7 @@ use crate::stats::DisruptionStats;
 
 /// The namespace of the operator.
 pub(crate) const OPERATOR_NAMESPACE: &str = "rocketcluster-system";
-/// Interval in which a condition is checked.
+/// How often a wait checks its condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A wait fails if nothing that it watches has changed for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -40,20 +41,20 @@ const SCENARIO_LABEL: &str = "rocketcluster-e2e";
 #[derive(Clone)]
 pub(crate) struct TestEnvironment {
     pub(crate) client: Client,
-    /// Images are `<repository>/mqbroker:<tag>` and so on.
+    /// The image repository. Image names have the form `<repository>/mqbroker:<tag>`.
     pub(crate) repository: String,
     pub(crate) tag: String,
-    /// Root directory of the repository.
+    /// The root directory of the source repository.
     pub(crate) root: PathBuf,
-    /// Version and number of nodes of the cluster.
+    /// The cluster's Kubernetes version and its number of nodes.
     version: String,
     nodes: usize,
     /// Whether volumes of the default storage class can grow.
     pub(crate) volume_expansion: bool,
     /// The disruption statistics that all scenarios collect.
     pub(crate) stats: DisruptionStats,
-    /// Directory with the scripts of the cluster, if `run.sh` started it. Only then can the tests
-    /// cut a node's power.
+    /// The directory with the scripts that control the Kubernetes cluster. It is set only if
+    /// `run.sh` has started the cluster. The tests need these scripts to cut a node's power.
     pub(crate) scripts: Option<PathBuf>,
 }
 
@@ -108,7 +109,8 @@ impl TestEnvironment {
         )
     }
 
-    /// Installs the operator with this tag, or upgrades it to this tag.
+    /// Installs the operator with the image tag `tag`, or upgrades an installed operator to that
+    /// tag.
     pub(crate) async fn install_operator(&self, tag: &str) -> Result<()> {
         let chart = std::env::var("E2E_CHART");
         let chart = chart.as_deref().unwrap_or("charts/rocketcluster-operator");
@@ -157,9 +159,9 @@ impl TestEnvironment {
             .create(&PostParams::default(), &namespace)
             .await?;
 
-        // The admission cache can still hold a terminating namespace of the same name. Kubernetes
-        // then fails to create this account and never retries: see `syncNamespace` of its
-        // `ServiceAccountsController`.
+        // Create the default ServiceAccount here. The admission cache can still hold a terminating
+        // namespace of the same name. In that case, Kubernetes fails to create the account and
+        // never retries (see `syncNamespace` in its `ServiceAccountsController`).
         let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &name);
         let account = Patch::Apply(
             json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}),
@@ -183,7 +185,8 @@ impl TestEnvironment {
             .unwrap_or_default()
     }
 
-    /// Deletes the namespaces without waiting. With `E2E_KEEP` they are kept for inspection.
+    /// Deletes the scenario's namespaces, without waiting for the deletion. If `E2E_KEEP` is set,
+    /// the namespaces are kept for inspection instead.
     pub(crate) async fn delete_namespaces(&self, scenario: &str) {
         if std::env::var_os("E2E_KEEP").is_some() {
             return;
@@ -283,7 +286,7 @@ impl TestEnvironment {
     }
 }
 
-/// Runs a command and returns its output. If it fails, the error contains the output.
+/// Runs a command and returns its output. If the command fails, the error contains the output.
 pub(crate) async fn run(command: &mut Command, input: Option<&str>) -> Result<String> {
     let shown = format!("{:?}", command.as_std()).replace('"', "");
     command
@@ -310,8 +313,9 @@ pub(crate) async fn run(command: &mut Command, input: Option<&str>) -> Result<St
     Ok(out)
 }
 
-/// Repeats `look` until it returns `Ok`. It fails when the error has not changed for [`TIMEOUT`],
-/// because on a slow machine the whole wait may take long. The last error is reported.
+/// Calls `look` repeatedly until it returns `Ok`. Fails with the last error if that error has not
+/// changed for [`TIMEOUT`]. There is no limit on the total time, because a wait may take long on a
+/// slow machine.
 pub(crate) async fn wait_until<T>(
     what: &str,
     mut look: impl AsyncFnMut() -> Result<T>,
@@ -421,7 +425,8 @@ impl TestNamespace {
         self.wait_condition(name, "Ready").await
     }
 
-    /// Waits until a condition is true for the newest generation.
+    /// Waits until the condition `type_` of a RocketCluster is true for the object's newest
+    /// generation.
     pub(crate) async fn wait_condition(&self, name: &str, type_: &str) -> Result<RocketCluster> {
         wait_until(&format!("RocketCluster {name} to be {type_}"), async || {
             let cluster = self.get::<RocketCluster>(name).await?;
@@ -457,7 +462,8 @@ impl TestNamespace {
             .collect())
     }
 
-    /// Waits until a new pod with this name is ready, with another uid than the old one.
+    /// Waits until the pod `name` has been replaced by a ready pod whose uid differs from
+    /// `old_uid`.
     pub(crate) async fn wait_replaced(&self, name: &str, old_uid: &str) -> Result<Pod> {
         wait_until(&format!("pod {name} to be there again"), async || {
             let pod = self.get::<Pod>(name).await?;
@@ -485,8 +491,9 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
             .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// Finds out which pods are restarting: those that are missing, stopping, or new and not ready yet.
-/// A pod that is only not ready for a while does not count, for example a slave without its master.
+/// Tracks which pods are restarting. A pod is restarting if it is missing, stopping, or new and not
+/// ready yet. An existing pod that is temporarily not ready, such as a slave without its master,
+/// does not count.
 #[derive(Default)]
 pub(crate) struct RestartTracker {
     /// The uid that each pod had when it was last ready.
@@ -529,7 +536,8 @@ pub(crate) fn pod_incarnations(
         .collect()
 }
 
-/// The message of a condition, if it belongs to the newest generation and has the wanted status.
+/// Returns the message of the condition `type_`. Fails unless the condition refers to the cluster's
+/// newest generation and has the given `status`.
 pub(crate) fn condition(cluster: &RocketCluster, type_: &str, status: &str) -> Result<String> {
     let generation = cluster.metadata.generation;
     let found = cluster

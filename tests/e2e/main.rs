@@ -39,12 +39,13 @@ use futures::{FutureExt as _, StreamExt as _};
 use kubernetes::TestEnvironment;
 use scenarios::{SCENARIOS, Scenario};
 
-/// The time limit of a scenario. Its waits fail by themselves when nothing changes, so this limit
-/// catches scenarios in which things change endlessly.
+/// The time limit of a scenario. A wait within a scenario fails on its own if the observed state
+/// stops changing. This limit catches the remaining case, in which the state keeps changing
+/// forever.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-/// How many scenarios run at the same time, by the number of cores. They spend most of their time
-/// waiting.
+/// Returns how many scenarios run at the same time, based on the number of cores. Scenarios spend
+/// most of their time waiting.
 fn concurrency() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get) + 1
 }

@@ -1,5 +1,5 @@
-//! Scenarios of daily operation: a new version of the operator, and what users ask for while a
-//! cluster runs.
+//! Scenarios of daily operation: an upgrade of the operator, and the maintenance that users request
+//! while a cluster runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -36,8 +36,8 @@ fn cluster_of(pod: &str) -> &str {
     pod.split('-').next().unwrap_or(pod)
 }
 
-/// Five clusters run when the operator is upgraded. Four are restarted one after the other, and the
-/// fifth only when its user asks for it.
+/// Five clusters are running when the operator is upgraded. Four of them are restarted one after
+/// the other. The fifth is restarted only when its user requests that.
 pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
     space: TestNamespace,
 ) -> Result<()> {
@@ -92,7 +92,7 @@ pub(crate) async fn a_new_operator_updates_one_cluster_after_the_other(
     };
 
     let played = played.await;
-    // The other scenarios need the first version again.
+    // Reinstall the original operator version, because the other scenarios need it.
     world.install_operator(&world.tag).await?;
     played
 }
@@ -167,9 +167,9 @@ pub(crate) async fn writable(space: &TestNamespace, topic: &str) -> Result<BTree
     Ok(queues.map(|queue| queue.broker_name).collect())
 }
 
-/// While messages flow, a broker is fenced, restarted and released. Then the whole cluster
-/// hibernates and resumes with all its messages, although any other scale-in would delete its
-/// volumes.
+/// While messages flow, a broker is fenced, restarted and unfenced. Then the whole cluster
+/// hibernates, and resumes with all its messages. Hibernation keeps the volumes, although any other
+/// scale-in of this cluster would delete them.
 pub(crate) async fn a_broker_is_fenced_and_a_cluster_hibernates(
     space: TestNamespace,
 ) -> Result<()> {
@@ -290,8 +290,9 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     space.wait_ready("demo").await?;
     let before = space.pods("demo", "broker").await?;
 
-    // Choose a node with only one broker: the budget allows one eviction at a time, and an evicted
-    // broker stays pending because of its local volume.
+    // Choose a node with only one broker, or the drain would never finish. The disruption budget
+    // allows one eviction at a time, and an evicted broker stays pending because its volume is
+    // local to the node.
     let nodes = Vec::from_iter(before.values().map(node_of));
     let has_one = |node: &&String| nodes.iter().filter(|other| other == node).count() == 1;
     let on_node = nodes
@@ -380,8 +381,8 @@ fn process_of(pod: &Pod, program: &str) -> Result<Pid> {
     found.with_context(|| format!("no process {program} of {}", pod.name_any()))
 }
 
-/// A master hangs when a rolling restart begins. The operator waits for it, and then restarts its
-/// slave first.
+/// A master hangs when a rolling restart begins. The operator waits for the master to recover, and
+/// then restarts the slave before the master.
 pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     space: TestNamespace,
 ) -> Result<()> {
@@ -414,8 +415,8 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     kill_process(master, Signal::CONT)?;
     seen?;
     let order = replace_all(&space, "broker", &before).await?;
-    // On a slow machine Kubernetes may have declared the master not ready. Then it may restart
-    // first.
+    // On a slow machine, Kubernetes may have declared the master not ready. In that case the master
+    // may be restarted first.
     ensure!(
         !stayed_ready || order == ["demo-broker-0-1", "demo-broker-0-0"],
         "{order:?}"

@@ -1,6 +1,6 @@
-//! A cluster takes over from two masters of Apache RocketMQ 4.9.7 while messages flow, and hands
-//! the groups back. It takes over only once it has their whole logs, and ends up as an ordinary
-//! cluster.
+//! Tests a migration under load. A new cluster takes over the broker groups of two Apache RocketMQ
+//! 4.9.7 masters, and hands the groups back. The cluster must take over only after it has copied
+//! the masters' whole logs, and must end up as an ordinary cluster.
 
 use std::fs::File;
 use std::path::Path;
@@ -26,7 +26,7 @@ use crate::topics::{admin, list};
 /// Names and ports of the old masters.
 const MASTERS: [(&str, u16); 2] = [("broker-a", 10_911), ("broker-b", 10_921)];
 const TOPIC: &str = "orders";
-/// The topic of [`InFlightLoad`], on the first group.
+/// The topic that [`InFlightLoad`] uses. It exists on the first broker group.
 const IN_FLIGHT_TOPIC: &str = "payments";
 /// `mappedFileSizeCommitLog` of both clusters.
 const LOG_FILE_BYTES: usize = 8 << 20;
@@ -34,12 +34,12 @@ const LOG_FILE_BYTES: usize = 8 << 20;
 #[derive(Clone, Copy, PartialEq)]
 enum OldBrokerRole {
     Master,
-    /// A slave of the new master with the same broker name.
+    /// The old broker runs as a slave of the new master that has the same broker name.
     Slave,
 }
 
-/// The volume and the configuration files of the old brokers, and the Service `old` of their name
-/// server.
+/// Returns the Kubernetes objects for the old Apache brokers: their volume, their configuration
+/// files, and the Service `old` for their name server.
 fn old_objects() -> Value {
     let mut files = Value::from_iter(LOG_CONFIGS.map(|name| (name, NO_LOGGING)));
     for (name, port) in MASTERS {
@@ -64,8 +64,8 @@ fn old_objects() -> Value {
     ])
 }
 
-/// Returns the pod `old`, which mounts the volume of the old brokers. The common fields are added
-/// to each container.
+/// Returns the pod `old`, which runs `containers` and mounts the volume of the old Apache brokers.
+/// Each container gets the same pull policy, resources, security context and mounts.
 fn old_pod(containers: impl IntoIterator<Item = Value>) -> Value {
     let containers = Vec::from_iter(containers.into_iter().map(|mut container| {
         container["imagePullPolicy"] = json!("IfNotPresent");
@@ -87,8 +87,8 @@ fn old_pod(containers: impl IntoIterator<Item = Value>) -> Value {
     }})
 }
 
-/// Starts Apache's brokers in one pod, together with their name server if they are masters. Returns
-/// the pod's address.
+/// Starts Apache's brokers in one pod. If they are started as masters, the pod also runs their name
+/// server. Returns the pod's address.
 async fn start_old_brokers(space: &TestNamespace, role: OldBrokerRole) -> Result<String> {
     let container = |name: &str, arguments: &[&str]| {
         let paths = ["-Drocketmq.home.dir=/rocketmq", "-cp", "/java/servers/*"];
@@ -206,7 +206,8 @@ pub(crate) async fn a_cluster_takes_over_from_apache_masters(space: TestNamespac
     let after = traffic.end().await?;
     ensure!(after.refused == 0, "sends have failed: {after:?}");
 
-    // The new cluster alone has every message, also those from before it existed.
+    // Remove the old brokers. The new cluster must still have every message, including those that
+    // were sent before it existed.
     delete_old_pod(&space).await?;
     remove_bootstrap(&space).await?;
     let all = u32::try_from(before.acked + after.acked)?;
@@ -218,13 +219,14 @@ pub(crate) async fn a_cluster_takes_over_from_apache_masters(space: TestNamespac
     Ok(())
 }
 
-/// The first broker deletes its oldest log file, as it does on a volume that is too small. The
-/// group is in sync again only after the remedy that the status names.
+/// Makes the first new broker delete its oldest log file, as it would on a volume that is too
+/// small. The group must get in sync again only after the test has applied the remedy that the
+/// cluster's status suggests.
 async fn lose_and_recopy_oldest_file(space: &TestNamespace, old_master: &str) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const FILLER_BYTES: usize = 1 << 20;
 
-    // Only a full file can be deleted.
+    // Send filler messages to fill the oldest log file, because only a full file can be deleted.
     let filler = vec![0; FILLER_BYTES];
     let queue = MessageQueue::new("filler", MASTERS[0].0, 0);
     let topic = TopicConfig::new("filler", 1, 6);

@@ -1,5 +1,5 @@
-//! The two ways to move to another storage class, under a load with keys, timers and open
-//! transactions.
+//! Tests the two ways to move a cluster to another storage class. The cluster is under a load of
+//! messages with keys, timer messages and open transactions.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
@@ -37,7 +37,7 @@ async fn second_class(space: &TestNamespace) -> Result<String> {
 
 /// Starts one group, and a client for each of these types of messages.
 async fn start(space: &TestNamespace, mode: &str, types: &[&str]) -> Result<Vec<RunningTraffic>> {
-    // Transactions stay open for some seconds, not for a minute.
+    // Check open transactions after a few seconds, instead of after a minute.
     let config = json!({"transactionTimeOut": 3000, "transactionCheckInterval": 3000});
     let broker = json!({"groups": 1, "config": config, "storage": {"whenScaled": "Delete"}});
     space.apply(&cluster("demo", mode, broker)).await?;
@@ -61,8 +61,9 @@ async fn start(space: &TestNamespace, mode: &str, types: &[&str]) -> Result<Vec<
     Ok(load)
 }
 
-/// Makes this pool, with a second storage class, the cluster's only pool. Then checks that only the
-/// given brokers have claims, that all claims have that class, and that the load has lost nothing.
+/// Makes this pool the cluster's only pool, and gives it a second storage class. Then checks that
+/// only the given brokers have claims, that all claims have the second class, and that no message
+/// was lost.
 async fn move_to(
     space: &TestNamespace,
     mut pool: Value,
@@ -104,8 +105,8 @@ async fn move_to(
         .map(drop)
 }
 
-/// A group moves to another storage class in place. It keeps its number and therefore its queues,
-/// so no key is out of order.
+/// A group moves to another storage class in place. The group keeps its number and therefore its
+/// queues, so the messages of each key stay in order.
 pub(crate) async fn a_cluster_moves_to_another_storage_class(space: TestNamespace) -> Result<()> {
     let load = start(&space, "dledger", &["fifo", "timer", "transaction"]).await?;
     move_to(
@@ -117,8 +118,8 @@ pub(crate) async fn a_cluster_moves_to_another_storage_class(space: TestNamespac
     .await
 }
 
-/// The cluster moves to a pool with another group number, so the lowest group is drained.
-/// `kubectl scale` then scales the new pool.
+/// The cluster moves to a pool whose group has another number, so the old group, which has the
+/// lowest number, is drained. `kubectl scale` then scales the new pool.
 pub(crate) async fn a_pool_is_drained_and_removed(space: TestNamespace) -> Result<()> {
     let load = start(&space, "multi-master", &["timer", "transaction"]).await?;
     move_to(

@@ -28,11 +28,11 @@ use crate::scenarios::{
 
 /// Number of messages that are stored before a failure.
 pub(crate) const KEPT: u32 = 300;
-/// Longest gap in sends (ms) that an election or a client's change to another broker may cause on a
-/// busy machine.
+/// The longest allowed gap between sends, in milliseconds, during an election or while a client
+/// switches to another broker. The value allows for a busy machine.
 const GAP: u64 = 10_000;
-/// The longest gap in sends (ms) when a machine loses power. It is longer than [`GAP`], because the
-/// client's own timeouts add to it.
+/// The longest allowed gap between sends, in milliseconds, when a machine loses power. It is longer
+/// than [`GAP`], because the client first has to wait for its own timeouts.
 pub(crate) const POWER_GAP: u64 = 30_000;
 
 /// The role of each broker pod according to the status.
@@ -96,7 +96,7 @@ fn outdated(cluster: &RocketCluster) -> Vec<String> {
         .collect()
 }
 
-/// The part of a broker pod's name that is the same in its group.
+/// Returns the prefix that a broker pod's name shares with the other pods of its group.
 fn group_of(pod: &str) -> &str {
     pod.rsplit_once('-').map_or(pod, |(group, _)| group)
 }
@@ -153,7 +153,8 @@ async fn serve_and_roll(
         .await?;
     let order = replace_all(&space, "broker", &before).await?;
     let ended = space.wait_ready("demo").await?;
-    // A busy machine may elect a new leader at any time, which changes the expected restart order.
+    // Check the restart order only if there was no unplanned election. On a busy machine a new
+    // leader may be elected at any time, which changes the order.
     let is_planned = election_term(&ended) <= election_term(&begun) + 1;
     for group in led.iter().map(|pod| group_of(pod)).filter(|_| is_planned) {
         let last = order.iter().rfind(|pod| group_of(pod) == group);
@@ -192,8 +193,8 @@ pub(crate) async fn unblock_pod_creation(space: &TestNamespace, stateful_set: &s
         .api::<ResourceQuota>()
         .delete("no-new-pods", &DeleteParams::default())
         .await?;
-    // Touch the StatefulSet, because Kubernetes backs off after each failed attempt unless the
-    // object changes.
+    // After each failed attempt to create a pod, Kubernetes backs off. Annotate the StatefulSet,
+    // because a change makes Kubernetes retry immediately.
     space
         .kubectl(&["annotate", "statefulset", stateful_set, "e2e/try-again=yes"])
         .await
@@ -223,8 +224,8 @@ async fn wait_deleted(space: &TestNamespace, pod: &str, uid: Option<String>) -> 
     .await
 }
 
-/// A master's pod is lost and stays down. Consumers read its messages from the slave, and producers
-/// use the other group. When the master returns, no acknowledged message is missing.
+/// A master's pod is lost and stays down. Consumers read the master's messages from the slave, and
+/// producers use the other group. When the master returns, no acknowledged message is missing.
 pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "2m-2s-sync", json!({})))
@@ -298,9 +299,9 @@ async fn one_of_a_group_at_a_time<T>(
     }
 }
 
-/// While messages flow, a slave gets an empty volume on request and replicates everything. Then the
-/// master is lost, and consumers find every message in the new replica. A request to replace the
-/// master's own volume is not carried out.
+/// While messages are sent, the test requests an empty volume for a slave, and the slave copies the
+/// whole log again. Then the master is lost, and consumers find every message on that slave. A
+/// request to replace the master's own volume is not carried out.
 pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Result<()> {
     const REBUILD: &str = "rocketcluster.io/rebuild";
     let manifest = cluster("demo", "2m-2s-sync", json!({"groups": 1}));
@@ -347,8 +348,8 @@ pub(crate) async fn a_copy_is_made_anew_on_request(space: TestNamespace) -> Resu
     clients.consume(NAMESRV, "kept", KEPT).await.map(drop)
 }
 
-/// Changes from one broker to four with two replicas of every message, then to more replicas and
-/// back, without an interruption.
+/// Grows a cluster from one broker to two groups of two brokers. Then adds a third replica to each
+/// group, and removes replicas again. Sends must not be interrupted.
 pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -369,8 +370,8 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
             ("2m-2s-sync", 2, 4),
             ("multi-master", 1, 2),
         ] {
-            // From now on, the pods that are being removed may be unavailable. New pods count only
-            // after they have been ready once.
+            // From now on, the availability check ignores the pods that are being removed. It
+            // checks a new pod only after that pod has been ready once.
             replicas.set(copies);
             let broker = json!({"groups": 2, "replicasPerGroup": copies});
             space
@@ -588,8 +589,8 @@ async fn lose_machine(
     Ok(())
 }
 
-/// Checks the longest gap in sends. On a slow machine the limit is the time that the client needed
-/// to start, if that is longer.
+/// Checks that the longest gap between sends is below `limit`. To allow for a slow machine, the
+/// limit is raised to the client's startup time if that time is longer.
 pub(crate) fn check_send_gap(limit: u64, report: &TrafficReport) -> Result<()> {
     ensure!(
         report.longest_gap_ms < limit.max(report.start_ms),
@@ -598,7 +599,7 @@ pub(crate) fn check_send_gap(limit: u64, report: &TrafficReport) -> Result<()> {
     Ok(())
 }
 
-/// The pod of the only leader.
+/// Returns the name of the leader's pod. Fails unless the cluster has exactly one leader.
 fn leader_of(cluster: &RocketCluster) -> Result<String> {
     let mut leaders = with_role(cluster, BrokerStatusRole::Master).into_iter();
     match (leaders.next(), leaders.next()) {
@@ -607,7 +608,7 @@ fn leader_of(cluster: &RocketCluster) -> Result<String> {
     }
 }
 
-/// The term of the only group's leader.
+/// Returns the election term in a cluster that has a single broker group.
 fn term_of(cluster: &RocketCluster) -> Result<i64> {
     cluster
         .status
@@ -618,7 +619,8 @@ fn term_of(cluster: &RocketCluster) -> Result<i64> {
         .context("no term is told")
 }
 
-/// Waits until the group has this many members, all caught up and with current settings.
+/// Waits until the group has `members` members, and all of them have caught up and have the current
+/// settings.
 async fn wait_for_full_group(space: &TestNamespace, members: usize) -> Result<RocketCluster> {
     let all = i32::try_from(members).ok();
     wait_until(&format!("a group of {members}"), async || {
@@ -636,9 +638,9 @@ async fn wait_for_full_group(space: &TestNamespace, members: usize) -> Result<Ro
     .await
 }
 
-/// While messages are sent, a group grows from three members to five and shrinks again, keeps its
-/// majority when nodes are drained, replaces a lost volume, and survives the loss of its leader's
-/// pod.
+/// While messages are sent, a group grows from three members to five and shrinks again. The group
+/// then keeps its majority during node drains, replaces a lost volume, and survives the loss of its
+/// leader's pod.
 pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -> Result<()> {
     space.apply(&cluster("demo", "dledger", json!({}))).await?;
     let clients = space.clients(None).await?;
@@ -682,7 +684,8 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
 
     let leader = leader_of(&group)?;
     let killed = kill_pod(&space, &leader).await?;
-    // The killed member may be back early enough to be elected again.
+    // Wait for a higher term instead of a different leader, because the killed member may return in
+    // time to be elected again.
     wait_until("another election", async || {
         let now = space.get::<RocketCluster>("demo").await?;
         ensure!(term_of(&now)? > term_of(&group)?, "{:?}", now.status);
@@ -693,7 +696,8 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     space.wait_replaced(&leader, &killed).await?;
     wait_for_full_group(&space, 3).await?;
 
-    // Use the longest gap of both phases, because the pod's return may also cause a gap.
+    // Both the election and the return of the pod may interrupt sends, so use the longer of the two
+    // gaps.
     let what = "the leader's pod deleted with no time to stop";
     rows.push((what, elected.and(flow.end().await?)));
     for (what, report) in rows {
@@ -727,7 +731,8 @@ async fn check_leader_status(space: &TestNamespace) -> Result<()> {
     .await
 }
 
-/// Evicts a pod once. `kubectl drain` and the client library would repeat a refused eviction.
+/// Makes a single attempt to evict a pod. In contrast, `kubectl drain` and the client library would
+/// retry a refused eviction.
 async fn evict(space: &TestNamespace, pod: &str) -> Result<()> {
     let eviction = json!({
         "apiVersion": "policy/v1", "kind": "Eviction",
@@ -741,10 +746,11 @@ async fn evict(space: &TestNamespace, pod: &str) -> Result<()> {
         .map(drop)
 }
 
-/// One member is evicted and cannot come back. Then the PodDisruptionBudget refuses the next
-/// eviction, and the operator reports the numbers.
+/// One member is evicted and cannot come back. The PodDisruptionBudget must then refuse the next
+/// eviction, and the operator must report how many members are up and how many are needed.
 async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
-    // The budget would also count the pods of former members.
+    // Wait until the pods of former members are gone, because the PodDisruptionBudget would count
+    // them too.
     wait_until("the pods of former members to go", async || {
         let pods = space.pods("demo", "broker").await?;
         ensure!(pods.len() == 3, "{:?}", pods.keys());
@@ -758,7 +764,8 @@ async fn keeps_its_majority_when_drained(space: &TestNamespace) -> Result<()> {
     };
     block_pod_creation(space).await?;
 
-    // Kubernetes refuses evictions until it has updated the budget's status.
+    // Retry, because Kubernetes refuses evictions until it has updated the status of the
+    // PodDisruptionBudget.
     wait_until("the first eviction", async || evict(space, &first).await).await?;
     wait_deleted(space, &first, None).await?;
     match evict(space, &second).await {

@@ -1,4 +1,5 @@
-//! Scenarios with bad changes and lost nodes, and the check of `kubectl rocket what-if`.
+//! Scenarios with bad spec changes and lost nodes. They also check the predictions of
+//! `kubectl rocket what-if`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -92,8 +93,8 @@ impl NodeLossPrediction {
     }
 }
 
-/// A wrong image tag fails no send of a running client. After a config key that breaks startup, the
-/// only broker recovers without manual intervention.
+/// A wrong image tag must not cause any send of a running client to fail. After a config key has
+/// broken its startup, the cluster's only broker must recover without manual intervention.
 pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -147,8 +148,9 @@ pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<(
     flow.end().await.map(drop)
 }
 
-/// A node of the default `2m-2s-sync` cluster loses power permanently. The status has predicted the
-/// impact, and the command that it suggests afterwards repairs all pods.
+/// A node of the default `2m-2s-sync` cluster loses power permanently. The cluster's status must
+/// have predicted the impact. Afterwards, the status suggests a command, which must repair all
+/// pods.
 pub(crate) async fn the_pods_of_a_lost_node_are_rebuilt(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let operators = TestNamespace {

@@ -28,8 +28,8 @@ async fn broker_address(space: &TestNamespace, pod: &str) -> Result<String> {
     Ok(format!("{}:10911", ip.context("no address")?))
 }
 
-/// Creates a topic on this broker only, and a consumer group that has consumed nothing of another
-/// topic on this broker.
+/// Creates `topic` and the consumer group `group`, only on the broker in `pod`. Also commits offset
+/// 0 for the group in the topic `unread`, so that the group has consumed nothing of that topic.
 pub(crate) async fn create(
     space: &TestNamespace,
     pod: &str,
@@ -51,10 +51,12 @@ pub(crate) async fn create(
         .await?)
 }
 
-/// A second broker group is added, and gets the topics of the first before it accepts messages. It
-/// is then removed, although it has a topic of its own and consumers that never return. No message
-/// is lost, and no remaining broker is touched. When the group is added and removed again, its
-/// removal waits for consumers that ran only while it was gone.
+/// Adds a second broker group, which must get the topics of the first group before it accepts
+/// messages. Then removes the second group, although it has a topic of its own and consumers that
+/// never return. No message may be lost, and no remaining broker may be touched.
+///
+/// Finally, adds and removes the group once more. This removal must wait for consumers that ran
+/// only while the group was gone.
 pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "multi-master", json!({"groups": 1})))
@@ -114,7 +116,8 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamesp
     let after = pod_incarnations(&space.pods("demo", "broker").await?);
     ensure!(before == after, "{before:?} became {after:?}");
 
-    // The group comes back with its volume and gets what was created meanwhile.
+    // The removed broker group is added again with its old volume, and receives the metadata that
+    // was created in its absence.
     clients.produce(NAMESRV, "later", 10).await?;
     create(&space, "demo-broker-0-0", "unused", "nightly", "only-there").await?;
     scale("2").await?;

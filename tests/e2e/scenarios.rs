@@ -63,16 +63,16 @@ use crate::spec::{
 use crate::tenants::{a_deleted_namespace_leaves_its_messages, a_tenant_keeps_to_its_prefix};
 use crate::topics::{objects_are_deleted_without_an_operator, topics_and_groups_are_objects};
 
-/// The address for applications in the same namespace.
+/// The name server address for applications that run in the cluster's namespace.
 pub(crate) const NAMESRV: &str = "demo-namesrv:9876";
-/// Messages per second of the producer.
+/// The number of messages that the producer sends per second.
 pub(crate) const RATE: u32 = 50;
 
 /// One scenario.
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     pub(crate) play: fn(TestNamespace) -> LocalBoxFuture<'static, Result<()>>,
-    /// The scenario disturbs others, so it runs alone.
+    /// Whether the scenario must run alone, because it would disturb other scenarios.
     pub(crate) alone: bool,
     /// Returns the reason why the scenario cannot run on this cluster, if there is one.
     pub(crate) unless: fn(&TestEnvironment) -> Option<String>,
@@ -94,7 +94,8 @@ macro_rules! scenarios {
     (@unless $unless:expr) => { $unless };
 }
 
-// The longest scenarios begin first, so that the last one does not run alone at the end.
+// The longest scenarios come first, so that the test run does not end with one long scenario
+// running alone.
 scenarios! {
     chart_installs_the_operator;
     modes_change_in_place_while_messages_flow;
@@ -222,8 +223,8 @@ async fn chart_installs_the_operator(space: TestNamespace) -> Result<()> {
     })
     .await?;
 
-    // A user would begin with these commands. (`api-resources` also makes kubectl forget its cache
-    // from before the definition was installed.)
+    // A user would begin with these commands. `api-resources` also refreshes kubectl's cache, which
+    // may date from before the CRD was installed.
     let known = space
         .kubectl(&["api-resources", "--api-group=rocketcluster.io"])
         .await?;
@@ -345,8 +346,9 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// Applies `examples/single-master.yaml` as a user would. Also covers empty fields as templates
-/// print them, `kubectl scale` without a number in the spec, and a quota that prevents all pods.
+/// Applies `examples/single-master.yaml` as a user would. Also covers three special cases: empty
+/// fields as templates print them, `kubectl scale` on a spec that sets no number of groups, and a
+/// quota that prevents all pods from being created.
 async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
@@ -399,7 +401,8 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
         .await?;
     }
 
-    // A user who sets the number later gets no conflict with the operator.
+    // If a user later sets the number of groups, that change does not conflict with a field that
+    // the operator manages.
     let more = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
         "metadata": {"name": "m-multi-master"}, "spec": {"mode": "multi-master", "broker": {"groups": 3}}});
     let mut kubectl = space.world.command("kubectl");
@@ -712,8 +715,8 @@ pub(crate) async fn no_warnings(space: &TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// Watches the pods of a component until all are replaced and ready. Fails if two are missing at
-/// the same time. Returns the order of the restarts.
+/// Watches the pods of a component until all are replaced and ready, and returns the order in which
+/// they restarted. Fails if two pods are missing at the same time.
 pub(crate) async fn replace_all(
     space: &TestNamespace,
     component: &str,
@@ -855,7 +858,8 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
     );
     space.apply(&broken).await?;
 
-    // This image does not exist, so the pods never start. Other clusters must not wait for them.
+    // This image does not exist, so this cluster's pods never start. That must not hold up other
+    // clusters.
     let mut stuck = cluster("stuck", "single-master", json!({}));
     merge(
         &mut stuck["spec"],
@@ -1025,7 +1029,8 @@ async fn a_restarted_operator_touches_nothing(space: TestNamespace) -> Result<()
     })
     .await?;
 
-    // Once the operator has created another cluster, it has also reconciled the existing ones.
+    // Create a second cluster as a marker. Once the operator has created it, the operator has also
+    // reconciled the existing clusters.
     space
         .apply(&cluster("second", "single-master", json!({})))
         .await?;
@@ -1065,8 +1070,8 @@ pub(crate) async fn wait_for_node(world: &TestEnvironment, name: &str) -> Result
     .await
 }
 
-/// A machine with half of the brokers and name servers loses its power. Applications continue with
-/// the others, and no acknowledged message is lost.
+/// A node that runs half of the brokers and name servers loses power. Applications continue with
+/// the remaining servers, and no acknowledged message is lost.
 async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let operators = Api::<Pod>::namespaced(world.client.clone(), OPERATOR_NAMESPACE);
@@ -1106,7 +1111,7 @@ async fn power_cut_of_a_node(space: TestNamespace) -> Result<()> {
         Ok(())
     })
     .await;
-    // The node is started again even after a failure, because other scenarios need it.
+    // Start the node again even if the scenario has failed, because other scenarios need the node.
     world.script("node-up.sh", &[&number]).await?;
     said.and(predicted)?;
     wait_for_node(world, &victim).await?;

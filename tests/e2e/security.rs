@@ -14,8 +14,8 @@ use crate::kubernetes::{TestNamespace, condition, wait_until};
 use crate::scenarios::{NAMESRV, cluster};
 use crate::topics::{check_ready, list, object};
 
-/// A cluster with users and TLS becomes ready. An unmodified client with the Secret of a RocketUser
-/// sends and consumes over TLS, and one without a user is refused.
+/// Checks that a cluster with users and TLS becomes ready. An unmodified client that has the Secret
+/// of a RocketUser can send and consume over TLS. A client without a user is refused.
 pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     demo["spec"]["security"] = json!({"authentication": {}, "tls": {"mode": "Permissive"}});

@@ -36,7 +36,8 @@ pub(crate) async fn the_smallest_file_fits_a_quota(space: TestNamespace) -> Resu
     .await
 }
 
-/// The second name server stays pending rather than share the zone of the first.
+/// The second name server's pod stays pending instead of running in the same zone as the first name
+/// server.
 pub(crate) async fn zones_are_required(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     let one_zone = json!({"topology.kubernetes.io/zone": "zone1"});
@@ -55,7 +56,8 @@ pub(crate) async fn zones_are_required(space: TestNamespace) -> Result<()> {
     space.wait_ready("demo").await.map(drop)
 }
 
-/// No image has the tag of the second spec, so the pods can only run by their digests.
+/// The test sets an image tag that does not exist, together with valid digests. So the pods can
+/// start only if their images are referenced by digest.
 pub(crate) async fn images_are_pinned_by_digest(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -109,8 +111,8 @@ pub(crate) async fn the_operator_cannot_write_a_spec(space: TestNamespace) -> Re
     Ok(())
 }
 
-/// Server-side apply can change each feature from `x: {field: value}` to `x: {}`, and does not
-/// conflict with a renewal that somebody has patched in.
+/// Server-side apply can change the block of each feature from `x: {field: value}` to `x: {}`. The
+/// apply also does not conflict with a `caRenewal` that was added by a separate patch.
 pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -> Result<()> {
     let api = space.api::<RocketCluster>();
     let apply = async |features: Value| {
@@ -147,8 +149,9 @@ pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -
     Ok(())
 }
 
-/// The CRD accepts unknown fields inside embedded Kubernetes types, so such a field reaches the
-/// operator just as a field of a newer CRD would. The operator reports it and changes nothing.
+/// The operator reports a spec field that it does not know, and changes nothing. The test puts the
+/// field inside an embedded Kubernetes type, where the CRD accepts unknown fields. So the field
+/// reaches the operator just as a field of a newer CRD would.
 pub(crate) async fn an_unknown_field_changes_nothing(space: TestNamespace) -> Result<()> {
     let pod = json!({"affinity": {"nodeAffinity": {"newer": true}}});
     let demo = cluster("demo", "single-master", json!({"pod": pod}));

@@ -34,7 +34,8 @@ impl DisruptionStats {
             .collect()
     }
 
-    /// Prints the table, and writes it into the page if `E2E_WRITE_DOCS` is set.
+    /// Prints the table. If `E2E_WRITE_DOCS` is set, also writes the table into
+    /// `docs/rolling-upgrade.md`.
     pub(crate) fn publish(&self, root: &Path, cluster: &str) -> Result<()> {
         let rows = self.rows();
         if rows.is_empty() {
@@ -62,7 +63,8 @@ fn row(mode: &str, what: &str, report: &TrafficReport) -> String {
     )
 }
 
-/// The page with new rows. Rows of scenarios that did not run are kept.
+/// Returns the documentation page with its table rows replaced by `rows`. Rows of scenarios that
+/// did not run are kept.
 fn replaced(page: &str, rows: &[String], cluster: &str) -> Result<String> {
     let from = page.find(BEGIN).context("no mark for the table's begin")? + BEGIN.len();
     let to = page.find(END).context("no mark for the table's end")?;

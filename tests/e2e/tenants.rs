@@ -1,4 +1,4 @@
-//! Topics and users in another namespace than their cluster.
+//! Tests of topics and users that are declared in a different namespace from their cluster.
 
 use anyhow::{Result, ensure};
 use operator_core::api::{RocketTopic, RocketUser};
@@ -10,11 +10,11 @@ use crate::scenarios::{NAMESRV, cluster};
 use crate::security::client_options;
 use crate::topics::{check_ready, list, object};
 
-/// The label of the tenant's namespace.
+/// The scenario name with which the tenant's namespace is created and labelled.
 const TENANT: &str = "tenant_of_a_cluster";
 
-/// A tenant supplies its own password, can use its own topic and no other, and loses its user when
-/// its grant is revoked.
+/// A tenant supplies its own password, and can use its own topic but no other. When the tenant's
+/// access to the cluster is revoked, its user is deleted.
 pub(crate) async fn a_tenant_keeps_to_its_prefix(space: TestNamespace) -> Result<()> {
     let tenant = space.world.namespace(TENANT).await?;
     let result = use_cluster(&space, &tenant).await;
@@ -22,8 +22,8 @@ pub(crate) async fn a_tenant_keeps_to_its_prefix(space: TestNamespace) -> Result
     result
 }
 
-/// A topic survives the deletion of its namespace, unless its object asks for the topic to be
-/// deleted.
+/// A topic stays in the brokers when the namespace of its `RocketTopic` is deleted, unless the
+/// `RocketTopic` asks for the topic to be deleted.
 pub(crate) async fn a_deleted_namespace_leaves_its_messages(space: TestNamespace) -> Result<()> {
     const MESSAGES: u32 = 20;
     let tenant = space.world.namespace("tenant_that_leaves").await?;
@@ -52,7 +52,7 @@ async fn use_cluster(space: &TestNamespace, tenant: &TestNamespace) -> Result<()
     };
     let mut demo = cluster("demo", "single-master", json!({}));
     demo["spec"]["security"] = json!({"authentication": {}, "tls": {}});
-    // The prefix is `c-`, because the consumer groups of the test's clients begin with it.
+    // The prefix is `c-`, because the test's clients use consumer group names that begin with `c-`.
     demo["spec"]["tenants"] = json!([{"namespace": tenant.name, "prefix": "c-"}]);
     let salaries = declare("RocketTopic", "salaries", json!({}));
     space.apply(&list(&[demo, salaries.clone()])).await?;

@@ -173,8 +173,9 @@ pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Resul
         .await
 }
 
-/// While no operator runs, a topic's object and a whole namespace are deleted, and nothing blocks
-/// their deletion. The operator deletes the topic once it is back.
+/// While no operator is running, the test deletes a topic's Kubernetes object and a whole
+/// namespace. Nothing blocks these deletions. Once the operator is back, it deletes the topic from
+/// the brokers.
 pub(crate) async fn objects_are_deleted_without_an_operator(space: TestNamespace) -> Result<()> {
     let topic = |name: &str, when: &str| {
         object(

@@ -1,4 +1,4 @@
-//! The functions of `admin` with a running cluster of one name server and one broker.
+//! Tests the `admin` crate against a running cluster of one name server and one broker.
 
 use std::collections::BTreeMap;
 

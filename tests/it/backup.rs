@@ -16,7 +16,7 @@ fn now_ms() -> i64 {
     i64::try_from(now.unwrap().as_millis()).unwrap()
 }
 
-/// Sends a message to the broker of this name.
+/// Sends a message to the broker named `broker`, and returns the message's queue offset.
 async fn send(rig: &TestCluster, broker: &str, body: &str) -> i64 {
     let (queue, address) = eventually("a route to the broker", async || {
         let route = rig.admin.topic_route(TOPIC).await.unwrap()?;
@@ -83,7 +83,8 @@ async fn consumers_of_a_restored_broker_resume_at_the_offsets_of_the_backup() {
     config.broker_name = "broker-b".to_owned();
     let restored = start_broker(config).await;
     let address = restored.state.node.listen_address().to_string();
-    // The broker appears in the route once it has become a master.
+    // The restored broker appears in the route once it has become a master, and `send` waits for
+    // that.
     assert_eq!(send(&rig, "broker-b", "e").await, 4);
     let offset = admin.consumer_offset(&address, GROUP, TOPIC, 0).await;
     assert_eq!(offset.unwrap(), Some(2));

@@ -16,7 +16,8 @@ async fn connect(address: SocketAddr) -> TcpStream {
 async fn expect_closed(stream: &mut TcpStream, what: &str) {
     let mut rest = Vec::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
-    // A reset also counts: the server closed the connection before it had read everything.
+    // A connection reset also counts as closed. It occurs if the server closes the connection
+    // before it has read all input.
     match read.unwrap_or_else(|_| panic!("{what}: the connection stays open")) {
         Ok(_) => assert!(rest.is_empty(), "{what}: answered {rest:?}"),
         Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{what}"),
@@ -200,8 +201,8 @@ async fn hold_incomplete_frames() {
     let mut held = Vec::new();
     let before = allocated_bytes();
 
-    // 200 connections announce frames of 16 MiB and send only a few bytes. Reserving the announced
-    // memory would need 3 GiB.
+    // Open 200 connections that each announce a frame of 16 MiB but send only a few bytes. If the
+    // servers reserved memory for the announced frames, they would need 3 GiB.
     for _ in 0..100 {
         for address in [
             rig.name_server.address(),

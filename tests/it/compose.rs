@@ -1,5 +1,5 @@
-//! Compares the docker-compose example with the product: ports, volumes and addresses of
-//! the compose file, and the mounted property files.
+//! Checks that the docker-compose example matches what our servers expect. This covers the ports,
+//! volumes and addresses in the compose file, and the mounted property files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,7 +24,7 @@ fn compose() -> Value {
         .unwrap()
 }
 
-/// The services with the fields of their anchors (`<<`).
+/// Returns the services of a compose file, with the fields of their YAML anchors (`<<`) merged in.
 fn services(compose: &Value) -> BTreeMap<String, BTreeMap<String, Value>> {
     let mut found = BTreeMap::new();
     for (name, service) in compose["services"].as_object().unwrap() {
@@ -61,7 +61,8 @@ fn plain(text: &str) -> String {
     out + rest
 }
 
-/// The mounts of a service: local file → path in the container, and volume → path.
+/// Returns the file mounts and the volume mounts of a service. The first maps each local file to
+/// its path in the container, and the second does the same for each volume.
 fn mounts(service: &BTreeMap<String, Value>) -> (BTreeMap<String, PathBuf>, Vec<(String, String)>) {
     let mut files = BTreeMap::new();
     let mut volumes = Vec::new();
@@ -91,7 +92,7 @@ fn image(service: &BTreeMap<String, Value>) -> String {
     plain(service["image"].as_str().unwrap())
 }
 
-/// Published ports: local → in the container.
+/// Returns the published ports of a service, as a map from the host's port to the container's port.
 fn ports(service: &BTreeMap<String, Value>) -> BTreeMap<u16, u16> {
     let pair = |text: &str| {
         let (here, there) = text.split_once(':').unwrap();
@@ -185,8 +186,8 @@ fn property_files_define_two_sync_masters_with_a_slave_each() {
             "{name}: clients are told these ports, so they are published as they are"
         );
 
-        // The address for external clients comes from an environment variable that the broker
-        // reads. If it is empty, it counts as not set.
+        // The broker reads its address for external clients from an environment variable. An empty
+        // variable counts as not set.
         let variables = service["environment"].as_object().unwrap();
         assert_eq!(
             variables.keys().collect::<Vec<_>>(),

@@ -39,7 +39,7 @@ impl ConsoleClient {
         Self::start_as(admin, settings).await
     }
 
-    /// Starts a console that uses these credentials.
+    /// Starts a console that reaches the cluster through `admin`, with that client's credentials.
     async fn start_as(admin: AdminClient, settings: console::ConsoleSettings) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -79,7 +79,8 @@ impl ConsoleClient {
         response
     }
 
-    /// The JSON form of a page, as soon as the brokers' answers have arrived.
+    /// Fetches the JSON form of a page repeatedly until `done` accepts it, and returns it. Polling
+    /// is needed because the brokers' answers may not have arrived yet.
     async fn json(&self, path: &str, done: impl Fn(&Value) -> bool) -> Value {
         let started = Instant::now();
         loop {
@@ -201,7 +202,7 @@ async fn every_page_shows_the_cluster_and_changes_must_be_enabled() {
     let header = "host: evil.example\r\n";
     assert_eq!(browser.request("GET /topics", header, "").await.0, 421);
 
-    // The reset does what its preview says.
+    // Resetting the consumer offsets has the effect that the preview shows.
     let preview = browser
         .json("/groups/billing/reset.json?topic=orders&to=end", |_| true)
         .await;
@@ -244,7 +245,7 @@ async fn every_page_shows_the_cluster_and_changes_must_be_enabled() {
     let waiting = browser.json("/waiting.json", is_there).await;
     assert_eq!(waiting["levels"][0]["delay"], "2h");
 
-    // A dead letter goes back to its topic.
+    // A dead letter can be sent back to its original topic.
     let form = format!("token={token}&target=topic&message=%25DLQ%25billing/broker-a/0/1");
     let (status, response) = browser.post("/letters/billing", &form).await;
     assert!(status == 200 && response.contains("SEND_OK"), "{response}");
@@ -465,7 +466,8 @@ async fn signed_in_users_see_only_what_their_permissions_allow() {
         "{page}"
     );
     assert_eq!(proxied.request("GET /", &asked("console"), "").await.0, 403);
-    // Two user names are rejected, because one of them must come from the client.
+    // A request with two user name headers is rejected, because the proxy sets only one, so the
+    // other must come from the client.
     let two = asked("root") + &asked("clerk");
     assert_eq!(proxied.request("GET /", &two, "").await.0, 303);
     // The header is ignored if it does not come from the proxy's address.
@@ -480,7 +482,7 @@ async fn signed_in_users_see_only_what_their_permissions_allow() {
     let stranger = ConsoleClient::start_as(admin.clone(), settings_elsewhere).await;
     assert_eq!(stranger.request("GET /", &asked("root"), "").await.0, 303);
 
-    // A form needs the token of its own session.
+    // A form is accepted only with the token of the session that submits it.
     let token_of = async |cookie: &str| {
         let (_, page) = browser.request("GET /topics", cookie, "").await;
         let token = page.split("name=\"token\" value=\"").nth(1).unwrap();
@@ -510,8 +512,8 @@ async fn signed_in_users_see_only_what_their_permissions_allow() {
     assert_eq!(browser.request("GET /", &cookies[0], "").await.0, 303);
     rig.stop().await;
 
-    // Signing in is refused if the brokers do not require authentication, because they cannot
-    // verify a password then.
+    // Signing in is refused if the brokers do not require authentication, because such brokers
+    // cannot verify a password.
     let rig = TestCluster::start().await;
     let open = ConsoleClient::start_with(&rig, settings).await;
     let (status, response) = open.request("GET /cluster.json", basic, "").await;
@@ -526,8 +528,9 @@ async fn signed_in_users_see_only_what_their_permissions_allow() {
 async fn idle_connections_are_closed_to_admit_new_ones() {
     let admin = harness::admin_client("");
     let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
-    // Without a connection limit, each of these connections would eventually get a timeout response
-    // instead of being closed.
+    // Open more idle connections than the console allows, so that it closes the oldest without a
+    // response. Without a connection limit, each connection would eventually get a timeout response
+    // instead.
     let mut idle = Vec::new();
     for _ in 0..300 {
         let mut stream = TcpStream::connect(browser.0).await.unwrap();
@@ -588,7 +591,8 @@ async fn lite_topics_are_created_found_and_shown_with_their_lag() {
     rig.stop().await;
 }
 
-/// Connects a member of a consumer group that reports nothing about itself, like a gRPC client.
+/// Connects a client that joins a consumer group. Like a gRPC client, it reports nothing about
+/// itself.
 async fn join(rig: &TestCluster, group: &str, topic: &str) -> RecordingClient {
     let client = RecordingClient::new(rig.broker_address().parse().unwrap());
     client.answers(|request| {
@@ -631,7 +635,8 @@ async fn a_message_that_has_failed_is_not_shown_as_consumed() {
         (found.len() == 4).then_some(found)
     })
     .await;
-    // A dead letter, a retry in two hours, and a retry in a second.
+    // Send three messages back: one becomes a dead letter, one is retried in two hours, and one is
+    // retried in a second.
     for (message, level) in messages[1..].iter().zip(["-1", "18", "1"]) {
         let offset = message.physical_offset.to_string();
         let fields = [
@@ -675,8 +680,8 @@ async fn a_message_that_has_failed_is_not_shown_as_consumed() {
     let is_found = |page: &Value| page["findings"][0]["reason"] == "deadLetters";
     browser.json("/groups/billing.json", is_found).await;
 
-    // For a group that pops, the broker itself retries unacknowledged messages, and eventually
-    // gives up.
+    // For a consumer group in POP mode, the broker itself retries unacknowledged messages, and
+    // eventually gives up on them.
     client.create_topic("parcels", 1).await;
     client
         .produce("parcels", 0, "B0", "UNIQ_KEY\x01B0\x02")

@@ -11,8 +11,8 @@ use regex::Regex;
 
 use crate::layers::source::read_crate;
 
-/// Checks the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a page, or replaces
-/// it.
+/// Asserts that the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in `page` equals
+/// `expected`. If `UPDATE_DOCS` is set, replaces the text with `expected` instead.
 pub(crate) fn assert_section(page: &str, name: &str, expected: &str) {
     let path = PathBuf::from("..").join(page);
     let text = fs::read_to_string(&path).unwrap();
@@ -55,7 +55,7 @@ fn documentation_lists_every_unsupported_request() {
     assert_section("docs/unsupported-requests.md", "answered with 3", &list);
 }
 
-/// Adds a row for each value of the chart, with its default.
+/// Adds a table row for each value of the Helm chart, with the value's default.
 fn value_rows(
     path: &str,
     schema: &serde_json::Value,
@@ -99,8 +99,8 @@ fn the_page_of_the_chart_has_every_value() {
     assert_section("docs/chart-values.md", "values", &table);
 }
 
-/// The page contains copies of the programs, because mdBook's `{{#include}}` shows nothing when a
-/// page is read in the repository.
+/// The clients page contains copies of the example programs. It does not use mdBook's
+/// `{{#include}}`, which shows nothing when the page is read in the repository.
 #[test]
 fn the_clients_page_shows_the_example_programs() {
     for (language, file) in [
@@ -141,7 +141,8 @@ fn the_chinese_readme_has_the_commands_links_and_figures_of_the_english_one() {
     assert!(commands(&english).contains(&"./test.sh"));
     assert_eq!(commands(&chinese), commands(&english));
 
-    // The table of contents and the link to the other language differ.
+    // Ignore the links of the table of contents and the link to the translation, because they
+    // differ between the two READMEs.
     let is_shared = |link: &&str| !link.starts_with('#') && !link.starts_with("README");
     let files = |readme| BTreeSet::from_iter(links(readme).filter(is_shared));
     assert_eq!(files(&chinese), files(&english));
@@ -160,12 +161,13 @@ fn the_tables_of_contents_of_the_readmes_list_every_section() {
     }
 }
 
-/// The numbers in the table of measurements, which is the table that has ratios.
+/// Returns the numbers in a page's table of measurements. That table is recognized by the ratios in
+/// it.
 fn figures(page: &str) -> Vec<&str> {
     let has_ratios = |paragraph: &&str| paragraph.starts_with('|') && paragraph.contains('×');
     let table = page.split("\n\n").find(has_ratios).unwrap();
 
-    // The first column describes the measurement.
+    // Skip the first column, which only describes the measurement.
     let number = Regex::new(r"\d[\d,.]*").unwrap();
     let cells = table.lines().flat_map(|row| row.split('|').skip(2));
     cells
@@ -199,7 +201,7 @@ fn pages() -> BTreeMap<String, String> {
     pages
 }
 
-/// The anchors of a page's headings, as GitHub and mdBook make them.
+/// Returns the anchors that GitHub and mdBook generate for the headings of a page.
 fn anchors(page: &str) -> Vec<String> {
     let headings = page.lines().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
@@ -258,7 +260,8 @@ fn the_site_has_every_page_and_no_broken_link() {
     }
 }
 
-/// Checks the links to pages in the README, messages, alerts and comments.
+/// The README, messages, alerts and comments refer to documentation pages. Checks that these pages
+/// and their sections exist.
 #[test]
 fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
     let pages = pages();
@@ -293,8 +296,8 @@ fn every_page_and_section_that_is_named_outside_of_the_site_exists() {
     }
 }
 
-/// The operator's modules that define condition reasons, besides those that mention
-/// `ConditionUpdate`.
+/// The operator's modules that define condition reasons. A module that mentions `ConditionUpdate`
+/// is found automatically, and need not be listed.
 const MODULES_WITH_REASONS: &[&str] = &[
     "controller::topics",
     "error",

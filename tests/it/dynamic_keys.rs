@@ -1,6 +1,6 @@
-//! Checks that a dynamic key, which takes effect without a restart, is always read from the current
-//! configuration and never from the startup settings. Only the store's settings are computed from
-//! both; they are updated after each change.
+//! Checks that dynamic keys, which take effect without a restart, are always read from the current
+//! configuration and never from the startup settings. The only exception is the store's settings,
+//! which are computed from both sources and are updated after each change.
 
 use std::fs;
 use std::path::{Path, PathBuf};

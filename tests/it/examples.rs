@@ -1,5 +1,5 @@
-//! The servers accept the configuration files that the operator writes. Neither crate depends on
-//! the other, so only this test keeps them consistent.
+//! Checks that the servers accept the configuration files that the operator writes. The operator
+//! and the servers do not depend on each other's crates, so only this test keeps them consistent.
 
 use std::fs;
 use std::path::{Path, PathBuf};

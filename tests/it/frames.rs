@@ -1,8 +1,10 @@
-//! Sends recorded requests of unmodified clients, tools and brokers to our servers. The responses
-//! must have the form of the recorded ones: code, header fields, and members of the body.
+//! Replays requests that were recorded from unmodified clients, tools and brokers against our
+//! servers. Each response must have the same form as the recorded response: the same code, header
+//! field names and body member names.
 //!
-//! The requests that created the recorded topics, groups and clients are sent first. If a response
-//! depends on more history than that, the test only checks that there is one.
+//! The requests that created the recorded topics, groups and clients are sent first. Some responses
+//! depend on state that these requests do not recreate. In that case, the test only checks that a
+//! response arrives.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -60,8 +62,8 @@ fn exchanges() -> Vec<RecordedExchange> {
 }
 
 /// The request codes whose responses depend on online clients, stored messages or committed
-/// offsets, which the recorded requests do not fully recreate. Such a response is compared only if
-/// its code matches the recorded one.
+/// offsets. Replaying the recorded requests does not fully recreate that state. Such a response is
+/// therefore compared only if its response code matches the recorded code.
 const DEPENDS_ON_HISTORY: &[i32] = &[
     code::PULL_MESSAGE,
     code::QUERY_MESSAGE,
@@ -89,7 +91,7 @@ const DEPENDS_ON_HISTORY: &[i32] = &[
     code::BROKER_HEARTBEAT,
 ];
 
-/// Requests of consumers that pop.
+/// The codes of the requests that pop consumers send.
 const POPS: &[i32] = &[
     code::SET_MESSAGE_REQUEST_MODE,
     code::POP_MESSAGE,
@@ -100,16 +102,19 @@ const POPS: &[i32] = &[
     code::POLLING_INFO,
 ];
 
-/// Cases in which our response has another code than the recorded one on purpose.
+/// Whether our response code `ours` intentionally differs from the `recorded` code in this
+/// exchange.
 fn differs_on_purpose(exchange: &RecordedExchange, ours: i32, recorded: i32) -> bool {
     match (exchange.code, recorded, ours) {
-        // Upstream 5.x has a code of its own for an invalid parameter; 4.9 uses the general error.
+        // Like upstream 5.x, we report an invalid parameter with the dedicated code 29. Upstream
+        // 4.9 uses the general error code 1.
         (_, 1, 29) => exchange.server.starts_with("4."),
         _ => false,
     }
 }
 
-/// Header fields and members that only one version sends, or that appear only in certain states.
+/// The header fields and body members that may be missing from a response. Either only one server
+/// version sends them, or they appear only in certain states.
 const OPTIONAL: &[&str] = &[
     // Only in 5.3.3.
     "transactionId",
@@ -127,7 +132,7 @@ const OPTIONAL: &[&str] = &[
     "topicQueueMappingDetailMap",
     "topicQueueMappingInfoMap",
     "attributes",
-    // Present only if there is a value.
+    // These fields are present only if they have a value.
     "brokerAddr",
     "subscriptionData",
     "queueData",
@@ -136,7 +141,7 @@ const OPTIONAL: &[&str] = &[
     "masterAddr",
     // Our broker returns the password only to super users.
     "password",
-    // Our own fields.
+    // Fields that only our servers send.
     "configHash",
     protocol::health::HEALTH_REPORT_FIELD,
 ];
@@ -146,7 +151,8 @@ fn members(body: &[u8]) -> Option<BTreeSet<String>> {
     Some(value.as_object()?.keys().cloned().collect())
 }
 
-/// Returns the names that only one of the two responses has, except optional ones.
+/// Returns the field names that occur in only one of the two responses. The names in `OPTIONAL` are
+/// ignored.
 fn difference(ours: &BTreeSet<String>, recorded: &BTreeSet<String>) -> Vec<String> {
     ours.symmetric_difference(recorded)
         .filter(|name| !OPTIONAL.contains(&name.as_str()))
@@ -158,8 +164,8 @@ fn names(command: &RemotingCommand) -> BTreeSet<String> {
     command.ext_fields.keys().cloned().collect()
 }
 
-/// The order of requests: those that create topics, groups, clients and messages come first, and
-/// those that delete them last.
+/// Returns the sort key for replaying a request. Requests that create topics, groups, clients and
+/// messages come first, and requests that delete them come last.
 fn replay_order(code: i32) -> u8 {
     match code {
         code::UPDATE_AND_CREATE_TOPIC | code::UPDATE_AND_CREATE_TOPIC_LIST => 0,
@@ -184,8 +190,8 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
     let rig = TestCluster::start().await;
     let client = RemotingClient::new(ClientConfig::default());
 
-    // The broker may send requests to the recorded consumer over this connection; it does not
-    // support them.
+    // The broker takes this connection for the recorded consumer's, and may send requests over it.
+    // Respond that these requests are not supported.
     client.set_handler(|_, request| Some(RemotingCommand::not_supported(request.code)));
     let broker = rig.broker_address();
     let name_server = rig.name_server.address().to_string();
@@ -208,14 +214,15 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
         let oneway = request.is_oneway();
 
         let answer = if oneway {
-            // Follow the one-way request with one that gets a response, to be sure that it has been
-            // handled.
+            // Send a request that gets a response after the one-way request. The response shows
+            // that the one-way request has been handled.
             client.oneway(address, request).await.unwrap();
             client
                 .invoke(address, RemotingCommand::request(9999), TIMEOUT)
                 .await
         } else {
-            // The recorded send-backs name messages of another log, so they fail.
+            // The recorded send-back requests fail, because they refer to messages in another
+            // broker's log.
             let request = harness::always_answered(request);
             client.invoke(address, request, TIMEOUT).await
         };
@@ -234,7 +241,8 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             continue;
         }
 
-        // The topics and groups of the recorded pops do not exist here.
+        // Skip a pop request that has failed, because the topics and groups of the recorded pops do
+        // not exist on this broker.
         if POPS.contains(&exchange.code) && ours.code != response_code::SUCCESS {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Checks which crates may use which others, that modules and files do not import each other in
-//! cycles, and that errors have types.
+//! Checks the structure of the code: which crates may depend on which others, that modules and
+//! files have no import cycles, and that errors are not plain strings.
 
 mod imports;
 pub(crate) mod source;
@@ -15,7 +15,7 @@ use self::imports::{IgnoredUses, ImportGraph};
 use self::source::{Module, read_crate};
 use self::string_errors::string_errors;
 
-/// Every crate outside `tests/`, and the crates of the workspace that it may use.
+/// Lists every crate outside `tests/`, each with the workspace crates that it may depend on.
 const ALLOWED: &[(&str, &str)] = &[
     ("protobuf-build", ""),
     ("protocol", ""),
@@ -63,7 +63,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
 ];
 
-/// External crates, the crates that must not use them, and why.
+/// Forbidden dependencies, as (external crates, workspace crates that must not use them, reason).
 const FORBIDDEN: &[(&str, &str, &str)] = &[
     (
         "tokio hyper",
@@ -77,7 +77,8 @@ const FORBIDDEN: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// The crates that may still have import cycles of more than two files, and use strings as errors.
+/// The crates that are exempt from two rules: they may have import cycles of more than two files,
+/// and they may use strings as errors.
 const EXEMPT: &[&str] = &["operator", "operator-core", "operator-executor"];
 
 const MAX_FILES_IN_CYCLE: usize = 2;
@@ -186,10 +187,12 @@ fn no_crate_has_a_module_cycle() {
     assert!(cycles.is_empty(), "{}", cycles.join("\n"));
 }
 
-/// A module and its descendants may use each other: `store.rs` defines a struct, and `store/*.rs`
-/// have the types of its fields and its `impl` blocks. So a cycle is allowed if it needs both a
-/// module's use of its ancestor and a module's use of its descendant. Every other cycle counts,
-/// also one between siblings that import each other's items from their parent.
+/// A module and its descendants may import each other. For example, `store.rs` defines a struct,
+/// while `store/*.rs` hold the struct's field types and `impl` blocks. So a cycle is allowed if it
+/// exists only through both kinds of import: one from an ancestor, and one from a descendant.
+///
+/// Every other cycle is checked. That includes a cycle between siblings that import each other's
+/// items through their parent.
 #[test]
 fn no_import_cycle_has_more_than_two_files() {
     let mut cycles = BTreeSet::new();

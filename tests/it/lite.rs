@@ -42,7 +42,8 @@ async fn start(messages: &[(&str, i64)]) -> TestCluster {
     rig
 }
 
-/// Subscribes the client `c1`, and moves the group to `offset`.
+/// Subscribes the client `c1` to the lite topic `name`. If `offset` is given, the group's consumer
+/// offset is set to it.
 async fn subscribe(rig: &TestCluster, name: &str, offset: Option<i64>) {
     let option = offset.map(|value| json!({"type": "OFFSET", "value": value}));
     let body = json!({"subscriptionSet": [{"action": "PARTIAL_ADD", "clientId": "c1",

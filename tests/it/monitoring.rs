@@ -1,5 +1,5 @@
 //! Checks that the chart's alerts and dashboards query only metrics that exist, and that
-//! docs/monitoring.md lists all of them.
+//! docs/monitoring.md lists all metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! The operator's requests to brokers, with running brokers.
+//! Tests the operator's requests against running brokers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -202,7 +202,7 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         .create_subscription_group(&from, &group)
         .await
         .unwrap();
-    // The group is offline, and has read from the first broker.
+    // The consumer group is offline, but has an offset on the first broker.
     let read = admin.update_consumer_offset(&from, "billing", "orders", 0, 0);
     read.await.unwrap();
 
@@ -227,8 +227,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         unread: Some("broker-b".to_owned()),
     };
     let wire = RemotingClusterAdmin::default();
-    // A master that has just started first reads which messages are delayed and which transactions
-    // are open.
+    // Retry, because a master that has just started must first load its delayed messages and open
+    // transactions.
     let told = tokio::time::timeout(TIMEOUT, async {
         loop {
             let seen = wire.inspect(request.clone()).await;
@@ -270,7 +270,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert!(unread.topics.is_empty(), "the group reads it: {unread:?}");
     assert_eq!(unread.groups[0].messages, 1);
 
-    // A consumer group that is added later starts before the message that was just sent.
+    // A consumer group that is copied later must start at offset 0, so that it gets the message
+    // that was just sent.
     let group = SubscriptionGroupConfig::new("weekly");
     admin.create_subscription_group(&to, &group).await.unwrap();
     let tables = PlannedMetadataCopy {
@@ -299,7 +300,8 @@ async fn topics_and_groups_are_changed_in_batches_and_their_versions_change() {
     let topic = MetadataResourceKind::Topic;
     let group = MetadataResourceKind::ConsumerGroup;
 
-    // A few names are read one by one, but many names are read by fetching the whole table.
+    // The operator reads a few entries by requesting each name. For many entries, it fetches the
+    // whole table.
     for (kind, count, mut spec) in [
         (
             topic,
@@ -389,7 +391,8 @@ async fn user_is_reconciled_with_its_object_and_copied_to_new_brokers() {
     let strict = Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap();
-    // Until the broker has registered, it does not know whether it is the master.
+    // Wait for the registration, because until then the broker does not know whether it is the
+    // master.
     rig.wait_until_registered("broker-b").await;
     let address = strict.state.node.listen_address().to_string();
     let client = RemotingClient::new(ClientConfig {
@@ -447,7 +450,8 @@ async fn user_is_reconciled_with_its_object_and_copied_to_new_brokers() {
         let user = user(spec);
         let change = changes(&user).await.remove(0);
         brokers.change(&address, &[change]).await.unwrap();
-        // Otherwise the operator would change the user again and again.
+        // No changes may remain after the update, or the operator would update the user again and
+        // again.
         assert_eq!(changes(&user).await, []);
     }
     let signed = |user: &str, password: &str| {
@@ -503,7 +507,8 @@ async fn servers_authenticate_each_other_with_the_operators_certificates() {
     for (file, text) in secret {
         std::fs::write(directory.path().join(file), text).unwrap();
     }
-    // Use the pods' real options, but with the local directory of the Secret.
+    // Use the options of the real pods, but replace the Secret's mount path with the local
+    // directory.
     let sets = operator_core::build::build(&cluster).stateful_sets;
     let pod = sets[0]
         .spec

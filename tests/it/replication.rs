@@ -1,5 +1,5 @@
-//! A master and its slave with a faulty network between them. At the end both must have all
-//! acknowledged messages.
+//! Tests of a master and its slave with a faulty network between them. At the end of each test,
+//! both brokers must have all acknowledged messages.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -118,7 +118,8 @@ impl MasterSlavePair {
         send(&self.client, &self.master.state.node.address(), body).await
     }
 
-    /// Waits until the slave has everything, and checks that both have the acknowledged messages.
+    /// Waits until the slave has the master's whole log, and checks that both brokers have the
+    /// acknowledged messages.
     async fn assert_replicated(&self, acknowledged: &AckedMessages) {
         eventually("the slave has everything", async || {
             harness::settled_log_end(&self.master) == self.slave.state.store.written_offset()
@@ -230,8 +231,8 @@ impl LoadGenerator {
                             .unwrap()
                             .insert(body, queue_position(&response));
                     }
-                    // This pause yields enough messages for many chunks, but few enough for a slow
-                    // machine.
+                    // With this pause, the senders produce enough messages to fill many replication
+                    // chunks, but not too many for a slow machine.
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
                 codes
@@ -390,8 +391,8 @@ async fn replication_resumes_without_a_gap_after_a_cut_at_any_byte() {
     let pair = MasterSlavePair::start(BrokerRole::AsyncMaster, SILENCE_MS).await;
     let load = LoadGenerator::start(&pair);
 
-    // The connection is cut within the header, at its end, within the first message, within a later
-    // one, and within a later chunk.
+    // These byte counts cut the replication stream inside the first chunk's header, at the end of
+    // that header, inside the first message, inside a later message, and inside a later chunk.
     for tear_after in [1, 8, 12, 13, 40, 777, 33_333] {
         let before = pair.stream.connections();
         pair.stream.set(
@@ -448,7 +449,8 @@ async fn run_random_faults(role: BrokerRole) {
     pair.heal();
     eventually("the slave follows", async || pair.has_slave()).await;
 
-    // Some seeds let no send through while the faults last.
+    // With some seeds, no send request succeeds while the faults last. So wait until at least one
+    // more is acknowledged.
     let count = || load.acknowledged.lock().unwrap().len();
     let before = count();
     eventually("sends are acknowledged again", async || count() > before).await;

@@ -1,5 +1,5 @@
-//! When the creation of a topic is acknowledged, the topic has a route, so that new clients can use
-//! it at once.
+//! Tests that a topic has a route as soon as its creation is acknowledged, so that new clients can
+//! use the topic at once.
 
 use harness::{TestCluster, send_request};
 use protocol::{RemotingCommand, request_code, response_code};

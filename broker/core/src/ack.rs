@@ -1,6 +1,7 @@
-//! Send responses that must wait for the log. Each response is queued with the log position at
-//! which its message ends, and is sent once the watermark of its [`SendAckLevel`] reaches that
-//! position. A connection is woken only once for all its ready responses.
+//! Holds back send responses until their messages are durable enough. Each response is queued with
+//! the log position at which its message ends. The response is sent once the watermark of its
+//! [`SendAckLevel`] reaches that position. If several responses of a connection become ready
+//! together, the connection is woken only once.
 //!
 //! [`store::CommitLogOffsetWaiters`] explains why no queued response can be missed.
 
@@ -45,8 +46,9 @@ pub enum SendAckLevel {
     Replicated,
     /// The message is flushed to disk, and enough slaves have it.
     FlushedReplicated,
-    /// The message is in the page cache of an elected asynchronous master that holds a lease, or
-    /// else is replicated. It may not be visible to consumers yet.
+    /// The message is replicated. On an elected asynchronous master that holds a lease, it is
+    /// enough that the message is in the page cache. In both cases, the message may not be visible
+    /// to consumers yet.
     Written,
 }
 
@@ -56,8 +58,8 @@ impl SendAckLevel {
     /// Levels that depend on slaves.
     const REPLICATED: [Self; 3] = [Self::Replicated, Self::FlushedReplicated, Self::Written];
 
-    /// Returns the log position up to which this level is reached. `replicated` is the position up
-    /// to which enough slaves have replicated the log.
+    /// Returns the log position up to which messages are as durable as this level requires.
+    /// `replicated` is the position up to which enough slaves have replicated the log.
     pub fn reached(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
         let backpressure_limit = marks.flushed.saturating_add(BACKPRESSURE_UNFLUSHED_BYTES);
         let confirmed = marks.confirm.min(backpressure_limit);
@@ -80,7 +82,8 @@ pub enum SendAckPayload {
     Batch(Box<[u64]>),
     /// The result of a half message. Contains its transaction id.
     HalfMessage(Box<str>),
-    /// The result of a timer message that waits for its delivery time. Contains its recall handle.
+    /// The result of sending a timer message that is not due yet. Contains the handle with which
+    /// the producer can recall the message.
     TimerMessage(Box<str>),
     /// No content. Used for ending a transaction and for acknowledging messages.
     Done,
@@ -106,8 +109,9 @@ impl PartialEq for DurabilityWaiter {
 impl Eq for DurabilityWaiter {}
 
 impl DurabilityWaiter {
-    /// Wakes the task with this response code and remark. A `SYSTEM_ERROR` without a remark means
-    /// that the outcome is unknown, and gets a remark that says so.
+    /// Wakes the waiting task, and passes it this response code and remark. A `SYSTEM_ERROR`
+    /// without a remark means that the outcome is unknown. In that case, a remark that says so is
+    /// added.
     pub fn complete(&self, code: i32, remark: Option<&str>) {
         let remark =
             remark.or((code == response_code::SYSTEM_ERROR).then_some(COMMIT_UNKNOWN_REMARK));
@@ -161,8 +165,8 @@ impl SendAck {
 
         metrics.put_latency.record(latency);
 
-        // Count only failed sends. That excludes a `Notifier`, because the waiting task records its
-        // own failures.
+        // Only failed sends are counted as errors. A failed `Notifier` is not counted here, because
+        // the task that waits for it records its own failures.
         if code != response_code::SUCCESS
             && matches!(
                 self.payload,
@@ -173,8 +177,8 @@ impl SendAck {
         }
     }
 
-    /// Creates the response for a task that waits for the records up to `end_phy_offset`, which it
-    /// appended in `ack_epoch`.
+    /// Creates a `SendAck` that notifies a waiting task instead of responding to a client. The task
+    /// has appended records in `ack_epoch`, and these records end at `end_phy_offset`.
     pub fn with_notifier(
         notifier: Arc<DurabilityWaiter>,
         (end_phy_offset, ack_epoch): (u64, u64),
@@ -197,7 +201,8 @@ impl SendAck {
     }
 }
 
-/// The response to a send, and the level for which it must wait.
+/// The response to a send, and the durability level that the message must reach before the response
+/// is sent.
 #[derive(Debug)]
 pub struct PendingSendAck {
     /// The level that the message must reach before the response is sent.
@@ -208,7 +213,8 @@ pub struct PendingSendAck {
 
 #[derive(Debug)]
 struct SendAckWithConnection {
-    /// `None` if a task is waiting instead of a client; see [`SendAckPayload::Notifier`].
+    /// The connection on which the response is sent. It is `None` if a task is waiting instead of a
+    /// client; see [`SendAckPayload::Notifier`].
     connection: Option<Arc<Connection>>,
     ack: SendAck,
 }
@@ -384,9 +390,9 @@ pub struct PendingSendAckTable {
     awaiting_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
     awaiting_flush_and_replication: CommitLogOffsetWaiters<SendAckWithConnection>,
     awaiting_page_cache_write: CommitLogOffsetWaiters<SendAckWithConnection>,
-    /// Whether any send has ever waited for a slave. While it is false, the queues of the
-    /// replicated levels are empty and can be skipped. [`Self::enqueue`] sets it before it re-reads
-    /// the watermarks, so that no response is missed.
+    /// Whether any send has ever waited for a slave. While this flag is false, the queues of the
+    /// replicated levels are empty and can be skipped. [`Self::enqueue`] sets the flag before
+    /// re-reading the watermarks, so that no response is missed.
     has_waited_for_slave: AtomicBool,
     /// The response code and remark for a send that the slaves did not acknowledge in time.
     slave_timeout_response: (i32, &'static str),
@@ -418,11 +424,11 @@ impl PendingSendAckTable {
         }
     }
 
-    /// Configures the table for a broker whose master role is elected, if `is_elected` is set.
+    /// Tells the table whether the broker's group elects its master.
     ///
-    /// An elected master may have been replaced, and its unreplicated messages may then be
-    /// truncated. It must therefore not respond with `FLUSH_SLAVE_TIMEOUT`, which clients treat as
-    /// "stored".
+    /// An elected master may already have been replaced by another broker, and its unreplicated
+    /// messages may then be truncated. An elected master must therefore not respond with
+    /// `FLUSH_SLAVE_TIMEOUT`, because clients treat that code as "stored".
     #[must_use]
     pub fn with_elections(mut self, is_elected: bool) -> Self {
         if is_elected {
@@ -455,8 +461,9 @@ impl PendingSendAckTable {
             .sum()
     }
 
-    /// Queues the response until the watermark of `level`, which `watermark` returns, reaches the
-    /// end of its message. If it already has, the response is returned for the caller to send.
+    /// Queues the response until the watermark of `level` reaches the end of the message. The
+    /// closure `watermark` returns the current watermark. If the watermark has already reached the
+    /// end of the message, the response is returned instead, and the caller must send it.
     pub fn wait(
         &self,
         level: SendAckLevel,
@@ -531,7 +538,7 @@ impl PendingSendAckTable {
         Some(self.check_epoch(level, ready_entry.ack))
     }
 
-    /// Sends every response whose level has been reached.
+    /// Sends every waiting response whose message has reached the required durability level.
     pub fn release(&self, marks: &CommitLogWatermarks, replicated: u64) {
         for level in SendAckLevel::LOCAL {
             self.release_queue(level, level.reached(marks, replicated));
@@ -570,12 +577,12 @@ impl PendingSendAckTable {
 
     /// Ends the current ack epoch and begins the next.
     ///
-    /// Waiting sends that have reached their level at `watermarks` and `replicated_offset` succeed.
-    /// The others fail with "outcome unknown", because the group's log may lose their messages.
-    /// Sends that are appended but not yet queued are judged by the same positions, in
-    /// [`Self::check_epoch`].
+    /// A waiting send succeeds if its message has reached the required level, according to
+    /// `watermarks` and `replicated_offset`. The other waiting sends fail with "outcome unknown",
+    /// because the group's log may lose their messages. For a send that is appended but not yet
+    /// queued, [`Self::check_epoch`] later makes the same decision from the same positions.
     ///
-    /// Call this before other messages can take the place of these sends in the log.
+    /// Call this before the messages of the waiting sends can be overwritten in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {
         let mut ended_epoch = self.last_ended_epoch.lock();
         *ended_epoch = Some(EndedEpoch {
@@ -595,8 +602,8 @@ impl PendingSendAckTable {
         *self.last_ended_epoch.lock() = None;
     }
 
-    /// Returns `ack` unchanged, or turned into "outcome unknown" if its epoch ended before it was
-    /// committed.
+    /// Replaces `ack` with an "outcome unknown" response if the ack epoch ended before the message
+    /// was committed. Otherwise returns `ack` unchanged.
     pub fn check_epoch(&self, level: SendAckLevel, ack: SendAck) -> SendAck {
         let was_committed = || {
             let ended_epoch = self.last_ended_epoch.lock();
@@ -648,8 +655,9 @@ impl PendingSendAckTable {
         }
     }
 
-    /// Sends the responses that are held back only by disk backpressure, for requests received by
-    /// `deadline`. The levels of these responses do not promise a flush.
+    /// Sends the responses that are held back only by disk backpressure, if their requests were
+    /// received by `deadline`. This is safe because the ack levels of these responses do not
+    /// promise a flush.
     pub fn release_held(&self, confirm: u64, replicated: u64, deadline: Instant) {
         for (level, reached) in [
             (SendAckLevel::Confirmed, confirm),
@@ -669,7 +677,8 @@ impl PendingSendAckTable {
     /// messages that end at or before the log position `replicated`. Later messages may still be
     /// truncated, so they fail with "outcome unknown".
     pub fn expire(&self, deadline: Instant, replicated: u64) {
-        // Only `with_elections` changes the response code for a slave timeout.
+        // The table does not store `is_elected`. It can be derived from the response code for a
+        // slave timeout, because only `with_elections` changes that code.
         let is_elected = self.slave_timeout_response.0 != response_code::FLUSH_SLAVE_TIMEOUT;
         for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
             let may_be_truncated =

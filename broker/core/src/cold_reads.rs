@@ -17,7 +17,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 const IDLE_GROUP_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of groups with their own threshold.
 const MAX_THRESHOLDS: usize = 10_000;
-/// The maximum number of pulls held because their group is over its limit.
+/// The maximum number of pulls that may wait because their group has exceeded its limit.
 const MAX_THROTTLED_PULLS: usize = 10_000;
 
 /// How many bytes may be read from the old part of the log in 5 s.

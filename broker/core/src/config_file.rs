@@ -49,9 +49,9 @@ pub enum ConfigFileError {
     Unsupported { path: PathBuf, reason: String },
 }
 
-/// Reads and parses `path`, falling back to its `.bak` if the file is missing, empty or damaged.
-/// Returns `None` if both are missing or empty, and an error if one is damaged and the other is
-/// unusable, too.
+/// Reads and parses `path`. If the file is missing, empty or damaged, its `.bak` is read instead.
+/// Returns `None` if both files are missing or empty. Fails if neither file is usable and at least
+/// one is damaged.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
     let main_error = match read_one(path)? {
         Some(Ok(value)) => return Ok(Some(value)),
@@ -86,8 +86,8 @@ fn read_one<T: DeserializeOwned>(
     Ok(text.map(|text| json::from_slice(&text)))
 }
 
-/// Inserts a checksum of the JSON `object` as its first field. Apache's broker ignores the field,
-/// and drops it when it rewrites the file.
+/// Computes a checksum of the JSON `object`, and inserts it as the object's first field. Apache's
+/// broker ignores this field, and drops the field when rewriting the file.
 pub fn with_checksum(object: &str) -> String {
     let fields = object.strip_prefix('{').unwrap_or(object);
     let checksum = crc32fast::hash(fields.as_bytes());
@@ -159,7 +159,8 @@ pub fn ensure_private_file(path: &Path) {
     if let Err(error) = created
         && error.kind() != io::ErrorKind::AlreadyExists
     {
-        // The write that follows will fail for the same reason, and will be retried.
+        // Only log the error here. The write that follows will fail for the same reason, and that
+        // write is retried.
         tracing::debug!(file = %path.display(), %error, "cannot create the file");
     }
 }
@@ -212,8 +213,8 @@ struct ConfigWriterState {
 }
 
 impl ConfigWriterState {
-    /// The pending file that is due first, and the time until it is due. While a flush is waiting,
-    /// every file is due immediately.
+    /// Returns the time until the next pending file is due, and the path of that file. While a
+    /// flush is waiting, every file is due immediately.
     fn next_due(&self) -> Option<(Duration, &PathBuf)> {
         let now = Instant::now();
         let is_flushing = self.flush_waiter_count > 0;
@@ -264,16 +265,16 @@ impl ConfigFileWriter {
         }
     }
 
-    /// Schedules replacing the content of `path` with `text`. The last call wins, so call this
-    /// while holding the lock of the table that `text` encodes. Otherwise, older content could
-    /// overwrite newer content.
+    /// Schedules a write that replaces the content of `path` with `text`. The last call wins, so
+    /// call this while holding the lock of the table that `text` encodes. Otherwise, older content
+    /// could overwrite newer content.
     pub fn save(&self, path: PathBuf, text: String) {
         self.put(path, FileContent::Ready(text));
     }
 
     /// Like [`Self::save`], but `text` is called on the writer's thread, and only if no newer save
-    /// has superseded it. After each write, the file is not rewritten until a flush, or until a
-    /// pause has passed that grows with the file's size.
+    /// has superseded this one. After each write, the writer pauses before it rewrites the same
+    /// file. The pause grows with the file's size, and a flush ends it early.
     pub fn save_later(&self, path: PathBuf, text: impl FnOnce() -> String + Send + 'static) {
         self.put(path, FileContent::Later(Box::new(text)));
     }

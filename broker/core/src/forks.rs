@@ -1,10 +1,11 @@
 //! Keeps consumers from skipping messages after the log has lost its tail
 //! (`docs/adr/0028-forks-of-the-log.md`).
 //!
-//! New messages then get the queue offsets of the lost ones. A consumer that has read lost messages
-//! continues at its own offset, and would skip as many new ones. So the master that continues such
-//! a log records a *fork*: where each queue ended. A consumer may pull or commit past that end only
-//! after it has *crossed* the fork, by reading from the end or from an earlier offset.
+//! After such a loss, new messages get the queue offsets of the lost messages. A consumer that had
+//! read some lost messages would continue at its own offset, and skip the same number of new
+//! messages. So the master that continues the log records a *fork*, which lists the end offset of
+//! each queue. A consumer may pull or commit past a queue's end offset only after it has *crossed*
+//! the fork. It crosses the fork by reading from that end offset or from an earlier one.
 //!
 //! This module holds plain data and does no I/O. Its lock is taken after all other locks, and may
 //! be taken on the event loop.
@@ -20,31 +21,32 @@ use serde::{Deserialize, Serialize};
 /// A fork expires after this time. It should not last forever, because it also rewinds consumers
 /// that have lost nothing and merely chose a later offset.
 const FORK_LIFETIME_MS: i64 = 7 * 24 * 60 * 60 * 1000;
-/// Consumers that were running during the loss are expected to reconnect within this time after the
-/// fork.
+/// Consumers that were running when the log lost its tail are expected to reconnect within this
+/// time after the fork.
 const RECONNECT_PERIOD_MS: i64 = 10 * 60 * 1000;
 /// Maximum number of forks. A further fork replaces the oldest one.
 const MAX_FORKS: usize = 8;
-/// A fork records the ends of light queues only if there are at most this many.
+/// A fork records the end offsets of light queues only if the broker has at most this many light
+/// queues.
 pub(crate) const MAX_LIGHT_QUEUES: usize = 20_000;
 /// Maximum number of entries in each table of crossings (groups, broadcasting members and
 /// connections).
 const MAX_CROSSINGS: usize = 50_000;
-/// After one member has crossed a fork for its group, the other members must still cross
-/// individually for this long. The reason is that a member that has not rebalanced yet may go on
-/// using its old offset in a queue that another member has taken over. Stock clients send a
-/// heartbeat every 30 s, and rebalance every 20 s.
+/// After one member has crossed a fork for its consumer group, the other members must still cross
+/// individually for this long. Until a member has rebalanced, it may keep using its old offset in a
+/// queue that another member has taken over. Stock clients send a heartbeat every 30 s, and
+/// rebalance every 20 s.
 const REBALANCE_PERIOD: Duration = Duration::from_mins(2);
 /// Maximum number of offsets that [`ForkTable::offer`] remembers.
 const MAX_OFFERED_OFFSETS: usize = 10_000;
-/// Maximum number of queues in one row, so that a long list can be split between records of the
-/// state log.
+/// The maximum number of queues in one `QueueEnds` row. The limit allows a long list of queues to
+/// be split across several records of the state log.
 const QUEUES_PER_ROW: usize = 32;
 /// Client ids that differ only after this many bytes count as one consumer.
 const MAX_MEMBER_BYTES: usize = 256;
 
-/// Identifies a fork. The position alone would not suffice, because a log that is restored twice
-/// forks twice at the same position.
+/// Identifies a fork by its log position and its time. The position alone would not suffice:
+/// restoring the same backup twice creates two forks at the same position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ForkId {
@@ -109,7 +111,8 @@ pub enum Membership {
     Unknown,
     /// The consumer shares the offsets of its group.
     Clustering,
-    /// The consumer keeps its own offsets, so it crosses forks individually, as this reader.
+    /// The consumer keeps its own offsets, so it crosses forks individually. The field is the
+    /// reader under which its crossings are recorded.
     Broadcasting(QueueReader),
 }
 
@@ -120,7 +123,8 @@ pub(crate) enum ForkRow {
     /// A master has just created a fork. A snapshot repeats the rows of existing forks, but not
     /// this row.
     Created,
-    /// Declares a fork. Queues that no later [`Self::QueueEnds`] row lists were empty at the fork.
+    /// Declares a fork. Later [`Self::QueueEnds`] rows give the end offsets of its queues. A queue
+    /// that none of these rows lists was empty at the fork.
     Fork { id: ForkId, has_light_queues: bool },
     /// The end offsets of some queues of a topic at a fork, as `(queue id, end offset)`.
     QueueEnds {
@@ -130,8 +134,8 @@ pub(crate) enum ForkRow {
     },
     /// The reader has crossed this fork and all earlier ones.
     Crossed { reader: QueueReader, fork: ForkId },
-    /// The group has not crossed any fork, although the first offset that it committed is past one.
-    /// That offset may come from lost messages, so it does not prove a crossing.
+    /// The group has not crossed any fork, although its first committed offset is past a fork. That
+    /// offset may come from lost messages, so it does not prove a crossing.
     Unproven { group: QueueReader },
 }
 
@@ -206,8 +210,8 @@ impl<K: Ord, V: Copy, const LIMIT: usize> BoundedMap<K, V, LIMIT> {
     }
 }
 
-/// The [period](REBALANCE_PERIOD) during which a group's crossing does not yet apply to all its
-/// members.
+/// The [period](REBALANCE_PERIOD) after a consumer group has crossed a fork, during which each of
+/// its members must still cross individually.
 #[derive(Clone, Copy)]
 struct Rebalance {
     /// When the period ends, on the monotonic clock.
@@ -290,7 +294,8 @@ impl Tables {
         }
     }
 
-    /// Whether the crossings of this broadcasting member are remembered.
+    /// Whether `member_crossings` already has an entry for this broadcasting member, or has room
+    /// for one.
     fn can_track(&self, member: &QueueReader) -> bool {
         self.member_crossings.len() < MAX_CROSSINGS || self.member_crossings.contains_key(member)
     }
@@ -308,7 +313,8 @@ impl Tables {
         }
     }
 
-    /// Applies a row, and on a master queues it for the log.
+    /// Applies a row to the tables. On a master, also queues the row to be appended to the state
+    /// log.
     fn append(&mut self, row: ForkRow, is_master: bool) {
         if is_master && self.unlogged.len() < MAX_CROSSINGS {
             self.unlogged.push(row.clone());
@@ -339,8 +345,9 @@ impl Tables {
 /// The oldest fork that a reader has not crossed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UncrossedFork {
-    /// The end offset of the queue at the fork, or the group's committed offset if that has
-    /// advanced further since. A higher offset of the reader may come from lost messages.
+    /// The highest offset that the reader may use. This is the end offset of the queue at the fork,
+    /// or the group's committed offset if that has advanced further since. If the reader has a
+    /// higher offset, that offset may come from lost messages.
     pub end_offset: i64,
     /// The newest fork. A reader that now crosses the oldest fork cannot have read the messages
     /// that were lost at later forks, so it crosses all forks up to this one at once.
@@ -440,8 +447,8 @@ impl ForkTable {
         self.tables.lock().forks.last()?.end(topic, queue_id)
     }
 
-    /// The end offset of a queue at the oldest fork whose consumers may still be reconnecting.
-    /// `now_ms` is in milliseconds since 1970.
+    /// Returns the end offset of a queue at the oldest recent fork. A fork is recent while
+    /// consumers may still be reconnecting after it. `now_ms` is in milliseconds since 1970.
     pub fn recent_end(&self, topic: &str, queue_id: i32, now_ms: i64) -> Option<i64> {
         let tables = self.tables.lock();
         let is_recent = |fork: &&Fork| now_ms.saturating_sub(fork.id.time_ms) < RECONNECT_PERIOD_MS;
@@ -490,8 +497,8 @@ impl ForkTable {
         }
     }
 
-    /// Marks all forks as crossed for a group, with immediate effect for all members that share its
-    /// offsets.
+    /// Marks all forks as crossed for a consumer group. There is no rebalance period: the crossing
+    /// applies at once to all members that share the group's offsets.
     pub(crate) fn exempt(&self, group: &QueueReader, is_master: bool) {
         let mut tables = self.tables.lock();
         if let Some(newest) = tables.forks.last().map(|fork| fork.id) {
@@ -515,9 +522,10 @@ impl ForkTable {
         self.tables.lock().is_unproven(&reader)
     }
 
-    /// The fork that a broadcasting member crossed before its first heartbeat, when only its
-    /// connection identified it. Returns `None` if there is no such crossing, if it is already
-    /// recorded under the member's client id, or if there is no room to record it.
+    /// Returns the fork that a broadcasting member crossed before its first heartbeat, when the
+    /// broker knew the member only by its connection. Returns `None` if there is no such crossing,
+    /// if the crossing is already recorded under the member's client id, or if there is no room to
+    /// record it.
     pub fn anonymous_crossing(&self, consumer: &ConsumerIdentity) -> Option<ForkId> {
         let Membership::Broadcasting(member) = &consumer.membership else {
             return None;
@@ -560,7 +568,8 @@ impl ForkTable {
     }
 
     /// Applies rows of the state log. If the rows are a snapshot, they replace the existing forks.
-    /// The existing crossings are kept, because the log lacks those that only a slave has seen.
+    /// The existing crossings are kept even then, because a crossing that only a slave has seen is
+    /// not in the log.
     pub(crate) fn apply_logged(&self, rows: Vec<ForkRow>, is_snapshot: bool) {
         self.change(|tables| {
             if is_snapshot {
@@ -721,7 +730,8 @@ mod tests {
             assert_eq!(limit(&table, &broadcaster(3, "early")), Some(20));
             assert_eq!(limit(&table, &broadcaster(3, "late")), None);
 
-            // A topic that the fork does not list was empty, but light queues were left out.
+            // A topic that the fork does not list was empty, so its limit is 0. This fork does not
+            // cover light queues, so they have no limit.
             assert_eq!(limit(&table, &other_group("lost")), Some(0));
             assert_eq!(limit(&table, &other_group("%LMQ%left-out")), None);
         }

@@ -1,5 +1,6 @@
 //! Fuzz targets that parse arbitrary bytes as pop leases, state log records and filters. The fuzzer
-//! in `tests/fuzz/` calls them indefinitely, and the tests below a fixed number of times.
+//! in `tests/fuzz/` calls them indefinitely. The tests in this file call them a fixed number of
+//! times.
 
 use crate::filter::sql92::SqlExpression;
 use crate::pop::handle::ReceiptHandle;
@@ -80,7 +81,8 @@ pub fn sql92(bytes: &[u8]) {
 mod tests {
     use proptest::prelude::*;
 
-    /// The header of a lease list: its version, and the marker that names follow.
+    /// The header of a lease list: the format version, and a marker which says that names come
+    /// next.
     const BEGIN: [u8; 2] = [2, 1];
 
     const NUMBER: &str = "(null|-?[0-9]|-?9223372036854775807|2147483647)";

@@ -1,8 +1,9 @@
-//! The only writer of a broker's role, in every replication mode (upstream
+//! Changes a broker's role. No other module does so, in any replication mode (upstream
 //! `ReplicasManager.changeToMaster` and `changeToSlave`, `DLedgerRoleChangeHandler`).
 //!
-//! Replication decides who leads, and handles the log itself: its write gate, truncation and
-//! epochs. It reports each decision to this module. The master's services then follow the role
+//! The replication code decides which broker leads, and reports each decision to this module. The
+//! replication code also manages the log's write gate, truncation and epochs. The services that run
+//! only on a master then follow the new role
 //! ([`ReplicaRoleWatch::signal`](crate::node::role::ReplicaRoleWatch::signal)).
 
 use protocol::constants::MASTER_ID;
@@ -15,14 +16,15 @@ use crate::state::BrokerState;
 #[derive(Clone, Copy)]
 pub struct Leadership<'a>(&'a BrokerState);
 
-/// Proof that [`Leadership::prepare`] has run, which [`Leadership::lead`] requires.
+/// Proof that [`Leadership::prepare`] has run. [`Leadership::lead`] requires this token.
 #[must_use]
 pub struct PromotionToken(());
 
 /// What a master becomes when it steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleAfterStepDown {
-    /// A slave with this broker id. A broker that was not master yet keeps its role.
+    /// The master becomes a slave with this broker id. If the broker was not master, its role does
+    /// not change.
     Slave(i64),
     /// A broker without a role, which is removed from the routes.
     Undecided,
@@ -72,7 +74,7 @@ impl<'a> Leadership<'a> {
         PromotionToken(())
     }
 
-    /// Makes the broker master in this term, which is 0 with fixed roles.
+    /// Makes the broker master in `term`. The term is 0 if the brokers have fixed roles.
     pub fn lead(self, _prepared: PromotionToken, term: u64) {
         debug_assert_eq!(term != 0, self.0.node.elects_master());
         self.0.metadata_sync.set_initial_copy(false);
@@ -87,9 +89,9 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Gives up the master role, but lets waiting sends and state log writes continue. These finish
-    /// while the slaves receive the end of the log. Call [`Self::step_down`] once the slaves have
-    /// it.
+    /// Gives up the master role, but lets pending sends and state log writes continue. They finish
+    /// while the slaves receive the rest of the log. Call [`Self::step_down`] once the slaves have
+    /// the whole log.
     pub fn begin_handover(self, broker_id: i64) {
         self.0.node.role.update(|role| {
             if role.role == ReplicaRole::Master {
@@ -102,9 +104,10 @@ impl<'a> Leadership<'a> {
     /// Gives up the master role, and then abandons all writes that are not confirmed. The log is
     /// known to be committed up to `committed`; see [`BrokerState::mark_unknown_after`].
     ///
-    /// The role is given up first, so that no further request begins to wait after the waiting
-    /// requests have been answered. Closing the log's write gate would prevent that too. But a log
-    /// with fixed roles has no gate, and the gate cannot be closed while the disk hangs.
+    /// The role is given up first, so that no new request can start waiting after the waiting
+    /// requests have been answered. Closing the log's write gate would have the same effect, but is
+    /// not always possible: a log with fixed roles has no gate, and the gate cannot be closed while
+    /// the disk hangs.
     pub fn step_down(self, next: RoleAfterStepDown, committed: u64) {
         match next {
             RoleAfterStepDown::Slave(broker_id) => self.begin_handover(broker_id),
@@ -116,8 +119,8 @@ impl<'a> Leadership<'a> {
         debug_assert!(!self.0.state_log.is_writer(), "only a master writes");
     }
 
-    /// Makes a broker that is not master a slave in this term. If `master` is `None`, the broker
-    /// keeps the master addresses that it already has.
+    /// Makes the broker a slave in `term`. The broker must not be master. If `master` is `None`,
+    /// the broker keeps the master addresses that it already has.
     pub fn follow(self, broker_id: i64, term: u64, master: Option<MasterAddress>) {
         self.update_non_master(|role| {
             role.role = ReplicaRole::Slave;
@@ -129,7 +132,7 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Leaves a broker that is not master without a role in this term.
+    /// Clears the broker's role and sets its term to `term`. The broker must not be master.
     pub fn withdraw(self, term: u64) {
         self.update_non_master(|role| {
             role.withdraw();
@@ -137,8 +140,8 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Changes the addresses of the broker's master. Does nothing on a master, or on a broker with
-    /// a fixed role that does not serve yet.
+    /// Changes the addresses of the broker's master. Does nothing if this broker is itself master,
+    /// or if it has a fixed role and has not started serving yet.
     pub fn update_master(self, change: impl FnOnce(&mut MasterAddress)) {
         let node = &self.0.node;
         node.role.update(|role| match role.role {

@@ -6,10 +6,11 @@
 //! - the group `a`, for pops from the topic `b_c`,
 //! - the group `a_b`, for pops from the topic `c`.
 //!
-//! A group that pops owns the topic if it has a committed offset there, which it gets before its
-//! first retry is stored. If the name could be another group's, retries go to the topic with the
-//! second form, `%RETRY%a+b_c`, which is unique because names contain no `+`. So no additional
-//! state is stored, and Apache's brokers reach the same result.
+//! A group that pops owns a retry topic if the group has a committed offset in that topic. The
+//! group gets this offset before its first retry is stored. If the name could also be another
+//! group's, retries go to the topic `%RETRY%a+b_c` instead. That name is unambiguous, because group
+//! and topic names contain no `+`. So no additional state is stored, and Apache's brokers reach the
+//! same result.
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
@@ -33,8 +34,8 @@ fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
 
 impl BrokerMetadata {
     /// Returns the owner of a retry topic, or `None` for other topics. If the metadata does not
-    /// identify an owner, it is the group `requesting_group`, provided that the name fits that
-    /// group.
+    /// identify an owner, `requesting_group` counts as the owner, provided that the topic's name
+    /// can be that of one of this group's retry topics.
     pub fn retry_topic_owner<'a>(
         &self,
         topic: &'a str,
@@ -50,8 +51,9 @@ impl BrokerMetadata {
         })
     }
 
-    /// Returns the group and the popped topic of a retry topic whose `name` (without the prefix)
-    /// has no `+`. Returns `None` if the topic counts as the retry topic of pulls.
+    /// Returns the group and the popped topic that a retry topic belongs to. `name` is the retry
+    /// topic's name without the prefix, and contains no `+`. Returns `None` if the topic counts as
+    /// a retry topic for pulls.
     fn ambiguous_pop_owner<'a>(
         &self,
         topic: &'a str,
@@ -93,9 +95,9 @@ impl BrokerMetadata {
                 .is_some_and(|owner| owner.group == group)
     }
 
-    /// Chooses the form of the retry topic for new retries of a group's pops. This is
-    /// `%RETRY%group_topic`, which all clients know, unless that name could be another group's. In
-    /// that case it is `%RETRY%group+topic`.
+    /// Chooses which form of retry topic gets the new retries of a group's pops. Normally this is
+    /// `%RETRY%group_topic`, which all clients know. If that name could also be another group's,
+    /// `%RETRY%group+topic` is used instead.
     pub fn pop_retry_kind(&self, group: &str, popped: &str) -> PopSourceTopicKind {
         let topic = PopSourceTopicKind::Retry.topic(group, popped);
         let name = &topic[RETRY_GROUP_TOPIC_PREFIX.len()..];
@@ -112,7 +114,8 @@ impl BrokerMetadata {
         }
     }
 
-    /// The groups that have an offset in a retry topic for pops, with the topics that they pop.
+    /// Returns the groups that have an offset in a pop retry topic, each with the original topic
+    /// from which the group pops.
     fn pop_owners_with_offset<'a>(
         &self,
         topic: &'a str,

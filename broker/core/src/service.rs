@@ -1,7 +1,8 @@
 //! Runs the background services of a broker (upstream `ServiceThread`).
 //!
-//! A [`Service`] is a step function. A [`ServiceRunner`] calls it in a loop on a thread, or leaves
-//! the calls to a simulation. Other threads wake the service through its [`ServiceWakeupSignal`].
+//! A [`Service`] is a step function. A [`ServiceRunner`] calls that function in a loop on a thread.
+//! In a simulation, the simulation makes the calls instead. Other threads wake the service through
+//! its [`ServiceWakeupSignal`].
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
@@ -21,15 +22,16 @@ pub trait Service: Send {
     /// The signal that wakes and stops this service.
     fn signal(&self) -> &Arc<ServiceWakeupSignal>;
 
-    /// Does a part of the work. A long step must end soon after
-    /// [`ServiceWakeupSignal::is_stopped`].
+    /// Does a part of the work. A long step must end soon after [`ServiceWakeupSignal::is_stopped`]
+    /// becomes true.
     fn step(&mut self) -> NextStep;
 
     /// Called once, after the last step.
     fn finish(&mut self) {}
 }
 
-/// When a service wants its next step. Except for [`Self::Retry`], a wake-up brings it forward.
+/// When a service wants its next step to run. A wake-up makes the step run earlier, except after
+/// [`Self::Retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
     /// At once.
@@ -44,7 +46,7 @@ pub enum NextStep {
     Idle,
 }
 
-/// Wakes a service, and tells it to stop. A wake-up during a step causes another step.
+/// A signal that wakes a service or tells it to stop. A wake-up during a step causes another step.
 #[derive(Debug, Default)]
 pub struct ServiceWakeupSignal {
     is_woken: Mutex<bool>,
@@ -115,13 +117,14 @@ impl ServiceWakeupSignal {
 /// How the steps of services are run.
 #[derive(Clone)]
 pub enum ServiceMode {
-    /// A thread for each service, which waits on this clock for [`NextStep::At`].
+    /// Each service runs on a thread of its own. The threads use this clock to wait for
+    /// [`NextStep::At`].
     Threads(Arc<dyn Clock>),
     /// No thread is started. A simulation or test calls [`ServiceRunner::step`].
     Manual,
 }
 
-/// Starts and stops one service, as often as needed.
+/// Starts and stops one service. The service can be restarted any number of times.
 pub struct ServiceRunner {
     name: &'static str,
     executor: ServiceMode,
@@ -203,8 +206,8 @@ impl ServiceRunner {
         }
     }
 
-    /// Runs one step with [`ServiceMode::Manual`]. Returns `None` if no such
-    /// service is running.
+    /// Runs one step of a service that uses [`ServiceMode::Manual`]. Returns `None` if no service
+    /// is running in that mode.
     pub fn step(&self) -> Option<NextStep> {
         match &mut *self.running.lock() {
             Some(RunningService::Manual(service)) => Some(service.step()),

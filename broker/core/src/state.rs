@@ -1,5 +1,6 @@
-//! The state that the components of a broker share. It starts nothing and calls no running
-//! component. The components hold a reference to it and write values into it.
+//! The state that the components of a broker share. The state itself starts no tasks and never
+//! calls a running component. Instead, the components hold a reference to the state and write
+//! values into it.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,25 +47,26 @@ use crate::replication::replicas::SlaveReplicaSet;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
 
-/// Maximum number of concurrent disk reads for pulls. This keeps a disk busy, and leaves enough
-/// capacity for other work.
+/// Maximum number of concurrent disk reads for pulls. This many reads keep a disk busy, but leave
+/// enough disk capacity for other work.
 const COLD_READERS: usize = 4;
 /// Limit of concurrent administrative requests that may block.
 const BLOCKING_WORKERS: usize = 8;
-/// Maximum number of tasks in a [`BlockingPool`]. Further ones are rejected as overload.
+/// Maximum number of running and waiting tasks in a [`BlockingPool`]. Further tasks are rejected as
+/// overload.
 const MAX_BLOCKING_TASKS: usize = 10_000;
 /// Limit of pulls that wait for memory; further ones are refused as overload.
 const MAX_PULLS_WAITING_FOR_MEMORY: usize = 20_000;
 /// Timeout for writing a message that the broker itself produces.
 const INNER_PUT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Reports from slaves do not wake blocked threads, so a thread that waits for replication polls at
-/// this interval.
+/// The interval at which a blocked thread checks whether replication has advanced. The thread has
+/// to poll, because reports from slaves do not wake it.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The end of the commit log at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct CommitLogEndSnapshot {
-    /// The value of [`PendingSendAckTable::epoch`] at that moment.
+    /// The value of [`PendingSendAckTable::epoch`] when this snapshot was taken.
     ack_epoch: u64,
     phy_offset: u64,
 }
@@ -74,8 +76,8 @@ pub struct CommitLogEndSnapshot {
 pub enum MetadataAckLevel {
     /// Appended to this broker's log.
     Appended,
-    /// Flushed, and replicated like a message. Contains [`BrokerState::log_end`] from before the
-    /// change.
+    /// The change is flushed, and replicated like a message. The variant holds the value of
+    /// [`BrokerState::log_end`] from before the change.
     Durable(CommitLogEndSnapshot),
 }
 
@@ -108,8 +110,8 @@ impl MasterUnavailableReason {
         match self {
             Self::NotRunning(_) => response_code::NO_PERMISSION,
             Self::FixedSlave => response_code::SYSTEM_BUSY,
-            // Clients retry at another broker group after SERVICE_NOT_AVAILABLE. They would not
-            // after SLAVE_NOT_AVAILABLE.
+            // After SERVICE_NOT_AVAILABLE, clients retry at another broker group. They would not
+            // retry there after SLAVE_NOT_AVAILABLE.
             Self::NotLeader
             | Self::CatchingUp(_)
             | Self::NoMaster
@@ -119,13 +121,14 @@ impl MasterUnavailableReason {
     }
 }
 
-/// Why a record of the broker is not known to be as durable as an acknowledged message.
+/// Why the broker cannot confirm that one of its own records is as durable as an acknowledged
+/// message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurabilityWaitError {
     /// The log refused the record.
     #[error(transparent)]
     Refused(#[from] PutError),
-    /// The record is in this broker's log, but would be lost if that log were.
+    /// The record is in this broker's log, but it is not known to survive the loss of that log.
     #[error("the disk or the other brokers of the group did not confirm it in time")]
     Unconfirmed,
     /// This broker is not the master, so nothing was changed.
@@ -145,7 +148,7 @@ pub struct BrokerState {
     pub state_log: Arc<StateLog>,
     /// Connected clients.
     pub clients: ClientManagers,
-    /// Sends whose responses wait for the log.
+    /// Send requests whose responses are held back until the log is durable enough.
     pub pending_send_acks: PendingSendAckTable,
     /// Pulls that wait for messages.
     pub suspended_polls: PullRequestHoldService,
@@ -155,7 +158,7 @@ pub struct BrokerState {
     pub filters: FilterCache,
     /// Delivers delayed messages.
     pub schedule: Arc<ScheduleMessageService>,
-    /// Which half messages of transactions are still open.
+    /// Tracks which half messages of transactions are still open.
     pub half_messages: HalfMessageTable,
     /// Messages that consumers have popped.
     pub pop_leases: PopLeaseTable,
@@ -171,10 +174,11 @@ pub struct BrokerState {
     pub ha_client: SharedHaClientStatus,
     /// On a slave: the state of its copies of the master's metadata.
     pub metadata_sync: MetadataSyncState,
-    /// On a slave: whether it acts for its master.
+    /// On a slave: whether the slave stands in for its absent master.
     pub acting_master: ActingMasterState,
-    /// Connections to other masters. They carry replies to producers that are connected only there,
-    /// and messages that become due while the master of this group is down.
+    /// Connections to the masters of other broker groups. The connections carry replies for
+    /// producers that are connected only to those masters. They also carry messages that become due
+    /// while this group's master is down.
     pub other_masters_client: RemotingClient,
     /// Connections for requests to name servers.
     pub namesrv_client: RemotingClient,
@@ -182,9 +186,9 @@ pub struct BrokerState {
     pub routes: TopicRouteCache,
     /// Threads and memory for requests that are not served on their connection's task.
     pub pools: SlowRequestResourcePools,
-    /// Runs the connections of clients.
+    /// The event loop that serves client connections.
     pub event_loop: EventLoop,
-    /// Threads that block until the log is written.
+    /// The threads that are blocked until the log is written.
     write_waiters: WriteWaiters,
 }
 
@@ -235,9 +239,9 @@ pub struct ClientManagers {
     pub locks: Arc<RebalanceLockManager>,
     /// Consumers that a new master forces to rebalance.
     pub forced_rebalances: ForcedRebalanceTable,
-    /// Groups that have just begun to read a topic.
+    /// Consumer groups that have just begun to read a topic, for `honorConsumeFromWhere`.
     pub new_readers: crate::client::NewReaderTable,
-    /// How far the tag filters of consumers are known to exclude all messages.
+    /// Caches runs of consecutive messages that a consumer's tag filter is known to reject.
     pub filtered_runs: crate::client::FilteredRunCache,
     /// Requests that are forwarded to the master.
     pub forwarding: RequestForwardingState,
@@ -254,11 +258,11 @@ pub struct SlowRequestResourcePools {
     pub admin_requests: BlockingPool,
     /// One permit for each pull that waits for memory.
     pub waiting_pull_permits: Arc<Semaphore>,
-    /// Memory for oneway sends that wait for a quota. They may wait for hours, so they have their
-    /// own pool.
+    /// Memory for oneway sends that wait for a quota. Such sends may wait for hours, so they have
+    /// their own memory pool.
     pub throttled_oneway_sends: memory::MemoryPool,
-    /// The records of large responses that are being sent, keyed by the memory address of their
-    /// queue and the queue offset after them.
+    /// Buffers with the records of large responses that are being sent. The key is the memory
+    /// address of the records' queue, together with the queue offset after the last record.
     pub shared_response_buffers: SendBufferInterner<(usize, i64)>,
 }
 
@@ -417,8 +421,9 @@ impl BrokerState {
         }
     }
 
-    /// Wakes the group's suspended pops. Call this when the group may find messages that it could
-    /// not pop before. `topic` may be the queue of a lite topic.
+    /// Wakes the suspended pop requests of a consumer group. Call this when messages that the group
+    /// could not pop before may have become available. `topic` may be the queue name of a lite
+    /// topic.
     pub fn wake_consumers(&self, topic: &str, group: &str) {
         match protocol::lite::parse_queue_name(topic) {
             Some((parent, name)) => {
@@ -429,8 +434,8 @@ impl BrokerState {
         }
     }
 
-    /// Makes `client`, or else every client of the group, check each of its lite topics for
-    /// messages again.
+    /// Makes `client` check each of its lite topics for messages again. If `client` is `None`,
+    /// every client of the group does so.
     pub fn dispatch_lite(&self, parent: &str, group: &str, client: Option<&str>) {
         self.lite_subscriptions.mark_all_ready(
             |key| {
@@ -447,9 +452,9 @@ impl BrokerState {
         self.node.registrar.is_up_to_date() && !self.state_log.has_unlogged_metadata()
     }
 
-    /// Appends the pending changes of topics, groups and users, and waits until their records reach
-    /// `level` and the name servers know every topic. Returns the log position at which the records
-    /// end. An unresponsive name server delays this only briefly.
+    /// Appends the pending changes of topics, groups and users to the log. Then waits until their
+    /// records reach `level`, and until the name servers know every topic. An unresponsive name
+    /// server causes only a brief delay. Returns the log position at which the records end.
     ///
     /// # Errors
     ///
@@ -467,7 +472,7 @@ impl BrokerState {
                 let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
             })),
             MetadataAckLevel::Durable(before) => {
-                // If the pool rejects the task, the sender is dropped, which results in
+                // If the pool rejects the task, `sender` is dropped, and the caller gets
                 // `Unconfirmed`.
                 let _ = self.pools.admin_requests.run(move || {
                     let _ = sender.send(state.wait_metadata_durable(before));
@@ -482,8 +487,9 @@ impl BrokerState {
         end
     }
 
-    /// Deletes a topic with its leases, offsets, statistics and waiting messages. Call it in
-    /// [`Self::change_state`], and [`StateLog::remove_deleted_queues`] after that. Blocks.
+    /// Deletes a topic together with its leases, offsets, statistics and waiting messages. Call
+    /// this method inside [`Self::change_state`], and call [`StateLog::remove_deleted_queues`]
+    /// afterwards. Blocks.
     ///
     /// # Errors
     ///
@@ -505,8 +511,9 @@ impl BrokerState {
         Ok(())
     }
 
-    /// Deletes a consumer group with its lite subscriptions and statistics, and with its offsets if
-    /// `deletes_offsets` is set. Call it in [`Self::change_state`]. Blocks.
+    /// Deletes a consumer group together with its lite subscriptions and statistics. If
+    /// `deletes_offsets` is set, the group's offsets are deleted too. Call this method inside
+    /// [`Self::change_state`]. Blocks.
     pub fn delete_group(&self, group: &str, deletes_offsets: bool) -> Result<(), PutError> {
         self.state_log.delete_group(group, deletes_offsets)?;
         self.lite_subscriptions
@@ -516,9 +523,12 @@ impl BrokerState {
         Ok(())
     }
 
-    /// Runs an administrative change of offsets, request modes or deletions, and waits until its
-    /// record is as durable as an acknowledged message. A synchronous master without a slave does
-    /// not wait for one, because consumption continues without a slave. Blocks.
+    /// Runs `change`, an administrative operation such as a deletion or a change of offsets or
+    /// request modes. Then blocks until the record of the change is as durable as an acknowledged
+    /// message.
+    ///
+    /// A synchronous master that has no slave does not wait for a slave, because consumption
+    /// continues without one.
     pub fn change_state<T, E: From<DurabilityWaitError>>(
         &self,
         change: impl FnOnce() -> Result<T, E>,
@@ -537,8 +547,8 @@ impl BrokerState {
         self.state_log.flush().map_err(DurabilityWaitError::from)?;
         let end = self.store.appended_offset();
 
-        // The metadata comes first, because a deleted topic stays blocked until its record is
-        // flushed, and that has to happen even if no slave responds.
+        // Wait for the metadata first. The name of a deleted topic stays blocked until the record
+        // of the deletion is flushed, and that flush has to happen even if no slave responds.
         self.wait_metadata_durable(log_end_before)?;
         self.wait_durable(end, log_end_before.ack_epoch)?;
         Ok(value)
@@ -572,10 +582,10 @@ impl BrokerState {
                 .map(|_| end);
         }
 
-        // A deposed master may find nothing to change in its stale tables. Only a record that is
-        // confirmed after the request has arrived proves that the tables are current (Raft paper,
-        // section 8). So append an empty record if the log has not grown, and wait for a position
-        // past the earlier end.
+        // This broker may have been deposed, and may have found nothing to change only because its
+        // tables are stale. The tables are proven to be current only if a record is confirmed after
+        // the request has arrived (Raft paper, section 8). So if the log has not grown, append an
+        // empty record. Then wait for a position past `log_end_before`.
         if self.store.appended_offset() == log_end_before.phy_offset {
             self.state_log.append_no_op()?;
         }
@@ -633,8 +643,8 @@ impl BrokerState {
 
     /// Like [`Self::ack_level`], for a producer's message or transaction decision.
     ///
-    /// Set `is_referenced` if a later request may depend on the record, which must then be visible
-    /// when the broker responds.
+    /// Set `is_referenced` if a later request may depend on the appended record. In that case, the
+    /// record must be visible by the time the broker responds.
     #[inline]
     pub fn send_ack_level(
         &self,
@@ -645,8 +655,9 @@ impl BrokerState {
     ) -> (SendAckLevel, i32) {
         let (level, code) = self.ack_level(config, no_wait, end);
 
-        // Only controller mode changes the level: an asynchronous master may respond before the
-        // record is replicated and visible, and all other sends wait for the slaves.
+        // The level is adjusted only in controller mode. There, an asynchronous master may respond
+        // before an unreferenced record is replicated and visible. All other sends wait for the
+        // slaves.
         match level {
             _ if !config.enable_controller_mode => (level, code),
             SendAckLevel::Flushed => (SendAckLevel::FlushedReplicated, code),
@@ -771,9 +782,9 @@ impl BrokerState {
             .encode_metrics(table.iter().map(|topic| topic.name()))
     }
 
-    /// The reason with which this broker rejects a request that only a master serves. A slave with
-    /// a fixed role responds like upstream's. If the master is elected, the response says that this
-    /// member is not the leader.
+    /// The reason that this broker gives when it rejects a request that only a master may serve. A
+    /// slave with a fixed role responds like an upstream slave. In a group that elects its master,
+    /// the response says that this member is not the leader.
     pub fn not_master(&self) -> MasterUnavailableReason {
         match self.node.role.role() {
             ReplicaRole::Slave if !self.node.elects_master() => MasterUnavailableReason::FixedSlave,
@@ -785,7 +796,8 @@ impl BrokerState {
         }
     }
 
-    /// The position up to which responses of this level can be sent.
+    /// The log position up to which the durability of `level` has been reached. Responses that wait
+    /// for this level can be sent for all records up to that position.
     pub fn reached(&self, level: SendAckLevel) -> u64 {
         level.reached(
             &self.store.watermarks(),
@@ -793,8 +805,9 @@ impl BrokerState {
         )
     }
 
-    /// Called when a master's log may lose its uncommitted messages. Responds to their send
-    /// requests with "outcome unknown", and discards the state that may depend on them.
+    /// Called when a master's log may lose its uncommitted messages. Answers the send requests of
+    /// those messages with "outcome unknown", and discards any state that may depend on the
+    /// messages.
     ///
     /// The log is known to be committed up to `committed` or the store's confirm offset, whichever
     /// is higher. The confirm offset can lag while another thread is writing.
@@ -878,8 +891,9 @@ impl BrokerState {
         is_reached() && epoch == self.pending_send_acks.epoch()
     }
 
-    /// Called when a watermark has moved. Sends the responses that were waiting for it: from a
-    /// spawned task if `should_spawn` is set, and otherwise on this thread.
+    /// Called when a watermark of the commit log has moved. Sends the responses that were waiting
+    /// for that watermark. If `should_spawn` is set, a spawned task sends them; otherwise the
+    /// current thread does.
     pub fn watermark_moved(self: &Arc<Self>, marks: &CommitLogWatermarks, should_spawn: bool) {
         if should_spawn {
             let state = Arc::clone(self);

@@ -11,8 +11,8 @@ pub(crate) fn text_property<'a>(record: &MessageRecordView<'a>, name: &str) -> &
     text.and_then(Result::ok).unwrap_or_default()
 }
 
-/// A copy of `record` for `queue`, with the encoded `properties`. They must have the same tags and
-/// keys as `record`, from which the copy is indexed.
+/// Builds a copy of `record` for `queue`, with the encoded `properties`. The copy is indexed by the
+/// tags and keys of `record`, so `properties` must contain the same tags and keys.
 pub fn copy_of<'a>(
     queue: &'a Arc<ConsumeQueue>,
     record: &MessageRecordView<'a>,

@@ -1,5 +1,5 @@
-//! The state of each half message: open, finished or moved. It needs two bits of memory for each
-//! message.
+//! A table with the state of each half message: open, finished or moved. The table needs two bits
+//! of memory for each message.
 //!
 //! A transaction starts with a half message in the half queue. Op messages in another queue say
 //! which half messages are finished. When a broker becomes master, it loads this table from the two
@@ -18,14 +18,17 @@ use crate::service::ServiceWakeupSignal;
 
 /// The table keeps the states of this many half messages before the first open one.
 const RETAINED_STATES: i64 = 1 << 20;
-/// The table is authoritative for this many half messages before the first open one. It keeps the
-/// older part of [`RETAINED_STATES`] only because the originals of copies may lie there.
+/// The table knows every decision about this many half messages before the first open one. It keeps
+/// more states than that ([`RETAINED_STATES`]) only to look up the original of a copied half
+/// message, which may be older.
 const AUTHORITATIVE_STATES: i64 = RETAINED_STATES / 2;
-/// A message is *distant* if it lies more than this many messages before the end of the half queue.
-/// The state of a distant original may be dropped from the table before the states of its copies.
+/// A half message is *distant* if it lies more than this many messages before the end of the half
+/// queue. If a distant message has been copied, the table may drop its state before it drops the
+/// states of the copies.
 const DISTANT_MESSAGE_GAP: i64 = RETAINED_STATES / 4;
-/// Maximum number of [`HalfMessageTableInner::half_op_checkpoints`]. Exceeding it only delays the
-/// committed offset of the op queue.
+/// Maximum number of [`HalfMessageTableInner::half_op_checkpoints`]. When the list is full, a new
+/// checkpoint replaces the newest one. That only makes the committed offset of the op queue advance
+/// later.
 const MAX_CHECKPOINTS: usize = 1_024;
 const STATES_PER_WORD: i64 = 32;
 /// A mask with the lower bit of each two-bit state in a word.
@@ -34,7 +37,8 @@ const LOW_BITS: u64 = u64::MAX / 3;
 /// The state of a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HalfMessageState {
-    /// The producer has not decided yet, or its decision is not known here.
+    /// The producer has not committed or rolled back the message yet, or the table does not know
+    /// that decision.
     Open = 0,
     /// Committed or rolled back.
     Finished = 1,
@@ -43,7 +47,8 @@ pub enum HalfMessageState {
     Moved = 2,
 }
 
-/// The states by offset in the half queue. Messages outside of the table are open.
+/// The states of half messages, by their offset in the half queue. A message that the bitmap does
+/// not cover counts as open.
 #[derive(Debug, Default)]
 struct HalfMessageStateBitmap {
     /// Offset of the first state, a multiple of [`STATES_PER_WORD`].
@@ -52,11 +57,15 @@ struct HalfMessageStateBitmap {
     half_queue_max_offset: i64,
     /// Two bits for each message, with the value of its [`HalfMessageState`].
     words: VecDeque<u64>,
-    /// From this offset on, the table knows every decision about a message and its original.
+    /// For half messages from this offset on, the table knows every commit and rollback. If such a
+    /// message is a copy, this includes the decision about its original.
     all_decisions_known_from_offset: i64,
-    /// Finished messages that were [distant](DISTANT_MESSAGE_GAP) and may have copies, so that the
-    /// decision outlives their bits in `words`. Each offset maps to the value of
-    /// [`Self::half_queue_max_offset`] when the message was finished, which is past all its copies.
+    /// The offsets of finished messages that were [distant](DISTANT_MESSAGE_GAP) and may have
+    /// copies. This map remembers that they are finished even after their bits are dropped from
+    /// `words`.
+    ///
+    /// The value for a message is [`Self::half_queue_max_offset`] at the time when the message was
+    /// finished. All copies of the message lie below that value.
     old_finished_half_offsets: BTreeMap<i64, i64>,
 }
 
@@ -96,8 +105,8 @@ impl HalfMessageStateBitmap {
     /// Sets the state of a message. The bits are left unchanged if the offset is before the table
     /// or past the end of the half queue.
     fn set(&mut self, offset: i64, half_state: HalfMessageState) {
-        // Record the decision about a distant message separately, because its copies may outlive
-        // its bits.
+        // The bits of a distant message may be dropped while its copies are still in the table. So
+        // record separately that such a message is finished.
         if half_state != HalfMessageState::Finished {
             self.old_finished_half_offsets.remove(&offset);
         } else if self.half_queue_max_offset - offset > DISTANT_MESSAGE_GAP
@@ -120,7 +129,8 @@ impl HalfMessageStateBitmap {
         self.words[word] = self.words[word] & !(3 << shift) | (half_state as u64) << shift;
     }
 
-    /// Whether the message has been moved, or is too old to rule that out.
+    /// Whether the half message may have copies: it is marked as moved, or it is so old that the
+    /// table cannot tell.
     #[inline]
     fn may_have_copies(&self, offset: i64) -> bool {
         offset < self.all_decisions_known_from_offset || self.get(offset) == HalfMessageState::Moved
@@ -157,7 +167,7 @@ impl HalfMessageStateBitmap {
     }
 }
 
-/// The table while it is being read from the queues.
+/// Builds the table of half message states while the half queue and the op queue are being read.
 #[derive(Debug)]
 pub struct HalfMessageTableLoader {
     start_offsets: TransactionConsumerOffsets,
@@ -187,9 +197,11 @@ impl HalfMessageTableLoader {
         }
     }
 
-    /// Finishes the open messages in this range, which a slave has sent to another master, so that
-    /// a late commit here does not deliver them a second time. Call this after all op messages.
-    /// Returns the offsets of the messages that it has finished.
+    /// Marks the open half messages in `range` as finished, and returns their offsets. Call this
+    /// after all op messages have been applied.
+    ///
+    /// These messages have *escaped*: a slave has sent them to another master. Finishing them keeps
+    /// a late commit on this broker from delivering them a second time.
     pub fn finish_escaped(&mut self, range: Range<i64>) -> Vec<i64> {
         let end = range.end.min(self.half_states.half_queue_max_offset);
         let mut next = range.start.max(self.half_states.first_offset);
@@ -221,10 +233,12 @@ pub enum FinishHalfMessageOutcome {
     NoSuchMessage,
     /// The transaction was committed or rolled back before.
     AlreadyFinished,
-    /// The message is too old for the table. If the op queue has no decision about it either,
-    /// [`HalfMessageTable::finish_undecided`] finishes it.
+    /// The message is so old that the table does not know whether it is finished. The caller must
+    /// search the op queue, and call [`HalfMessageTable::finish_undecided`] if it finds no commit
+    /// or rollback there.
     TooOld,
-    /// The transaction is finished by this call, which [`HalfMessageTable::undo_finish`] can undo.
+    /// This call has finished the transaction. To undo that, pass the record to
+    /// [`HalfMessageTable::undo_finish`].
     Finished(FinishUndoRecord),
 }
 
@@ -237,8 +251,8 @@ pub struct FinishUndoRecord {
     previous_state_of_original: HalfMessageState,
 }
 
-/// The ends of half queue, op queue and log. Read the op queue's end first, so that its messages
-/// refer only to half messages below `half_queue`.
+/// The end offsets of the half queue, the op queue and the CommitLog. Read the end of the op queue
+/// first, so that the op messages before that end refer only to half messages below `half_queue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionQueueEnds {
     pub op_queue: i64,
@@ -246,7 +260,8 @@ pub struct TransactionQueueEnds {
     pub commit_log: u64,
 }
 
-/// The offsets that the group CID_RMQ_SYS_TRANS commits.
+/// The offsets in the half queue and the op queue that the consumer group CID_RMQ_SYS_TRANS
+/// commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionConsumerOffsets {
     pub half: i64,
@@ -264,15 +279,15 @@ struct HalfMessageTableInner {
     half_states: HalfMessageStateBitmap,
     /// The value of `first_unresolved_offset` at the last call of [`HalfMessageTable::advance`].
     previous_unresolved_offset: i64,
-    /// The next half queue offset to commit, and a position in the log. The op messages for all
-    /// half messages below the offset lie before that position, so the offset may be committed once
-    /// the log is durable up to there.
+    /// The next half queue offset to commit, and the position up to which the log must be durable
+    /// first. The op messages for all half messages below the offset lie before that position.
     pending_offset_commit: Option<(i64, u64)>,
     /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
     /// `half`.
     half_op_checkpoints: VecDeque<(i64, i64)>,
     committed_offsets: TransactionConsumerOffsets,
-    /// Retention waits for the open messages before this position of the log.
+    /// Set if retention wants to delete the log before this position. The open half messages in
+    /// that part must first be copied to the end of the log.
     expiring_below_phy_offset: Option<u64>,
 }
 
@@ -283,8 +298,8 @@ impl HalfMessageTableInner {
             .any(|offset| self.half_states.get(*offset) == HalfMessageState::Finished)
     }
 
-    /// Marks a message and its original as finished, unless one of them is already. `end` is the
-    /// end of the half queue.
+    /// Marks a half message and its original as finished, unless one of the two is already
+    /// finished. `end` is the end of the half queue.
     fn finish(&mut self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         if !self.is_loaded {
             return FinishHalfMessageOutcome::NotLoaded;
@@ -313,8 +328,9 @@ impl HalfMessageTableInner {
         FinishHalfMessageOutcome::Finished(undo)
     }
 
-    /// Restores the earlier state of a message. If that reopens the message, the offsets that are
-    /// committed next are lowered so that they do not pass it.
+    /// Restores the earlier state of a half message. If the message becomes open again, this also
+    /// lowers the half queue offsets that are about to be committed, so that no committed offset
+    /// skips the message.
     fn restore_state(&mut self, offset: i64, half_state: HalfMessageState) {
         self.half_states.set(offset, half_state);
         if half_state == HalfMessageState::Open
@@ -350,18 +366,20 @@ impl HalfMessageTableInner {
 #[derive(Debug, Default)]
 pub struct HalfMessageTable {
     table: Mutex<HalfMessageTableInner>,
-    /// Notified when the table was read.
+    /// Notified when the table has been loaded.
     loaded: Condvar,
     signal: Arc<ServiceWakeupSignal>,
-    /// Ranges of half queue offsets whose open messages a slave has sent to another master while
-    /// its own master was down. The slave keeps the ranges until its master is back, and the master
-    /// keeps them until it has logged them.
+    /// Ranges of half queue offsets that have *escaped*: a slave has sent the open messages in them
+    /// to another master while its own master was down.
+    ///
+    /// A slave keeps the ranges until its master is back. The master keeps the ranges until it has
+    /// recorded them in its log.
     escaped_half_offset_ranges: Mutex<Vec<Range<i64>>>,
 }
 
 impl HalfMessageTable {
-    /// Clears the table, because the log may now change without the table being updated. The table
-    /// must then be loaded again. Returns the generation to pass to [`Self::replace`].
+    /// Clears the table, which must then be loaded again. Call this when the log may change without
+    /// the table being updated. Returns the generation to pass to [`Self::replace`].
     pub fn invalidate(&self) -> u64 {
         let mut table = self.table.lock();
         *table = HalfMessageTableInner {
@@ -407,7 +425,8 @@ impl HalfMessageTable {
         self.escaped_half_offset_ranges.lock().clone()
     }
 
-    /// Forgets the escaped ranges, because the master has taken them over.
+    /// Forgets the ranges that were passed to [`Self::record_escaped`]. Call this once the master
+    /// has taken over those ranges.
     pub fn forget_escaped(&self) {
         self.escaped_half_offset_ranges.lock().clear();
     }
@@ -424,7 +443,7 @@ impl HalfMessageTable {
         self.table.lock().expiring_below_phy_offset.take()
     }
 
-    /// Whether the table has been read.
+    /// Whether the table has been loaded from the queues.
     pub fn is_loaded(&self) -> bool {
         self.table.lock().is_loaded
     }
@@ -437,7 +456,8 @@ impl HalfMessageTable {
         table.is_loaded
     }
 
-    /// The signal that is woken when the table is cleared, or a release is requested.
+    /// The signal that is woken when the table is cleared, or when [`Self::request_release`] is
+    /// called.
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
@@ -455,7 +475,8 @@ impl HalfMessageTable {
         table.finish(half, end)
     }
 
-    /// Like [`Self::finish`], for a message about which the op queue has no decision.
+    /// Like [`Self::finish`], but also accepts a message that is too old for the table. The caller
+    /// must have checked that the op queue has no commit or rollback for the message.
     pub fn finish_undecided(&self, half: HalfMessageOffsets, end: i64) -> FinishHalfMessageOutcome {
         self.table.lock().finish(half, end)
     }
@@ -470,8 +491,8 @@ impl HalfMessageTable {
         );
     }
 
-    /// Whether the transaction is committed or rolled back. This is also true for a copy if the
-    /// producer has answered for an earlier copy.
+    /// Whether the transaction of this half message is committed or rolled back. If the message is
+    /// a copy, a decision about an earlier copy of the same message counts too.
     pub fn is_finished(&self, half: HalfMessageOffsets) -> bool {
         self.table.lock().is_finished(half)
     }
@@ -502,7 +523,8 @@ impl HalfMessageTable {
         true
     }
 
-    /// Undoes [`Self::mark_moved`], unless the producer has decided in between.
+    /// Undoes [`Self::mark_moved`], unless the producer has committed or rolled back the message in
+    /// the meantime.
     pub fn reopen(&self, half: HalfMessageOffsets) {
         let mut table = self.table.lock();
         if table.half_states.get(half.queue_offset) == HalfMessageState::Moved {
@@ -710,7 +732,8 @@ mod tests {
     #[test]
     fn escaped_half_messages_are_not_committed_again() {
         let table = HalfMessageTable::default();
-        // The master died with 10 as its committed offset. The slave has sent everything below 13.
+        // The master died when its committed offset in the half queue was 10. Its slave has since
+        // sent the open messages below offset 13 to another master.
         table.record_escaped(10..13);
         let generation = table.invalidate();
         let mut reading =
@@ -764,7 +787,7 @@ mod tests {
             table.finish(copy(1, 0), END),
             FinishHalfMessageOutcome::AlreadyFinished
         );
-        // The copy must not be checked again.
+        // The transaction is finished, so its copy must not be moved for another transaction check.
         assert!(!table.mark_moved(copy(2, 0), END));
         assert_eq!(table.count(3), 0);
     }
@@ -861,7 +884,8 @@ mod tests {
         assert_eq!(table.advance(ends(0, 2, 100), 100), None);
 
         now(table.finish(half(0), END));
-        // At the last call, no message was finished yet.
+        // An offset is committed only some calls after `advance` has noted it. The previous call
+        // noted offset 0, because no message was finished yet. So these calls commit nothing.
         assert_eq!(table.advance(ends(1, 2, 200), 100), None);
         assert_eq!(table.advance(ends(1, 2, 300), 150), None);
         assert_eq!(table.advance(ends(1, 2, 300), 300), None);

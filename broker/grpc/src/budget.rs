@@ -1,8 +1,8 @@
-//! Counts the calls of a connection in the process's memory budget.
+//! Charges the memory that a connection's gRPC calls use to the process's memory budget.
 //!
-//! A message that does not arrive in one piece reserves memory for its full length before the rest
-//! of it is read. A long response is counted until it is written. As on the remoting ports, a peer
-//! that holds memory which others are waiting for must make progress.
+//! If a message does not arrive in one piece, memory for its full length is reserved before the
+//! rest is read. A long response is charged until it is written. As on the remoting ports, a peer
+//! must make progress while it holds memory that other peers are waiting for.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -32,7 +32,7 @@ pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A long message is handed to HTTP/2 in slices of this size. HTTP/2 asks for the next slice only
 /// when it can send more, so the slices show how fast the peer reads.
 const SLICE_BYTES: usize = 128 << 10;
-/// How long a response pauses while its pool is overdrawn.
+/// How long a response pauses while its memory pool is over its limit.
 const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The memory accounting that all calls of one connection share.
@@ -150,7 +150,7 @@ impl ConnectionBudget {
     }
 }
 
-/// A response whose encoded messages are counted until they are written.
+/// A response body whose encoded messages are charged to the memory budget until they are written.
 pub(crate) struct AccountedBody<B> {
     body: B,
     memory_tracker: Option<ResponseTracker>,
@@ -164,7 +164,8 @@ struct ResponseTracker {
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
 }
 
-/// A chunk that keeps its response monitored for stalls, even after the body has ended.
+/// A chunk of a response. While the chunk exists, the response is still monitored for stalls, even
+/// if its body has ended.
 struct MonitoredChunk {
     bytes: Bytes,
     _sent_bytes: Arc<SentBytesCounter>,

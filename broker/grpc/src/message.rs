@@ -1,6 +1,6 @@
-//! The protobuf messages of the interface. Their fields and field numbers follow the published
-//! definition, with the types of version 2.1. Only the fields that this server reads or writes are
-//! declared; the decoder skips the others, as protobuf allows.
+//! The protobuf messages of RocketMQ's gRPC API. Their fields and field numbers follow the
+//! published definition, with the types of version 2.1. Only the fields that this server reads or
+//! writes are declared; the decoder skips the others, as protobuf allows.
 //!
 //! The members of a `oneof` are declared as separate optional fields, which have the same wire
 //! format.

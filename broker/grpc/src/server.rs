@@ -42,8 +42,9 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Limits of a server.
 #[derive(Clone, Debug)]
 pub struct GrpcServerLimits {
-    /// Limit on open connections. At the limit, a new connection replaces the oldest one that has
-    /// made no authenticated call, or is closed at once if there is none.
+    /// Limit on open connections. At the limit, a new connection replaces the oldest connection
+    /// that has made no authenticated call. If there is no such connection, the new one is closed
+    /// at once.
     pub max_connections: usize,
     /// Limit on the concurrent requests of one connection. Further requests wait.
     pub max_requests_per_connection: u32,
@@ -53,7 +54,7 @@ pub struct GrpcServerLimits {
     pub shutdown_grace_period: Duration,
     /// Memory for requests and unsent responses.
     pub memory: MemoryBudget,
-    /// Runs the connections with their calls.
+    /// The event loop that runs the connections and their calls.
     pub event_loop: EventLoop,
 }
 
@@ -150,16 +151,17 @@ pub async fn serve<S, A, F, IO>(
 
 /// Tells all connections to shut down.
 ///
-/// Reading the flag is cheaper than polling the token. So a connection polls the token once to
-/// register its waker, and again only when the flag is set.
+/// The signal consists of a flag and a cancellation token. Reading the flag is cheaper than polling
+/// the token. So a connection polls the token once to register its waker, and polls it again only
+/// when the flag is set.
 #[derive(Clone, Default)]
 struct ShutdownSignal {
     is_triggered: Arc<AtomicBool>,
     token: CancellationToken,
 }
 
-/// Collects the newly started calls of one connection. They run in the connection's own task: most
-/// of them wait only briefly, and spawning a task for each would cost more than the call.
+/// Collects the newly started calls of one connection, which then run in the connection's own task.
+/// Most calls wait only briefly, and spawning a task would cost more than the call itself.
 #[derive(Clone, Default)]
 struct InlineExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
@@ -263,11 +265,12 @@ async fn refuse(
     mut messages: GrpcRequestStream,
     GrpcAuthenticationError { status, delay }: GrpcAuthenticationError,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
-    // In both cases below, discard the request's data, because unread data would take up the
-    // connection's window during the delay.
+    // Discard the request's data in both branches below. Unread data would take up the connection's
+    // flow-control window during the delay.
     //
-    // A telemetry request does not end, so it is discarded only until the delay is over. The
-    // `pending` future enforces the full delay even if the client ends its request early.
+    // A telemetry request is a stream that does not end, so its data is discarded only until the
+    // delay is over. The `pending` future enforces the full delay even if the client ends its
+    // request early.
     if method == "Telemetry" {
         if !delay.is_zero() {
             let discarding = async {

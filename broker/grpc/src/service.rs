@@ -12,10 +12,11 @@ static CLIENT_ID: HeaderName = HeaderName::from_static("x-mq-client-id");
 
 /// The memory that a header takes in addition to its name and value.
 const HEADER_BYTES: usize = 128;
-/// The headers of a call from a stock client take less memory than this.
+/// An upper bound for the memory that the headers of a call from a stock client take.
 const USUAL_HEADERS_BYTES: usize = 4 * 1024;
 
-/// The headers of a call, and its connection. A header that is missing reads as empty.
+/// The headers of a gRPC call, and the connection on which the call arrived. A missing header is
+/// treated as empty.
 #[derive(Debug)]
 pub struct GrpcCallContext {
     headers: HeaderMap,
@@ -35,7 +36,7 @@ impl GrpcCallContext {
         value.unwrap_or_default()
     }
 
-    /// Returns how many bytes more this call's headers take than those of a usual call.
+    /// Returns the number of bytes by which this call's headers exceed `USUAL_HEADERS_BYTES`.
     pub fn excess_bytes(&self) -> usize {
         self.headers
             .iter()
@@ -69,7 +70,7 @@ impl GrpcCallContext {
         SocketAddr::new(self.peer.ip().to_canonical(), self.peer.port())
     }
 
-    /// Makes `connection` refer to this call's connection.
+    /// Points the weak reference `connection` at the connection on which this call arrived.
     pub fn note_connection(&self, connection: &mut WeakGrpcConnection) {
         if connection.0.as_ptr() != Arc::as_ptr(&self.peer) {
             connection.0 = Arc::downgrade(&self.peer);
@@ -87,8 +88,9 @@ impl GrpcCallContext {
         credential.split('/').next().unwrap_or_default()
     }
 
-    /// Returns the signed text, which is the `x-mq-date-time` header, and the client's signature of
-    /// that text, an HMAC-SHA1 with the account's secret.
+    /// Returns the text that the client has signed, and the signature. The text is the
+    /// `x-mq-date-time` header. The signature is an HMAC-SHA1 of that text, with the account's
+    /// secret as the key.
     pub fn signature(&self) -> (&str, Vec<u8>) {
         let signature = decode_hex(self.authorization("Signature"));
         (self.text("x-mq-date-time"), signature.unwrap_or_default())
@@ -119,7 +121,8 @@ impl WeakGrpcConnection {
     }
 }
 
-/// Decodes hexadecimal digits. Returns `None` if one is invalid or their number is odd.
+/// Decodes hexadecimal digits. Returns `None` if a digit is invalid, or if there is an odd number
+/// of digits.
 fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let nibbles: Vec<u32> = digits
         .chars()
@@ -188,8 +191,9 @@ pub trait MessagingService: Send + Sync + 'static {
     fn end_transaction(&self, from: Self::Caller, request: EndTransactionRequest) -> impl Future<Output = EndTransactionResponse> + Send;
     fn recall_message(&self, from: Self::Caller, request: RecallMessageRequest) -> impl Future<Output = RecallMessageResponse> + Send;
     fn sync_lite_subscription(&self, from: Self::Caller, request: SyncLiteSubscriptionRequest) -> impl Future<Output = SyncLiteSubscriptionResponse> + Send;
-    /// The stream over which a client reports its settings, and gets commands. The client waits for
-    /// the response to its first settings before it does anything else.
+    /// Opens the bidirectional stream over which a client reports its settings and receives
+    /// commands. After it has sent its settings for the first time, the client does nothing else
+    /// until it gets the response.
     fn telemetry(self: Arc<Self>, from: Self::Caller, reports: GrpcRequestStream) -> impl Future<Output = Result<TelemetryCommandStream, GrpcError>> + Send;
 }
 

@@ -29,7 +29,7 @@ const PREFIX_BYTES: usize = 5;
 /// handed to HTTP/2.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Why a call has failed as a whole, with a gRPC status other than OK. Most errors are instead
+/// An error that fails a whole call, with a gRPC status other than OK. Most errors are instead
 /// reported inside the response message, see [`crate::code`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcError {
@@ -84,7 +84,8 @@ pub struct GrpcRequestStream {
     /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
     budget: Arc<ConnectionBudget>,
-    /// The memory reserved for the latest message, if it did not arrive in one piece.
+    /// The memory reservation for the latest message. Memory is reserved only for a message that
+    /// does not arrive in one piece.
     memory: Option<MemoryReservation>,
     /// Size limit for one message.
     max_message_bytes: usize,
@@ -120,7 +121,7 @@ impl GrpcRequestStream {
             }
 
             // The next message is incomplete. If its prefix has arrived, its length is known, so
-            // read all of it. Otherwise read one more frame.
+            // read the rest of the message. Otherwise read one more HTTP/2 frame.
             if let Some([_, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
                 let length = PREFIX_BYTES + u32::from_be_bytes(*length) as usize;
                 Box::pin(self.read_rest_of_message(length)).await?;
@@ -266,7 +267,7 @@ fn put_message(message: &impl Message, out: &mut BytesMut) {
     message.encode_raw(out);
 }
 
-/// Encoded messages of a response that are passed on together.
+/// Encoded messages of a response that are handed to HTTP/2 together.
 #[derive(Debug, Default)]
 pub struct GrpcResponseChunk(BytesMut);
 
@@ -313,8 +314,8 @@ impl GrpcResponseBody {
         Self::Single(Some(bytes.freeze())).response()
     }
 
-    /// Builds a response that has only a status. It is valid for any method, because the status is
-    /// the first field of every response type.
+    /// Builds a response whose message has only a status. This response is valid for any gRPC
+    /// method, because the status is the first field of every response type.
     pub(crate) fn status(status: Status) -> GrpcHttpResponse {
         let status = Some(status);
         Self::single(&HeartbeatResponse { status })

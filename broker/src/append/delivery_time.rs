@@ -8,7 +8,7 @@ use config::broker::BrokerConfig;
 use protocol::message::{find_property, set_property};
 use store::{TIMER_DEL_UNIQKEY, TIMER_OUT_MS};
 
-/// The properties for the delivery time, in the order in which upstream checks them.
+/// The message properties that can set a delivery time, in the order in which upstream checks them.
 pub(crate) const TIMER_PROPERTIES: &[&str] =
     &["TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS"];
 
@@ -88,8 +88,8 @@ pub(crate) fn set_timer_target(properties: &mut Vec<u8>, topic: &str, queue_id: 
     set_property(properties, "REAL_QID", queue_id.to_string().as_bytes());
 }
 
-/// The handle in the response to a send, with which a producer can recall the message (upstream
-/// `RecallMessageHandle.HandleV1`).
+/// A handle with which a producer can recall a timer message. The broker returns it in the response
+/// to the send (upstream `RecallMessageHandle.HandleV1`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecallHandle {
     pub(crate) topic: String,

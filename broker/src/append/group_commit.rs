@@ -1,10 +1,11 @@
 //! Group commit: writes the messages of many connections with one system call.
 //!
 //! With many connections and one request in flight on each, every read from a socket returns one
-//! message. Writing each message separately would cost a `pwrite`, a dispatch and several locks for
-//! each. Instead the first message of a batch spawns a task on the event loop, which runs after all
-//! connections that are ready by then. It writes their messages with one call, and sends the
-//! responses. A single message is written at once, because no other task is ready.
+//! message. Writing the messages separately would cost a `pwrite`, a dispatch and several locks per
+//! message. Instead, the first message of a batch spawns a task on the event loop. That task runs
+//! after the tasks of all connections that are ready by then. It writes the messages of those
+//! connections with one call, and sends the responses. A lone message is written at once, because
+//! no other task is ready.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -20,14 +21,15 @@ use tokio::time::Instant;
 
 use crate::request_error::RequestError;
 
-/// Limit of socket reads in one batch, for a connection that always has more to read.
+/// The maximum number of socket reads in one batch. It ends the batch even if a connection always
+/// has more to read.
 const MAX_READS: usize = 64;
-/// Limit of message bytes in one batch, so that they are still in the CPU cache when they are
-/// written.
+/// The maximum size of the messages in one batch. It keeps a batch small enough to still be in the
+/// CPU cache when it is written.
 const MAX_BYTES: usize = 128 * 1024;
 
-/// Responds to send requests right after a log write. If the log has not yet reached the end of a
-/// request's message at the required ack level, the response is queued instead.
+/// Responds to send requests right after a log write. If a request's message has not reached the
+/// required ack level yet, the response is queued instead.
 pub struct SendAckWriter<'a> {
     broker: &'a BrokerState,
     watermarks: CommitLogWatermarks,
@@ -37,7 +39,7 @@ pub struct SendAckWriter<'a> {
 }
 
 impl<'a> SendAckWriter<'a> {
-    /// Reads the watermarks once for all responses.
+    /// Creates a writer. The log's watermarks are read once here, and used for all responses.
     pub fn new(broker: &'a BrokerState) -> Self {
         Self {
             broker,
@@ -88,8 +90,8 @@ impl<'a> SendAckWriter<'a> {
     /// Finishes a round of responses.
     ///
     /// If the store has failed since the watermarks were read, the log no longer advances, and the
-    /// responses that were just queued would wait forever. In that case, this fails them with the
-    /// store's error.
+    /// responses that were just queued would wait forever. In that case, this method answers those
+    /// requests with the store's error.
     pub fn end(self) {
         if self.has_queued_acks
             && let Some(reason) = self.broker.store.poisoned()
@@ -108,16 +110,16 @@ pub(crate) struct GroupCommit {
 #[derive(Default)]
 struct GroupCommitBatches {
     open: GroupCommitBatch,
-    /// Empty batches that keep their buffers, at most one for each thread.
+    /// Empty batches whose buffers can be reused. There is at most one for each thread.
     spare: Vec<GroupCommitBatch>,
-    /// A task that will commit `open` is in the run queue.
+    /// Whether a task that will commit the batch in `open` is already in the run queue.
     is_scheduled: bool,
 }
 
 #[derive(Default)]
 struct GroupCommitBatch {
-    /// The connections that `acks` belong to, in the same order, each with the number of its
-    /// consecutive entries in `acks`.
+    /// The connections that the entries of `acks` belong to, in the same order. Each connection is
+    /// paired with the number of consecutive entries that belong to it.
     ack_counts_by_connection: Vec<(Arc<Connection>, usize)>,
     acks: Vec<PendingSendAck>,
     /// The tasks that wait in [`GroupCommit::write`].
@@ -136,8 +138,8 @@ impl GroupCommit {
         })
     }
 
-    /// Adds the responses of one socket read to the open batch. They are sent once their messages
-    /// are written.
+    /// Adds the pending responses for the requests of one socket read to the open batch. Each
+    /// response is sent once its message has been written.
     pub(crate) fn enqueue(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -164,10 +166,11 @@ impl GroupCommit {
         }
     }
 
-    /// Asks for the records that the caller has appended to be written with the next batch. Once
-    /// this future has been polled, the records are written even if it is cancelled.
+    /// Makes the next batch write the records that the caller has appended. Once this future has
+    /// been polled, the records are written even if the future is cancelled.
     ///
-    /// This may return before the write. Only [`DurabilityRequirement::wait`] confirms it.
+    /// The future may complete before the records are written. Use [`DurabilityRequirement::wait`]
+    /// to wait for the write.
     pub(crate) async fn write(self: &Arc<Self>) {
         let mut is_enqueued = false;
         std::future::poll_fn(|cx| {
@@ -186,8 +189,7 @@ impl GroupCommit {
 
     /// Makes sure that a task will commit the open batch.
     fn schedule(self: &Arc<Self>, mut batches: MutexGuard<'_, GroupCommitBatches>) {
-        // A simulation runs the store's threads as steps and has no connection tasks either, so
-        // commit at once.
+        // A simulation has neither background threads nor connection tasks, so commit at once.
         if !self.broker.store.config().spawns_background_threads {
             return self.commit_open(batches);
         }
@@ -216,7 +218,8 @@ impl GroupCommit {
         }
     }
 
-    /// Replaces the open batch with an empty one, and commits it without holding the lock.
+    /// Replaces the open batch with an empty one. Then releases the lock, and commits the batch
+    /// that was replaced.
     fn commit_open(&self, mut batches: MutexGuard<'_, GroupCommitBatches>) {
         let next = batches.spare.pop().unwrap_or_default();
         let mut batch = std::mem::replace(&mut batches.open, next);

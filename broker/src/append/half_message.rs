@@ -1,6 +1,6 @@
-//! The rules for messages of transactions: the format of half messages and op messages, when
-//! END_TRANSACTION is valid, and when a producer must be asked. This file uses neither clock nor
-//! store.
+//! The rules for transactional messages. They define the format of half messages and op messages,
+//! when an END_TRANSACTION request is valid, and when a producer must be asked for its decision.
+//! This file uses neither the clock nor the store.
 //!
 //! Upstream: `TransactionalMessageBridge`, `TransactionalMessageServiceImpl`,
 //! `EndTransactionProcessor`.
@@ -51,7 +51,8 @@ pub(crate) fn prepare(properties: &mut Vec<u8>, topic: &str, queue_id: i32) {
     }
 }
 
-/// The field of an END_TRANSACTION that differs from its half message. The texts are upstream's.
+/// The field in which an END_TRANSACTION request differs from its half message. The error texts are
+/// the same as upstream's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HalfMessageMismatch {
     #[error("The producer group wrong")]
@@ -71,7 +72,7 @@ pub(crate) struct HalfMessage<'a> {
     pub(crate) queue_id: i32,
     pub(crate) producer_group: &'a str,
     pub(crate) offset: HalfMessageOffsets,
-    /// How many times the producer was asked; `None` if never.
+    /// How many times the producer was asked for its decision; `None` if it was never asked.
     check_times: Option<i32>,
 }
 
@@ -84,7 +85,8 @@ impl<'a> HalfMessage<'a> {
         }
 
         let mut half = Self::of(record)?;
-        // A copy is stored after its original, so the original's offset cannot be the larger one.
+        // A copy of a half message is stored after the original, so the original's offset cannot
+        // exceed the copy's offset.
         half.offset.original_queue_offset = half
             .offset
             .original_queue_offset
@@ -92,7 +94,7 @@ impl<'a> HalfMessage<'a> {
         Some(half)
     }
 
-    /// Like [`Self::parse`], but the record may be in another topic.
+    /// Like [`Self::parse`], but the record does not have to be in the half-message topic.
     pub(crate) fn of(record: MessageRecordView<'a>) -> Option<Self> {
         let text = |name| std::str::from_utf8(record.property(name)?).ok();
         let number = |name| text(name)?.trim().parse().ok();
@@ -112,7 +114,7 @@ impl<'a> HalfMessage<'a> {
         })
     }
 
-    /// How many times the producer was asked.
+    /// How many times the producer was asked for its decision.
     pub(crate) fn check_times(&self) -> i32 {
         self.check_times.unwrap_or(0)
     }
@@ -142,7 +144,8 @@ impl<'a> HalfMessage<'a> {
 
     /// Returns the properties for the next copy of this message in the half queue. They contain the
     /// offset of the original half message, so that the producer's decision about any copy finishes
-    /// the transaction. With `check_times`, the number of checks is updated too.
+    /// the transaction. If `check_times` is given, it replaces the number of checks in the
+    /// properties.
     pub(crate) fn copied_properties(&self, check_times: Option<i32>) -> Vec<u8> {
         let mut properties = self.record.properties.to_vec();
         set_property(
@@ -239,16 +242,17 @@ pub(crate) enum TransactionCheckAction {
     GiveUp,
     /// End the round: this message is too new to be checked, and so are all later ones.
     EndRound,
-    /// Do not check before this time in ms, which the producer has set with
-    /// CHECK_IMMUNITY_TIME_IN_SECONDS.
+    /// Do not check the transaction before this time, in milliseconds. The producer has requested
+    /// the delay with CHECK_IMMUNITY_TIME_IN_SECONDS.
     Wait(i64),
     /// Ask the producer. The value is the number of checks, including this one.
     Check(i32),
 }
 
-/// Returns the properties of an op message. If the half message was only moved to a copy, and its
-/// transaction is still open, they also contain the number of checks. That property is how
-/// [`op_states`] tells a move from a finished transaction; upstream ignores it.
+/// Returns the properties of an op message. If the half message was only replaced by a copy, and
+/// its transaction is still open, the properties include the number of checks. [`op_states`] uses
+/// that property to tell a replaced half message from a finished transaction. Upstream ignores the
+/// property.
 pub(crate) fn op_properties(half_state: HalfMessageState, check_times: i32) -> Vec<u8> {
     let mut properties = Vec::new();
     push_property(&mut properties, property::TAGS, REMOVE_TAG.as_bytes());

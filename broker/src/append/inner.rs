@@ -1,5 +1,5 @@
-//! Messages that the broker stores itself, for example messages that consumers returned, delayed
-//! messages that are due, and the results of transactions.
+//! Messages that the broker produces itself. Examples are messages that consumers have sent back,
+//! delayed messages that are due, and the results of transactions.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -17,11 +17,11 @@ use store::{
 use super::delivery_time::{DeliveryTimeLimits, delivery_slot_ms, set_timer_target};
 use super::properties::{scan, tags_code};
 
-/// A message that the broker stores itself, with all its properties.
+/// A message that the broker produces itself, with all its properties.
 #[derive(Clone, Copy)]
 pub(crate) struct BrokerProducedMessage<'a> {
-    /// Target topic. With a delay level above 0, the message goes to the schedule topic first, and
-    /// with a delivery time to the timer topic.
+    /// The target topic. A message with a delay level above 0 first goes to the schedule topic. A
+    /// message with a delivery time first goes to the timer topic.
     pub topic: &'a Topic,
     /// Target queue.
     pub queue_id: i32,
@@ -201,8 +201,9 @@ fn timer_slot_of(
     message: &BrokerProducedMessage<'_>,
     has_delivery_time: bool,
 ) -> Result<Option<i64>, PutError> {
-    // A message to an internal topic, such as the broker's copy of a half message, never waits. A
-    // transactional message waits later, when its commit stores it in its real topic.
+    // A message for an internal topic, such as the broker's copy of a half message, never waits for
+    // a timer. A transactional message starts to wait only when it is committed and stored in its
+    // real topic.
     let may_wait = broker.timers.settings().enabled && message.topic.accepts_client_sends;
     if !has_delivery_time || !may_wait {
         return Ok(None);
@@ -244,8 +245,9 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
 pub(crate) fn on_demand_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
     // Return an existing topic at once, unless its creation may not be in the state log yet. The
-    // lease topic is always returned at once, because its callers may be unable to block. That is
-    // safe, because a pop request waits for the lease topic to be logged before it creates a lease.
+    // lease topic is an exception and is always returned at once, because the callers that ask for
+    // it may be unable to block. That is safe, because a pop request waits until the lease topic is
+    // logged before it creates a lease.
     if let Some(topic) = topics.get(name)
         && (name == LEASE_TOPIC || !broker.state_log.has_unlogged_metadata())
     {
@@ -255,7 +257,8 @@ pub(crate) fn on_demand_topic(broker: &BrokerState, name: &str) -> Result<Arc<To
     let topic = topics
         .create_for_group(name, 1, perm::READ | perm::WRITE, false)
         .map_err(|_| PutError::Busy("a topic of the broker cannot be made"))?;
-    // Log the topic first, or a crash could leave messages of an unknown topic.
+    // Write the topic to the state log before it is used. Otherwise a crash could leave messages of
+    // an unknown topic.
     broker.state_log.flush_metadata()?;
     Ok(topic)
 }

@@ -1,5 +1,5 @@
-//! What all features need to store a message: its properties, the broker's own messages, and the
-//! batching of writes ([`group_commit`]).
+//! Shared code for storing messages. It handles message properties, the messages that the broker
+//! creates itself, and the batching of writes ([`group_commit`]).
 
 pub(crate) mod delivery_time;
 pub mod group_commit;

@@ -32,7 +32,7 @@ pub(crate) struct ScannedProperties {
     pub(crate) has_delivery_time: bool,
     /// The priority, if this is a priority message (RocketMQ 5.4).
     pub(crate) priority: Option<i32>,
-    /// The message names light queues to which it is also dispatched.
+    /// Whether the message has a list of light queues to which it is also dispatched.
     pub(crate) is_multi_dispatch: bool,
     /// The message has a property that the broker sets itself or must not store.
     pub(crate) has_reserved_property: bool,
@@ -131,8 +131,8 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
 
 /// Properties that only the broker may set, or that must not be stored.
 ///
-/// `TIMER_OUT_MS` is not among them. Stock consumers send it back with a retry, where it only says
-/// that this message has waited already.
+/// `TIMER_OUT_MS` is not in this list. Apache's consumers send that property back with a retried
+/// message, where it only means that the message has already been delayed.
 const OWNED_BY_BROKER: [&str; 14] = [
     property::MSG_REGION,
     property::TRACE_ON,
@@ -174,15 +174,15 @@ pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), Re
     Ok(())
 }
 
-/// Whether a message with a delay level has already been delayed, which leaves it with a
-/// `REAL_TOPIC`. The delay level itself does not tell, because consumers receive the message with
-/// its level still set.
+/// Whether a message with a delay level has already been delayed. Such a message has the property
+/// `REAL_TOPIC`. The delay level does not show this, because consumers receive the message with its
+/// level still set.
 pub(crate) fn has_waited(properties: &[u8]) -> bool {
     find_property(properties, property::REAL_TOPIC).is_some()
 }
 
-/// Whether a message has been a half message before. `TRAN_MSG` does not tell, because consumers
-/// receive the message with that property still set.
+/// Whether a message has been a half message before. `TRAN_MSG` does not show this, because
+/// consumers receive the message with that property still set.
 pub(crate) fn was_half_message(properties: &[u8]) -> bool {
     has_waited(properties) || find_property(properties, property::TRANSACTION_ID).is_some()
 }
@@ -208,7 +208,7 @@ pub(crate) fn inherit(out: &mut Vec<u8>, own_properties: &[u8], inherited: &[u8]
     }
 }
 
-/// All light queues that the properties name.
+/// Returns all light queues that are listed in `properties`.
 pub(crate) fn light_queues(properties: &str) -> impl Iterator<Item = &str> {
     properties
         .split(char::from(PROPERTY_SEPARATOR))

@@ -1,5 +1,7 @@
-//! Translates the logical queues of static topics (upstream `TopicQueueMappingManager`). A queue
-//! never moves to another broker here, so only its id differs, and not its offsets.
+//! Translates the logical queues of static topics to physical queues (upstream
+//! `TopicQueueMappingManager`). In this implementation, a queue never moves to another broker. A
+//! logical queue and its physical queue therefore differ only in their ids, and have the same
+//! offsets.
 //!
 //! Requests are translated where they are decoded, and all lower layers know only physical queues.
 //! Brokers and tools mark their own requests with `for_physical_queue`.

@@ -1,8 +1,8 @@
 //! Links to the masters of other broker groups.
 //!
-//! Each client has its own links for its messages, because on a shared connection a client that is
-//! throttled by a quota would hold up the others. Clients share a link only once the process has
-//! reached its limit of links.
+//! Each client has its own links for its messages. On a shared link, a client that is throttled by
+//! a quota would hold up the other clients. Clients share a link only once the process has reached
+//! its limit of links.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use tokio::time::Instant;
 use super::{MasterLink, check_may_forward, master_in, master_of, unavailable};
 use crate::request_error::RequestError;
 
-/// How many times to try to reach a master. A gRPC client retries a failed send immediately and
-/// only twice, so the broker does the waiting: the attempts for all three tries together outlast an
-/// election.
+/// How many times the broker tries to reach a master for one send. A gRPC client retries a failed
+/// send only twice and without a pause, so the broker has to do the waiting. The broker's attempts
+/// for all three sends together take longer than an election.
 const ATTEMPTS: u32 = 5;
 /// The pause after each attempt to reach a master.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often a link in use is checked against the route. The check is needed because the link to an
-/// unresponsive master stays open.
+/// How often the broker checks that the route still names the master to which a link leads. The
+/// check is needed because a link to an unresponsive master stays open.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pool allows one dedicated link per this many of `maxConnections`, because each link also
-/// takes up a connection of the other master.
+/// The limit on dedicated links is `maxConnections` divided by this number. It is tied to
+/// `maxConnections` because each link also takes up a connection on the other group's master.
 const CONNECTIONS_PER_LINK: usize = 4;
 
 /// Limits the dedicated links of this process's clients, and holds the links that the remaining
@@ -52,7 +52,8 @@ impl GroupLinkPool {
 #[derive(Default)]
 pub(crate) struct GroupLinks {
     links: Mutex<HashMap<String, (Arc<MasterLink>, Instant)>>,
-    /// Set if the links belong to one client.
+    /// The pool that limits dedicated links. It is set only if these links belong to a single
+    /// client.
     pool: Option<Arc<GroupLinkPool>>,
 }
 

@@ -1,16 +1,18 @@
 //! Requests that one broker passes on to another.
 //!
-//! Stock clients keep the address of a former master for up to 30 s. So a member that is not master
-//! forwards the requests that only the master serves, and holds them while there is no master. Each
-//! client gets its own [`MasterLink`], which keeps the order of its requests and
-//! carries the master's requests back to it. A request is forwarded once and never retried.
+//! Stock clients keep the address of a former master for up to 30 s. So a group member that is not
+//! the master forwards the requests that only the master serves, and holds them while there is no
+//! master. Each client gets its own [`MasterLink`]. The link keeps the client's requests in order,
+//! and carries the master's requests back to the client. A request is forwarded once and never
+//! retried.
 //!
-//! A oneway request is forwarded as a oneway request, because the master then delays it in
-//! situations where it would reject a request that has a response. A `FORWARDING_BARRIER` follows,
-//! whose response shows that the master has read the oneway request.
+//! A oneway request is forwarded as a oneway request. This matters because the master delays a
+//! oneway request in situations where it would reject a request that expects a response. The
+//! forwarding broker then sends a `FORWARDING_BARRIER`, whose response shows that the master has
+//! read the oneway request.
 //!
-//! A forwarded request names the term in which its receiver was master. The receiver forwards it
-//! again only if it knows a later term, so a request cannot loop.
+//! A forwarded request carries the term in which its receiver was master. The receiver forwards the
+//! request again only if the receiver knows a later term, so a request cannot loop.
 
 mod group_links;
 
@@ -38,38 +40,43 @@ use crate::request_error::RequestError;
 
 /// How long the master of another group has to respond.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// The ext field that marks a request from another broker group, which is not forwarded again.
+/// The ext field that marks a request as forwarded by another broker group. Such a request is not
+/// forwarded again.
 pub(crate) const FORWARDED: &str = "passedOn";
 /// The bit of a header's flag that marks a request from a [`MasterLink`]. Upstream uses bits 0 and
 /// 1, and ignores the others.
 pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
-/// The ext field of a forwarded request that has the term in which its receiver was master.
+/// The ext field of a forwarded request that holds the term in which the receiving broker was
+/// master.
 pub(crate) const MASTER_TERM: &str = "masterTerm";
-/// The ext field of a forwarded request that names the broker group it is meant for.
+/// The ext field that names the broker group for which a forwarded request is meant.
 const TARGET_GROUP: &str = "targetBrokerName";
-/// The ext field that names the cluster of the [`TARGET_GROUP`]. Routes may span clusters, so a
-/// request for another group omits it.
+/// The ext field that names the cluster of the [`TARGET_GROUP`]. A request for another broker group
+/// omits this field, because a route may span clusters and that group may be in a different
+/// cluster.
 const TARGET_CLUSTER: &str = "targetClusterName";
 
-/// A held request is reconsidered after a quarter of its wait so far, clamped between this and
-/// [`MAX_HOLD_STEP`].
+/// The shortest pause before a held request is reconsidered. The pause is a quarter of the time
+/// that the request has waited so far, clamped between this value and [`MAX_HOLD_STEP`].
 const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
 const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
-/// Requests of a client that follow each other within this time share one [`max_hold`]. Otherwise
-/// every request in a long queue would wait for the full time, one after the other.
+/// If a client's requests are held within this time of each other, they share one [`max_hold`] time
+/// limit. Otherwise every request in a long queue would wait for the full limit, one after the
+/// other.
 const HOLD_GAP: Duration = Duration::from_millis(500);
 /// A planned change of the master usually takes less than this.
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
-/// A dledger leader gives up a transfer after this time, with the default election timeout.
+/// The time after which a dledger leader abandons a leadership transfer, assuming the default
+/// election timeout.
 const MAX_TRANSFER_TIME: Duration = Duration::from_millis(1_500);
 /// How long the master has to respond. This exceeds the master's own longest wait, which is 12 s
 /// for the reply to a producer's request message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the master has to respond to a pull or a pop, which may ask to wait for 120 s.
 const POLL_TIMEOUT: Duration = Duration::from_secs(130);
-/// Once the master has this many unread bytes of oneway requests, further ones wait. This amount
-/// fits into the master's socket buffer. With more, a master that reads nothing for a long time
-/// would make TCP close the link.
+/// Once this many bytes of oneway requests have been sent but not yet read by the master, further
+/// oneway requests wait. This amount fits into the master's socket buffer. If more were sent and
+/// the master read nothing for a long time, TCP would close the link.
 const MAX_UNREAD_ONEWAY_BYTES: usize = 32 << 10;
 /// Stock clients refresh their routes every 30 s, so after this time none of them has the former
 /// master's address.
@@ -85,18 +92,19 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum ForwardPolicy {
     /// Only the master serves the request.
     Always,
-    /// Like `Always`, and a slave with a fixed role forwards the request too.
+    /// Like `Always`, but the request is also forwarded by a slave in a group with fixed roles.
     AlsoWithFixedRoles,
     /// Like `Always`, but the request changes no state that a master has to hand over.
     Read,
-    /// A slave serves the request itself while it cannot reach a master.
+    /// A slave forwards the request if it can reach a master, and otherwise serves the request
+    /// itself.
     IfReachable,
-    /// Like `IfReachable`, but the slave first waits as long as a planned change of the master
-    /// takes.
+    /// Like `IfReachable`, but before a slave serves the request itself, it waits for as long as a
+    /// planned change of the master takes.
     AfterHandover,
-    /// The request is forwarded only while the broker's role is undecided, when its log may have
-    /// diverged from the master's. A slave serves it from its own log, but rejects it while the
-    /// initial copy of that log is in progress.
+    /// The request is forwarded only while the broker's role is undecided, because the broker's log
+    /// may then have diverged from the master's. A slave serves the request from its own log, but
+    /// rejects the request while the initial copy of the log is in progress.
     IfUndecided,
 }
 
@@ -113,17 +121,19 @@ impl ForwardPolicy {
     }
 }
 
-/// What happens to a request.
+/// Whether a client's request is served locally, held, forwarded to the master, or refused.
 pub(crate) enum ForwardDecision {
-    /// This broker serves it, or refuses it if it cannot.
+    /// This broker serves the request itself, or refuses the request if it cannot serve it.
     Local,
-    /// Decide again after this time. The client's later requests must not overtake this one.
+    /// Hold the request, and decide again after this time. The client's later requests must not
+    /// overtake the held request.
     Hold(Duration),
     Forward(Arc<MasterLink>),
     Refuse(RequestError),
 }
 
-/// Receives a request that the master sends to a client, with the connection for the response.
+/// A callback for requests that the master sends to a client. It receives the request, and the
+/// connection on which to respond.
 pub(crate) type MasterRequestHandler = Box<dyn Fn(&Arc<Connection>, RemotingCommand) + Send + Sync>;
 
 /// The client for which requests are forwarded.
@@ -139,15 +149,16 @@ pub(crate) trait ForwardedRequestOrigin {
 #[derive(Default)]
 pub(crate) struct ClientForwarder {
     master_connection: Option<Arc<MasterLink>>,
-    /// When the first and the last request of the current wait were held.
+    /// When this client's current wait began, and when a request was last held during that wait.
     hold_period: Option<(Instant, Instant)>,
     last_forwarded_at: Option<Instant>,
-    /// Responses that a former master still owed at the last decision.
+    /// The number of responses that a former master still owed this client when the last forwarding
+    /// decision was made.
     old_master_pending_responses: usize,
 }
 
 impl ClientForwarder {
-    /// Whether [`Self::decide`] is `Local` for every request. It takes no lock.
+    /// Whether [`Self::decide`] would return `Local` for every request. This check takes no lock.
     #[inline]
     pub(crate) fn is_bypassed(&self, broker: &BrokerState) -> bool {
         is_serving_master(broker) && self.master_connection.is_none()
@@ -284,9 +295,9 @@ impl ClientForwarder {
         None
     }
 
-    /// Decides about a request on a broker that is master. The master serves the request itself,
-    /// unless it is handing over and the request changes state: such a request is held for the
-    /// successor.
+    /// Decides what to do with a request while this broker is the master. Normally the master
+    /// serves the request itself. During a handover, a request that changes state is held for the
+    /// next master instead.
     #[inline]
     fn decide_as_master(&mut self, broker: &BrokerState, policy: ForwardPolicy) -> ForwardDecision {
         let is_handing_over =
@@ -311,8 +322,8 @@ impl ClientForwarder {
         self.hold_within(max_hold(broker), Instant::now())
     }
 
-    /// Like [`Self::hold`], for a oneway send. Its producer would not learn of a rejection, so the
-    /// request may wait until clients have found another broker.
+    /// Like [`Self::hold`], but for a oneway send request. The producer would not learn of a
+    /// rejection, so the request may be held for as long as clients need to refresh their routes.
     pub(crate) fn hold_oneway_send(&mut self) -> Option<Duration> {
         self.hold_within(ROUTE_REFRESH, Instant::now())
     }
@@ -341,8 +352,8 @@ impl ClientForwarder {
         (waited < limit).then(|| (waited / 4).clamp(MIN_HOLD_STEP, MAX_HOLD_STEP))
     }
 
-    /// Call this after a heartbeat of the client. It renews the client's registration at the
-    /// master, or closes the link if the client no longer uses it.
+    /// Renews the client's registration at the master, or closes the link to the master if the
+    /// client no longer uses that link. Call this after each heartbeat of the client.
     pub(crate) fn renew(&mut self, broker: &BrokerState, client: &impl ForwardedRequestOrigin) {
         let is_unused = self
             .last_forwarded_at
@@ -375,7 +386,8 @@ impl ClientForwarder {
         }
     }
 
-    /// Gives up the link. It closes when its requests are answered; polls end at once.
+    /// Gives up the link to the master. Forwarded polls end at once, and the link closes when all
+    /// its other requests have been answered.
     pub(crate) fn close(&mut self) {
         if let Some(link) = self.master_connection.take() {
             link.graceful_close_signal.cancel();
@@ -390,8 +402,8 @@ impl Drop for ClientForwarder {
     }
 }
 
-/// Longest wait of a request for a master: 2 s by default, because stock producers give up after 3
-/// s.
+/// The longest time for which a request is held while it waits for a master. The default is 2 s,
+/// because stock producers give up after 3 s.
 fn max_hold(broker: &BrokerState) -> Duration {
     broker.node.settings.election_timeout.duration()
 }
@@ -401,8 +413,8 @@ fn max_hold_for_order(broker: &BrokerState) -> Duration {
     max_hold(broker) / 2
 }
 
-/// How long the process may be paused before the requests in its sockets count as stale. By then,
-/// their producers have given up on them and retried elsewhere.
+/// How long this process may be paused before the requests waiting in its sockets count as stale.
+/// After such a pause, the producers have given up on those requests and retried them elsewhere.
 pub(crate) fn freeze_timeout(broker: &BrokerState) -> Duration {
     max_hold(broker) * 3 / 2
 }
@@ -413,8 +425,8 @@ pub(crate) fn is_serving_master(broker: &BrokerState) -> bool {
     broker.node.is_master() && broker.node.phase() == BrokerLifecyclePhase::Running
 }
 
-/// Prepares a dledger leader to hand over: logs the offsets, and holds later commits for the next
-/// leader. Blocks.
+/// Prepares a dledger leader to hand over its leadership. Writes the consumer offsets to the log,
+/// and causes later offset commits to be held for the next leader. This function blocks.
 pub(crate) fn prepare_transfer(broker: &BrokerState) {
     let role = broker.node.role.current();
     if role.role == ReplicaRole::Master {
@@ -427,13 +439,15 @@ pub(crate) fn prepare_transfer(broker: &BrokerState) {
     }
 }
 
-/// Whether an elected master may have a successor without knowing it.
+/// Whether this broker, as an elected master, may already have been replaced without knowing it,
+/// because it is isolated or was frozen.
 pub(crate) fn may_be_replaced(broker: &BrokerState) -> bool {
     broker.node.elects_master()
         && (broker.is_isolated() || broker.clients.forwarding.was_frozen(Instant::now()))
 }
 
-/// Refuses a request from a [`MasterLink`] to an address that another group has taken over.
+/// Refuses a request from a [`MasterLink`] if the request is meant for another broker group or
+/// cluster. That happens when this broker has taken over the address of another group's master.
 #[cold]
 pub(crate) fn check_target(
     broker: &BrokerState,
@@ -455,7 +469,7 @@ pub(crate) fn check_target(
     Ok(())
 }
 
-/// Fails if this broker must not forward a request that it reads now.
+/// Returns an error if this broker must not forward a request that it has read at time `now`.
 fn check_may_forward(broker: &BrokerState, now: Instant) -> Result<(), RequestError> {
     let forwarding = &broker.clients.forwarding;
     if forwarding.is_closed() {
@@ -514,8 +528,9 @@ fn outcome_unknown(why: impl std::fmt::Display) -> RequestError {
 /// transaction checks and replies.
 ///
 /// Consumer groups are normally left out, because consumers send their own heartbeats to all
-/// members. The exception is a consumer that has reached this broker a second time, because this
-/// broker's address was lent out as the master's: its heartbeats then never reach the master.
+/// members of the broker group. There is one exception. If this broker's address was also given out
+/// as the master's address, a consumer connects to this broker twice, and its heartbeats never
+/// reach the master. The groups of such a consumer are included.
 ///
 /// Returns `None` if there is nothing to register.
 fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingCommand> {
@@ -553,9 +568,10 @@ pub(crate) struct MasterLink {
     address: String,
     /// The remoting client that owns the connection.
     client: RemotingClient,
-    /// Unset while the connection is being opened, and `None` if that has failed.
+    /// The connection to the master. The lock is unset while the connection is being opened, and
+    /// holds `None` if opening it has failed.
     connection: OnceLock<Option<Arc<Connection>>>,
-    /// Requests without a response, other than polls.
+    /// The number of requests that still await a response, not counting polls.
     in_flight_requests: AtomicUsize,
     /// The size of the oneway requests that no barrier has confirmed yet. While this is not 0, a
     /// task runs [`Self::confirm_oneway_requests`].
@@ -566,7 +582,7 @@ pub(crate) struct MasterLink {
     superseded_signal: CancellationToken,
     /// Set if this link counts against the limit of the [`GroupLinkPool`].
     permit: OnceLock<OwnedSemaphorePermit>,
-    /// Counts the socket among the descriptors of clients.
+    /// The permit that counts this link's socket against the file descriptors available to clients.
     descriptor_permit: Option<ClientPermit>,
     /// Makes concurrent calls share one attempt to connect.
     connect_lock: tokio::sync::Mutex<()>,
@@ -650,13 +666,14 @@ impl MasterLink {
         connection.filter(|connection| connection.is_open())
     }
 
-    /// Whether the master must read what it has been sent before more is sent.
+    /// Whether the link is congested: the master must first read the requests already sent, before
+    /// more may be sent.
     pub(crate) fn is_congested(&self) -> bool {
         self.connection().is_some_and(|open| open.is_congested())
     }
 
-    /// Counts the requests that the client's newer requests must not overtake. All unconfirmed
-    /// oneway requests together count as one.
+    /// Counts the unanswered requests on this link, which the client's newer requests must not
+    /// overtake. All unconfirmed oneway requests together count as one request.
     fn unanswered_requests(&self) -> usize {
         let has_unread_oneway = self.unread_oneway_bytes.load(Ordering::Acquire) > 0;
         self.in_flight_requests.load(Ordering::Acquire) + usize::from(has_unread_oneway)
@@ -717,8 +734,8 @@ impl MasterLink {
                 }
             }
 
-            // The barrier has confirmed `unread_bytes`, or they are lost. Any bytes that were added
-            // in the meantime need another barrier.
+            // The first `unread_bytes` bytes are now either confirmed by the barrier or lost. Any
+            // bytes that were added in the meantime need another barrier.
             let previous_bytes = self
                 .unread_oneway_bytes
                 .fetch_sub(unread_bytes, Ordering::AcqRel);
@@ -797,7 +814,7 @@ impl MasterLink {
     }
 }
 
-/// Counts a request until it is dropped.
+/// A guard that counts a request as in flight until the guard is dropped.
 struct InFlightRequestGuard<'a>(&'a AtomicUsize);
 
 impl<'a> InFlightRequestGuard<'a> {
@@ -825,9 +842,9 @@ pub(crate) fn is_poll(code: i32) -> bool {
     )
 }
 
-/// Drains a stopping member: keeps forwarding until clients have found the master themselves, and
-/// then waits for the responses that are outstanding. This matters because a client whose request
-/// is lost with its connection may wait for 30 s.
+/// Drains a group member that is stopping. The member keeps forwarding until clients have found the
+/// master themselves, and then waits for the outstanding responses. Without this, a request could
+/// be lost when its connection closes, and the client might wait 30 s for the response.
 ///
 /// Nothing new is forwarded after `deadline`.
 pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
@@ -860,7 +877,7 @@ pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
     }
 }
 
-/// A copy of the request for another broker group.
+/// Returns a copy of `request` that can be forwarded to another broker group.
 pub(crate) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
     let copy = RemotingCommand {
         language: request.language,
@@ -872,7 +889,7 @@ pub(crate) fn forwarded_request(request: &RemotingCommand) -> RemotingCommand {
     copy.with_ext(FORWARDED, "true")
 }
 
-/// The address of the master of a broker group, as the route of this topic has it.
+/// Looks up the address of the master of the broker group `name` in the route of `topic`.
 pub(crate) async fn master_of(broker: &BrokerState, topic: &str, name: &str) -> Option<String> {
     master_in(&*broker.routes.topic_route(topic).await?, name)
 }
@@ -885,8 +902,8 @@ fn master_in(route: &TopicRouteData, name: &str) -> Option<String> {
     group.broker_addrs.get(&0).cloned()
 }
 
-/// Sends a client's request to another broker group, which authorizes it again for the same
-/// principal.
+/// Forwards a client's request to another broker group. That group authorizes the request again,
+/// for the same principal.
 ///
 /// # Errors
 ///

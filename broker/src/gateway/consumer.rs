@@ -1,4 +1,5 @@
-//! The calls of consumers: receive, acknowledge, change the invisible time, give up.
+//! The gRPC calls of consumers: receiving messages, acknowledging them, changing their invisible
+//! time, and giving up on them.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ use crate::request_error::RequestError;
 pub(super) const MAX_POLL: Duration = Duration::from_secs(20);
 /// The response to a poll must be sent this long before the client's timeout.
 const POLL_MARGIN: Duration = Duration::from_millis(500);
-/// Limits for the time that a consumer has for a message, in ms.
+/// The allowed range of the invisible time, in ms. This is how long a consumer may take to process
+/// a message.
 const INVISIBLE_MS: RangeInclusive<i64> = 10_000..=MAX_INVISIBLE_MS;
 /// Limit on the acknowledgements that one call has in flight to the master.
 const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
@@ -53,8 +55,8 @@ pub(super) fn poll_time(requested_ms: Option<i64>, timeout: Option<Duration>) ->
     })
 }
 
-/// Holds the messages that were leased for a call. If the call ends without delivering them,
-/// dropping this guard makes them available again soon.
+/// Holds the messages that were leased for a receive call. If the call ends without delivering the
+/// messages, dropping this guard makes them available again soon.
 struct UndeliveredPopGuard<'a> {
     broker: &'a BrokerState,
     request: &'a ValidatedPopRequest,
@@ -716,7 +718,8 @@ impl GrpcGateway {
     }
 
     /// Parses a receipt handle. A handle from another broker group is accepted only for a lite
-    /// topic, whose consumers may receive from all groups through this broker.
+    /// topic, because the consumers of a lite topic may receive messages from all broker groups
+    /// through this broker.
     fn parse_handle(&self, text: &str) -> Result<ReceiptHandle, Status> {
         let handle: ReceiptHandle = text
             .parse()
@@ -736,7 +739,7 @@ impl GrpcGateway {
     }
 }
 
-/// The topic that a remoting client would name for this handle.
+/// The topic name that a remoting client would put in a request about the message of `handle`.
 fn stored_topic(subject: &ConsumeAuthorizationRequest<'_>, handle: &ReceiptHandle) -> String {
     let source = handle.queue.topic_kind;
     source.topic_for_client(&subject.group, &subject.topic)

@@ -1,7 +1,7 @@
 //! Converts stored messages into the form in which gRPC clients receive them.
 //!
-//! The messages of a response are converted lazily, when the client is ready for them. Each one is
-//! written into the same `Message`, so that the strings in it reuse their allocations.
+//! The messages of a response are converted lazily, when the client is ready for them. A single
+//! `Message` value is reused for all of them, so that its strings keep their allocations.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -30,10 +30,11 @@ use super::namespace;
 use crate::pop::{PopResult, ValidatedPopRequest};
 use crate::pop::{leases, pop_request};
 
-/// Size limit for a decompressed body. It equals the frame limit, and is four times the default
-/// limit of clients.
+/// The size limit for a decompressed body. It equals the maximum frame size, and is four times the
+/// clients' default size limit.
 const MAX_BODY: u64 = 16 << 20;
-/// About how much longer a message is in a response than in the log.
+/// The approximate number of bytes by which a message in a response is larger than its record in
+/// the log.
 const BYTES_ADDED_TO_RECORD: usize = 128;
 
 /// The responses to ReceiveMessage: the status, the messages, and the time of the delivery.
@@ -44,8 +45,8 @@ pub(super) struct ReceiveMessageStream {
     cursors: Vec<QueueCursor>,
     remaining_messages: usize,
     has_sent_status: bool,
-    /// Whether the messages were popped from lite topics. Their offsets are then those in the lite
-    /// topics.
+    /// Whether the messages were popped from lite topics. If so, the offset of each message is its
+    /// offset in its lite topic.
     is_from_lite_topics: bool,
     now_ms: i64,
     converter: MessageConverter,
@@ -59,7 +60,8 @@ pub(super) struct ReceiveMessageStream {
 struct QueueCursor {
     /// The byte range of the undelivered records within the stream's `records`.
     record_byte_range: std::ops::Range<usize>,
-    /// The receipt handle of these messages, without the offset at its end.
+    /// The common prefix of the receipt handles of these messages. Each message's handle is this
+    /// prefix followed by the message's offset.
     receipt_handle_prefix: String,
     /// For an ordered queue, how many times each message was delivered before.
     reconsume_times: std::vec::IntoIter<u16>,
@@ -88,8 +90,9 @@ impl ReceiveMessageStream {
         }
     }
 
-    /// Adapts the stream to a client: strips its namespace from names, and chooses the cheapest
-    /// digest that a client with this `x-mq-language` accepts.
+    /// Adapts the stream to a client. The stream then strips the client's `namespace` from names,
+    /// and uses the cheapest body digest that the client accepts. `language` is the client's
+    /// `x-mq-language` header.
     pub(super) fn for_client(mut self, language: &str, namespace: Option<&Namespace>) -> Self {
         self.namespace_and_topic =
             namespace.map(|namespace| (namespace.clone(), popped_topic(&self.response).to_owned()));
@@ -217,8 +220,8 @@ impl ReceiveMessageStream {
         Some(())
     }
 
-    /// Calls `visit` for each undelivered message, with its handle and the number of its earlier
-    /// deliveries.
+    /// Calls `visit` for each undelivered message, with the message's receipt handle and the number
+    /// of times it was delivered before.
     pub(super) fn for_each_delivery(
         &self,
         mut visit: impl FnMut(&MessageRecordView<'_>, &ReceiptHandle, i32),
@@ -399,8 +402,8 @@ pub(super) fn transaction_check_command(
     })
 }
 
-/// Converts stored records into gRPC messages. It remembers the hosts that it has last formatted,
-/// because consecutive messages mostly share them.
+/// Converts stored records into gRPC messages. The converter caches the host addresses that it
+/// formatted last, because consecutive messages usually have the same hosts.
 #[derive(Default)]
 struct MessageConverter {
     digest_format: BodyDigestFormat,
@@ -468,7 +471,8 @@ impl<'a> StoredSystemProperties<'a> {
         system
     }
 
-    /// Returns the delivery time in ms, if the message has one. A delay starts at `born_timestamp`.
+    /// Returns the delivery time in ms, if the message has one. A relative delay is counted from
+    /// `born_timestamp`.
     #[inline]
     fn delivery_ms(&self, born_timestamp: i64) -> Option<i64> {
         let number = |text: Option<&str>| text?.parse::<i64>().ok();
@@ -576,8 +580,8 @@ impl MessageConverter {
     }
 }
 
-/// Like [`properties`], for text that is known to be UTF-8. Slicing it cannot split a character,
-/// because the separators are ASCII.
+/// Like [`properties`], but for text that is known to be UTF-8. The separators are ASCII, so
+/// slicing the text at them cannot split a character.
 fn text_properties(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let part = move |bytes: &[u8]| {
         let start = bytes.as_ptr().addr() - text.as_ptr().addr();
@@ -594,13 +598,13 @@ fn set_optional(field: &mut Option<String>, value: Option<&str>) {
 }
 
 /// The format in which a client expects the digest of a body. All clients accept MD5, which
-/// Apache's proxy sends. CRC-32 is far cheaper, but clients compare it as text and format it
-/// differently.
+/// Apache's proxy sends. CRC-32 is far cheaper, but clients compare the checksum as text, and
+/// clients of different languages format that text differently.
 #[derive(Clone, Copy, Default)]
 enum BodyDigestFormat {
     #[default]
     Md5,
-    /// In upper-case hexadecimal digits, padded with zeros to this width.
+    /// CRC-32 in upper-case hexadecimal digits, padded with zeros to `width` digits.
     Crc32 { width: usize },
 }
 
@@ -631,10 +635,10 @@ impl BodyDigestFormat {
 
 /// Returns the body to deliver, and its [`encoding`].
 ///
-/// Not all gRPC clients can read what remoting producers compress, so the body is decompressed
-/// here. If that fails or the result is too large, the stored body is delivered and marked `GZIP`,
-/// which is how upstream marks any compression. That way, no application mistakes it for the plain
-/// content.
+/// Remoting producers may compress a body in a format that not all gRPC clients can read, so the
+/// body is decompressed here. If decompression fails or the result is too large, the stored body is
+/// delivered and marked as `GZIP`, which is how upstream marks any compression. The mark keeps
+/// applications from mistaking the compressed bytes for the plain content.
 fn deliverable_body(flags: i32, stored: Bytes) -> (Bytes, i32) {
     if flags & sys_flag::COMPRESSED == 0 {
         return (stored, encoding::IDENTITY);
@@ -681,7 +685,8 @@ mod tests {
         .encode(&mut bytes)
         .unwrap();
 
-        // No field of the previous message remains.
+        // Start with the fields of a previous message. None of them may remain after the
+        // conversion.
         let mut got = Message {
             user_properties: [("size".to_owned(), "1".to_owned())].into(),
             system_properties: Some(SystemProperties {
@@ -730,7 +735,8 @@ mod tests {
     #[test]
     fn compressed_bodies_are_decompressed_or_marked_as_gzip() {
         use base64::Engine as _;
-        // From the compressors of the Java client 5.3.3: LZ4, ZSTD, zlib.
+        // These bodies were recorded from the LZ4, ZSTD and zlib compressors of the Java client
+        // 5.3.3.
         for (flags, recorded) in [
             (
                 0x101,

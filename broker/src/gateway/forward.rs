@@ -1,5 +1,5 @@
-//! Serves the calls of a gRPC client while this broker is not the master: each becomes a remoting
-//! request to the master. The rules are in [`crate::forward`].
+//! Serves the calls of a gRPC client while this broker is not the master. Each call is forwarded to
+//! the master as a remoting request. The rules for forwarding are in [`crate::forward`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,6 @@
-//! Serves consumers of lite topics that treat one broker as the whole cluster, as they can with a
-//! proxy. Most clients send their subscriptions only to the endpoint that they were given, and
-//! simple consumers receive only from the first broker of the route.
+//! Serves consumers of lite topics. Such consumers may treat a single broker as the whole cluster,
+//! as they would treat a proxy: most clients send their subscriptions only to the endpoint that
+//! they were given, and simple consumers receive only from the first broker of the route.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,11 +26,13 @@ use super::{GrpcCaller, GrpcGateway, topic_not_found};
 use crate::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
 use crate::request_error::{RequestError, no_memory_for_poll};
 
-/// How long a subscription change waits for a broker group that need not confirm it. A group that
-/// misses the change gets the client's next complete set within 30 s.
+/// How long to wait for an optional broker group to apply a subscription change. A group that
+/// misses the change catches up within 30 s, when the client next sends its complete set of
+/// subscriptions.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
-/// How long a simple consumer's receive call pauses after no broker group had a message. It cannot
-/// long-poll all groups at once, because each of them would lease messages to it.
+/// How long a simple consumer's receive call pauses after it has found no message in any broker
+/// group. The call cannot long-poll all groups at once, because every group would then lease
+/// messages to the consumer.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 /// The first version of Java's client that is known to subscribe at every broker.
 const JAVA_SUBSCRIBES_EVERYWHERE: [u32; 3] = [5, 2, 2];
@@ -144,8 +146,8 @@ impl GrpcGateway {
         Ok(())
     }
 
-    /// Serves a receive call of any consumer. For a simple consumer of lite topics, it asks all
-    /// broker groups in turn.
+    /// Serves a receive call of any consumer. For a simple consumer of lite topics, this method
+    /// asks all broker groups in turn.
     pub(super) async fn receive(
         &self,
         caller: &GrpcCaller,

@@ -1,5 +1,5 @@
-//! Translates sent messages, status codes and ids between their gRPC form and the broker's. All
-//! functions here are pure.
+//! Converts sent messages, status codes and ids between their gRPC form and the form that the
+//! broker uses internally. All functions here are pure.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,7 +25,8 @@ const MAX_PROPERTIES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 16 * 1024;
 /// A message group must be shorter than this.
 const MAX_GROUP_BYTES: usize = 64;
-/// The most retry delays that are computed. Delays that double reach their maximum long before.
+/// The maximum number of retry delays that are computed for a retry policy. If the delay doubles
+/// with each retry, it reaches the policy's maximum after far fewer retries.
 pub(super) const MAX_RETRY_DELAYS: usize = 64;
 
 pub(super) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
@@ -33,12 +34,13 @@ pub(super) const BORN_HOST: &str = "__BORNHOST";
 const BORN_TIMESTAMP: &str = "BORN_TIMESTAMP";
 pub(super) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
 
-/// Reserved properties with which a sender would request a feature. A new message that has one as a
-/// user property is rejected, so that the request is not silently ignored.
+/// The reserved properties that a sender uses to request a feature. If a new message has one of
+/// them as a user property, the message is rejected. Otherwise the request for the feature would be
+/// silently ignored.
 ///
-/// The sharding key is not listed, so it is dropped rather than rejected. Apache's proxy delivers
-/// it as a user property (`MessageConst.STRING_HASH_SET` lacks it), and an application may copy it
-/// into a new message.
+/// The sharding key is not listed, so a user property with that name is dropped and the message is
+/// accepted. The reason is that Apache's proxy delivers the sharding key as a user property
+/// (`MessageConst.STRING_HASH_SET` lacks it), and an application may copy it into a new message.
 const SENDER_OPTIONS: &[&str] = &[
     property::KEYS,
     property::TAGS,
@@ -121,7 +123,8 @@ pub(super) const RESERVED: &[&str] = &[
 #[derive(Debug)]
 pub(super) struct ValidatedGrpcMessage {
     pub(super) message_id: String,
-    /// Never compressed, because some clients cannot read compressed bodies.
+    /// The message body. It is never compressed, because some clients cannot read compressed
+    /// bodies.
     pub(super) body: Bytes,
     pub(super) born_timestamp: i64,
     /// See [`message_type`].
@@ -131,7 +134,8 @@ pub(super) struct ValidatedGrpcMessage {
 }
 
 impl ValidatedGrpcMessage {
-    /// The queue on this broker to which the message group maps; -1 (any queue) without a group.
+    /// Returns the id of the queue on this broker to which the message's message group maps.
+    /// Returns -1, which means any queue, if the message has no message group.
     pub(super) fn queue_id(&self, topic: &Topic) -> i32 {
         let group = self.message_group.as_deref();
         let queues = topic.config.write_queue_nums;
@@ -186,8 +190,8 @@ pub(super) fn validate_message(
     })
 }
 
-/// Treats empty strings as absent. The Go client sends whatever the application has set, even if it
-/// is empty.
+/// Drops the empty strings from `system`. This is needed because the Go client sends
+/// whatever the application has set, even an empty string.
 #[inline]
 fn drop_empty_fields(system: &mut SystemProperties) {
     for field in [
@@ -314,8 +318,8 @@ fn check_system_properties(system: &SystemProperties) -> Result<(), Status> {
     Ok(())
 }
 
-/// Derives the [`message_type`] from the fields that are set. The declared type is trusted only for
-/// transactions.
+/// Derives the [`message_type`] from the fields that are set. The type that the client declares is
+/// used only to recognize transactional messages.
 #[inline]
 fn message_type_of(system: &SystemProperties) -> i32 {
     if system.message_type == message_type::TRANSACTION {
@@ -393,8 +397,8 @@ fn push_system_properties(
 }
 
 /// Removes the user properties that have reserved names. A message has such properties if an
-/// application has consumed it and now resends it. A tag and keys among them move to their own
-/// fields, unless those are set.
+/// application has consumed it and now resends it. If the removed properties include a tag or keys,
+/// these values are moved to the matching fields of `system`, unless those fields are already set.
 ///
 /// Fails if a new message, one that has not been consumed, has one of the [`SENDER_OPTIONS`].
 #[cold]
@@ -402,7 +406,8 @@ fn drop_reserved(
     user_properties: &mut BTreeMap<String, String>,
     system: &mut SystemProperties,
 ) -> Result<(), Status> {
-    // Brokers add `CLUSTER` to every stored message, so it shows that this one was consumed.
+    // Brokers add `CLUSTER` to every stored message. So a message that has this property was
+    // consumed earlier and is now being resent.
     let was_consumed = user_properties.contains_key(property::CLUSTER);
     if !was_consumed
         && let Some(name) = SENDER_OPTIONS
@@ -428,7 +433,8 @@ fn drop_reserved(
     Ok(())
 }
 
-/// Whether the text has a control character. Printable ASCII, the usual case, is not decoded.
+/// Whether the text has a control character. In the usual case, the text is printable ASCII and is
+/// checked without decoding UTF-8.
 fn has_control_char(text: &str) -> bool {
     let is_printable_ascii = text
         .bytes()
@@ -537,7 +543,8 @@ impl From<RequestError> for Status {
     }
 }
 
-/// The transaction id that gRPC clients get: the location and the message id of the half message.
+/// The transaction id that gRPC clients get. It consists of the half message's location and its
+/// message id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TransactionId<'a> {
     pub(super) phy_offset: i64,

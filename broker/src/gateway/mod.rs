@@ -4,8 +4,8 @@
 //! translate between the gRPC types and the broker's.
 //!
 //! All calls of a connection run in that connection's task. Clients outside the brokers' network
-//! connect to the port of an external listener, whose responses contain the external addresses that
-//! the name servers know.
+//! connect to the port of an external listener. Responses on that port contain the brokers'
+//! external addresses, as known to the name servers.
 
 mod consumer;
 mod delivery;
@@ -74,8 +74,8 @@ struct GrpcGateway {
     endpoint_resolver: EndpointResolver,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
-    /// Connections for forwarding subscription changes. They are shared, because no quota delays
-    /// such requests.
+    /// Connections for forwarding subscription changes to masters. All sessions can share these
+    /// connections, because no quota delays such requests.
     master_connections: GroupLinks,
     tracer: Option<MessageTracer>,
     group_links: Arc<GroupLinkPool>,
@@ -283,7 +283,8 @@ fn group_of(resource: Option<Resource>) -> Result<String, Status> {
     }
 }
 
-/// The filter of a subscription: the remoting name of its type, and its expression.
+/// Returns the type and the expression of a subscription's filter. The type is given by its name in
+/// the remoting protocol.
 fn filter_of(filter: Option<&FilterExpression>) -> (&'static str, &str) {
     match filter {
         Some(expression) if expression.kind == filter::SQL => ("SQL92", &expression.expression),
@@ -377,9 +378,9 @@ impl GrpcGateway {
 
     /// The principal on whose behalf a request is forwarded to another broker.
     ///
-    /// While access control is being rolled out, the other broker may already require a user
-    /// although this one does not. The caller's signature is then verified here, so that the
-    /// request can be forwarded under the caller's user name.
+    /// While access control is being rolled out, the other broker may already require
+    /// authentication although this broker does not. This broker then verifies the caller's
+    /// signature anyway, so that the request can be forwarded under the caller's user name.
     fn signer(&self, caller: &GrpcCaller) -> Principal {
         let has_unverified_signature =
             self.authorizer.is_none() && !caller.call.access_key().is_empty();
@@ -398,7 +399,8 @@ impl GrpcGateway {
         self.tracer.as_ref()?.for_client(&caller.principal)
     }
 
-    /// Converts a failed authentication to its gRPC error. A failed sign-in also gets a delay.
+    /// Converts a failed authentication to its gRPC error. If a sign-in has failed, the error also
+    /// carries a delay, which throttles further attempts.
     #[cold]
     fn authentication_error(&self, refused: RequestError) -> GrpcAuthenticationError {
         let mut error =

@@ -1,5 +1,5 @@
-//! Serves gRPC clients with a namespace under qualified names. The rules are in
-//! [`protocol::namespace`].
+//! Maps the topic and group names of a gRPC client that has a namespace to qualified names, and
+//! back. The rules are in [`protocol::namespace`].
 
 use grpc::code;
 use grpc::message::*;
@@ -14,7 +14,7 @@ pub(super) enum ResourceKind {
     Group,
 }
 
-/// A request that names topics or groups.
+/// A request that contains names of topics or groups.
 pub(super) trait NamesResources {
     fn resources(&mut self) -> impl Iterator<Item = (ResourceKind, &mut Resource)>;
 }
@@ -94,8 +94,9 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: &mut impl NamesResources,
     ) -> Result<Option<Namespace>, Status> {
-        // A broker that ignores namespaces only logs a warning about them. A client's first calls
-        // are enough for that warning, so the check is skipped once the client has a session.
+        // If the broker ignores namespaces, the check only serves to log a warning. The client's
+        // first calls already trigger that warning, so skip the check once the client has a
+        // session.
         if !self.separates_namespaces && caller.session.is_some() {
             return Ok(None);
         }
@@ -157,7 +158,7 @@ impl GrpcGateway {
         Ok(Some(namespace))
     }
 
-    /// Like [`Self::qualify`], but also qualifies the light queues that the messages name.
+    /// Like [`Self::qualify`], but also qualifies the names of the light queues in the messages.
     #[inline]
     pub(super) fn qualify_send(
         &self,
@@ -188,8 +189,9 @@ fn qualify_light_queues(namespace: &Namespace, messages: &mut [Message]) -> Resu
     Ok(())
 }
 
-/// Restores the client's unqualified name and its namespace in a resource of a response. Clients
-/// send a queue's resource back exactly as they received it.
+/// Splits the qualified name in a response's `resource` back into the client's namespace and the
+/// unqualified name. The namespace must be restored too, because clients send a queue's resource
+/// back exactly as they received it.
 pub(super) fn strip(namespace: Option<&Namespace>, resource: &mut Option<Resource>) {
     if let (Some(namespace), Some(resource)) = (namespace, resource) {
         *resource = Resource {

@@ -2,8 +2,8 @@
 //! be relied on for this: they choose a broker at random, or by hashes that differ between
 //! languages.
 //!
-//! The owner gets a remoting send request with an explicit queue id. It never routes the message
-//! again, so forwarding cannot loop.
+//! The owning broker group receives the message in a remoting send request with an explicit queue
+//! id. The owner never routes the message again, so forwarding cannot loop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,10 +32,11 @@ impl AccessControlledRequest for PublishAclRequest<'_> {
     }
 }
 
-/// The lite topic, or else the message group, that determines the queue of a message.
+/// Returns the order key, which determines the queue of a message. The key is the message's lite
+/// topic if it has one, and otherwise its message group.
 ///
-/// A transactional message has no order key, so it is never routed to another broker group: its
-/// client ends the transaction at the broker to which it sent the message.
+/// A transactional message has no order key, so it is never routed to another broker group. The
+/// reason is that the client ends the transaction at the broker to which it sent the message.
 fn order_key(message: &Message) -> Option<&str> {
     let system = message.system_properties.as_ref()?;
     let keys = [&system.lite_topic, &system.message_group];
@@ -43,8 +44,8 @@ fn order_key(message: &Message) -> Option<&str> {
     (system.message_type != message_type::TRANSACTION).then_some(key.as_str())
 }
 
-/// The queue id of a message within the broker group that owns it. `None` if the message is not
-/// routed by an order key, or if no queue is writable.
+/// Returns the id of the message's queue within the broker group that owns the message. Returns
+/// `None` if the message is not routed by an order key, or if no queue is writable.
 #[inline]
 pub(super) fn queue_id(queues: Option<&OrderTopicQueueCounts>, message: &Message) -> Option<i32> {
     Some(queues?.owner(order_key(message)?)?.1)
@@ -165,9 +166,9 @@ impl GrpcGateway {
     /// Waits until the topic's queue counts have been fetched from the other broker groups, and
     /// returns the updated topic.
     ///
-    /// [`crate::placement`] fetches the counts in rounds. The first use of a topic requests a
-    /// round, which all calls wait for. As long as the counts are unknown, each call requests
-    /// another round.
+    /// [`crate::placement`] fetches the counts in rounds. The first call for a topic requests a
+    /// round, and all calls for that topic wait for this round. As long as the counts are still
+    /// unknown, each call requests another round.
     pub(super) async fn after_first_round(&self, topic: Arc<Topic>) -> Result<Arc<Topic>, Status> {
         let topics = &self.broker.metadata.topics;
         let rounds = &topics.order_layout_sync_tracker;

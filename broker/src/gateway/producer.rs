@@ -45,25 +45,26 @@ use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 
 /// How long a rejection is held back while the master hands over its role. Clients retry
-/// immediately and only twice, so they would otherwise run out of attempts before there is a new
-/// master.
+/// immediately, and only twice. Without the delay, they would run out of attempts before there is a
+/// new master.
 const HANDOVER_WAIT: Duration = Duration::from_millis(500);
 
 thread_local! {
-    /// Buffers that are reused between messages: the appender's, and one for the encoded
-    /// properties.
+    /// Buffers that are reused between messages: the buffers for appending a message, and a buffer
+    /// for its encoded properties.
     static BUFFERS: RefCell<(PutMessageBuffers, Vec<u8>)> = RefCell::default();
 }
 
-/// An appended message whose response entry waits until the message is durable.
+/// A message that was appended but is not durable yet. Its entry in the response must wait until
+/// the message is durable.
 struct PendingSend {
     response_entry_index: usize,
     durability: DurabilityRequirement,
-    /// `SUCCESS`, or the code with which the send fails although the message is stored, for example
-    /// because no slave has it.
+    /// The response code: `SUCCESS`, or an error code if the send fails although the message is
+    /// stored, for example because no slave has the message.
     response_code: i32,
     bytes: usize,
-    /// Set if the name servers may not know the topic yet.
+    /// The message's topic, if the name servers may not know that topic yet.
     unregistered_topic: Option<Arc<Topic>>,
 }
 
@@ -107,8 +108,8 @@ impl From<GrpcSendError> for Status {
 
 /// The state of a call that may have to wait for a quota.
 struct GrpcSendThrottle {
-    /// The lock of [`GrpcSession::throttle_queue`]. It holds up the client's later sends to the
-    /// topic until this one is appended or forwarded.
+    /// The guard of [`GrpcSession::throttle_queue`]. While it is held, the client's later sends to
+    /// the same topic wait. It is released when this send has been appended or forwarded.
     turn: Option<OwnedMutexGuard<()>>,
     deadline: Instant,
     /// Whether the quota has already been charged for this call.
@@ -116,7 +117,7 @@ struct GrpcSendThrottle {
 }
 
 impl GrpcSendThrottle {
-    /// The throttle mode for the first message of the call that is appended.
+    /// Returns the throttle mode to use when appending the first message of the call.
     fn mode(&self) -> SendThrottleMode {
         if self.is_charged {
             return SendThrottleMode::Resumed;
@@ -147,8 +148,8 @@ impl Drop for InFlightBytesGuard<'_> {
 }
 
 impl GrpcGateway {
-    /// Stores the messages of a request here or at their owners. Returns one entry for each
-    /// message.
+    /// Stores the messages of a request, each in this broker group or in the group that owns the
+    /// message's queue. Returns one result entry for each message.
     pub(super) async fn send(
         &self,
         caller: &GrpcCaller,
@@ -261,10 +262,11 @@ impl GrpcGateway {
         }
     }
 
-    /// Reserves memory for messages that wait for a quota. Uses only spare memory, and at most
-    /// [`MAX_THROTTLED_BYTES`] for each client, so that a throttled client does not slow down
-    /// others. A client's first waiting call may exceed that limit. Returns `None` if there is no
-    /// room.
+    /// Reserves memory for messages that wait for a quota. Returns `None` if there is no room.
+    ///
+    /// A throttled client must not slow down other clients. So this uses only spare memory, and at
+    /// most [`MAX_THROTTLED_BYTES`] for each client. A client's first waiting call may exceed that
+    /// limit.
     fn reserve_for_throttling<'a>(
         &self,
         session: &'a GrpcSession,
@@ -595,8 +597,9 @@ impl GrpcGateway {
 }
 
 /// Whether a message was rejected because the master is handing over its role. A handover has no
-/// status code of its own, so this rules out the other causes of `HA_NOT_AVAILABLE`: a store that
-/// is not writable, too few replicas in sync, and a shutdown without a successor.
+/// status code of its own, but shares `HA_NOT_AVAILABLE` with other causes. So this function rules
+/// out those causes: a store that is not writable, too few replicas in sync, and a shutdown without
+/// a successor.
 fn is_due_to_handover(broker: &BrokerState, rejection: &Status) -> bool {
     rejection.code == code::HA_NOT_AVAILABLE
         && broker.store.writable().is_ok()
@@ -625,8 +628,8 @@ fn encoded_len(messages: &[Message]) -> usize {
     messages.iter().map(Message::encoded_len).sum()
 }
 
-/// The bytes of these messages that are not yet charged to the memory budget. A large request was
-/// already charged when it was read.
+/// Returns how many bytes of these messages are not yet charged to the memory budget. The bytes of
+/// a large request were already charged when the request was read.
 fn uncounted_bytes(messages: &[Message], encoded_bytes: usize) -> usize {
     let is_counted = encoded_bytes > SMALL_BYTES;
     size_of_val(messages) + if is_counted { 0 } else { encoded_bytes }
@@ -673,7 +676,8 @@ fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Sta
     ))
 }
 
-/// Validates a message for its topic. Its encoded properties replace the content of `properties`.
+/// Validates a message for its topic, and replaces the content of `properties` with the message's
+/// encoded properties.
 #[inline]
 pub(super) fn check_message(
     broker: &BrokerState,
@@ -796,8 +800,8 @@ fn append(
     })
 }
 
-/// Translates the reason why a message was not appended, and counts it as a failed send unless it
-/// was only deferred.
+/// Converts the reason why a message was not appended into a gRPC status. Also counts a failed
+/// send, unless the message was only deferred.
 #[inline]
 fn record_rejection(
     broker: &BrokerState,

@@ -75,9 +75,11 @@ fn seconds(seconds: i64) -> Duration {
     Duration { seconds, nanos: 0 }
 }
 
-/// Approximates a list of delays with an exponential policy. Returns the initial delay, the maximum
-/// delay, and the smallest multiplier with which all retries together take at least as long as with
-/// the list. A message thus survives an outage of the same length.
+/// Approximates a list of retry delays with an exponential policy. Returns the initial delay, the
+/// maximum delay and the multiplier.
+///
+/// The multiplier is the smallest one for which all retries together take at least as long as they
+/// do with the list. So a message survives an equally long outage under both policies.
 fn exponential_fit(delays_ms: &[i64], max_retries: i32) -> (i64, i64, f32) {
     let retries = usize::try_from(max_retries).map_or(1, |n| n.clamp(1, MAX_RETRY_DELAYS));
     let repeated_last = delays_ms.last().into_iter().cycle();
@@ -98,8 +100,9 @@ fn exponential_fit(delays_ms: &[i64], max_retries: i32) -> (i64, i64, f32) {
     (initial, max, multiplier)
 }
 
-/// The most messages that a push consumer of an ordered group gets at once. The Go client continues
-/// with its batch while a failed message waits for its retry, which would break the order.
+/// The maximum number of messages that a push consumer of an ordered group gets at once. This
+/// depends on the client's language: the Go client continues with the rest of its batch while a
+/// failed message waits for its retry, which would break the order.
 pub(super) fn ordered_batch_size(language: &str) -> usize {
     if language == "GO" { 1 } else { MAX_BATCH }
 }

@@ -23,8 +23,9 @@ pub(super) struct EndpointResolver {
     /// If the name servers do not know a broker's gRPC port, it is assumed to be the broker's
     /// remoting port plus this offset.
     pub(super) grpc_port_offset: i32,
-    /// The name of the external listener, if clients connect through one. They cannot reach the
-    /// internal addresses, and get those that the name servers know for this listener.
+    /// The name of the external listener, if clients connect through one. Such clients cannot reach
+    /// the internal addresses, so they get the addresses that the name servers know for this
+    /// listener.
     pub(super) listener: Option<String>,
 }
 
@@ -110,7 +111,7 @@ pub(super) async fn queues(
     Ok(queues)
 }
 
-/// A route that has only this broker, for when no name server provides one.
+/// A route that lists only this broker. It is used when no name server provides a route.
 fn own_route(broker: &BrokerState, topic: &Topic) -> TopicRouteData {
     let name = broker.node.name().to_owned();
     TopicRouteData {
@@ -187,8 +188,8 @@ fn queues_of_route(
     queues
 }
 
-/// The endpoints of a broker group's master, followed by those of its other members if
-/// `lists_members` is set. `None` if clients can reach none of them.
+/// Returns the endpoint of a broker group's master. If `lists_members` is set, the endpoints of the
+/// group's other members follow. Returns `None` if clients can reach none of these brokers.
 fn group_endpoints(
     route: &TopicRouteData,
     broker_name: &str,

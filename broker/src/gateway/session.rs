@@ -1,6 +1,6 @@
-//! The session of a gRPC client. It registers the client in its groups as a remoting connection
-//! does, so that `mqadmin` lists the client and the broker can check back on its transactions. It
-//! also renews the leases of a push consumer.
+//! The session of a gRPC client. The session registers the client in its producer and consumer
+//! groups, as a remoting connection does. That lets `mqadmin` list the client, and lets the broker
+//! send it transaction checks. The session also renews the leases of a push consumer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -44,17 +44,18 @@ use crate::request_error::RequestError;
 pub(super) const LEASE_MS: i64 = 60_000;
 /// A lease that expires within this time is renewed.
 const RENEW_BEFORE_MS: i64 = 30_000;
-/// How long leases are renewed. Afterwards the message is redelivered, even if the client is still
-/// processing it.
+/// The maximum total time for which a message's lease is renewed. Afterwards the message is
+/// redelivered, even if the client is still processing it.
 const RENEWED_FOR_MS: i64 = 3 * 3_600_000;
 /// The leases of a client that has disconnected expire after this time.
 const DISCONNECTED_LEASE_MS: i64 = 1_000;
-/// The delay between a push consumer's pop and the log record that names it as the holder of the
-/// leases. A batch waits for at least this time, and at most for twice this time.
+/// After a push consumer pops a batch, the broker waits this long before it logs that consumer as
+/// the holder of the batch's leases. The actual wait is between one and two times this delay.
 ///
-/// The pop's response must have been sent before the record is written. Otherwise, if the broker
-/// failed, the next master would renew the leases for hours for a client that never got the
-/// messages. Most messages are acknowledged within the delay, and need no record at all.
+/// The delay lets the pop's response be sent before the holder is logged. If the broker logged the
+/// holder first and then failed, the next master would renew the leases for hours for a client that
+/// never got the messages. Also, most messages are acknowledged within the delay, so their holder
+/// is never logged.
 const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Interval of [`GrpcSession::tick`].
 pub(super) const TICK: Duration = Duration::from_secs(5);
@@ -63,7 +64,7 @@ const MAX_IDLE_TICKS: u32 = 24;
 /// A session is closed after this many ticks with neither a telemetry stream nor a connection. A
 /// live client reconnects within this time.
 const MAX_DISCONNECTED_TICKS: u32 = 2;
-/// Most topics for which one client is registered.
+/// The maximum number of topics for which one client can be registered.
 const MAX_TOPICS: usize = 10_000;
 /// A transaction check up to this size is queued for a client without a memory reservation.
 const SMALL_CHECK_BYTES: usize = 1024;
@@ -77,8 +78,8 @@ pub(super) type AuthorizedSubscription<'a> = (
     (&'a str, &'a str),
 );
 
-/// What a client publishes and consumes, according to its settings and its calls. All of it is
-/// charged to the broker's registration memory.
+/// The topics that a client publishes to and consumes, as learned from its settings and its calls.
+/// The memory for this data is charged to the broker's registration memory.
 #[derive(Default)]
 struct PubSubSettings {
     consumer_group: String,
@@ -148,9 +149,9 @@ impl AccessControlledRequest for ConsumerGroupAclRequest {
     }
 }
 
-/// The id under which a client holds leases. It includes the user, so that another user cannot
-/// claim the leases with the same client id. The id is stored in the log, so this function must not
-/// change.
+/// Returns the id under which a client holds leases. The id is derived from the user as well as the
+/// client id, so that another user cannot claim the leases by using the same client id. The id is
+/// stored in the log, so this function must not change.
 fn holder_of(user: &str, client_id: &str) -> PopAutoRenewConsumerId {
     let digest = Md5::new()
         .chain_update(user)
@@ -190,9 +191,10 @@ impl GrpcClientLiveness {
 
 pub(super) struct GrpcSession {
     broker: Arc<BrokerState>,
-    /// Takes the place of a connection id in the tables of clients and of waiting pops.
+    /// The id of this session. The client tables and the table of waiting pops use it in place of a
+    /// connection id.
     id: u64,
-    /// In quotas, a client counts as one connection.
+    /// The quota permits of this client. For quotas, a gRPC client counts as one connection.
     pub(super) quota_permits: ConnectionQuotaPermits,
     client_id: Arc<str>,
     /// The principal of the call that opened the session.
@@ -200,8 +202,9 @@ pub(super) struct GrpcSession {
     language: LanguageCode,
     client_version: i32,
     namespace: OnceLock<Namespace>,
-    /// Cleared only while [`Self::pub_sub_settings`] is locked. Registrations check this flag under
-    /// the same lock, so none can follow the closing of the session.
+    /// Whether the session is still open. This flag is cleared only while
+    /// [`Self::pub_sub_settings`] is locked. Registrations check the flag under the same lock, so
+    /// the client cannot be registered after its session has closed.
     is_open: AtomicBool,
     /// Bytes of the client's send requests that await their response.
     pub(super) in_flight_bytes: AtomicUsize,
@@ -211,8 +214,8 @@ pub(super) struct GrpcSession {
     /// it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) forwarder: Mutex<ClientForwarder>,
-    /// Whether [`Self::forwarder`] may have a link. While this is false, a master skips locking the
-    /// forwarder.
+    /// Whether [`Self::forwarder`] may have a link to the master. While this is false, a broker
+    /// that is itself the master does not need to lock the forwarder.
     pub(super) has_forwarded_to_master: AtomicBool,
     /// Keeps the client's lite subscription changes in order. The Node.js client sends the next
     /// change without waiting for the first.
@@ -225,10 +228,11 @@ pub(super) struct GrpcSession {
     liveness: Mutex<GrpcClientLiveness>,
     pub_sub_settings: Mutex<PubSubSettings>,
     auto_renew_consumer_id: PopAutoRenewConsumerId,
-    /// Batches that a push consumer has just received, oldest first. The log does not name their
-    /// holder yet.
+    /// Batches that a push consumer has just received, oldest first. The consumer has not been
+    /// logged as the holder of their leases yet.
     batches_awaiting_first_renewal: Mutex<VecDeque<AutoRenewedPopBatch>>,
-    /// The batches in flight whose holder is in the log, and whose leases this session renews.
+    /// The unacknowledged batches whose leases this session renews. The client has already been
+    /// logged as the holder of these leases.
     auto_renewed_batches: Mutex<Vec<AutoRenewedPopBatch>>,
 }
 
@@ -247,7 +251,8 @@ impl GrpcClientSession for GrpcSession {
         let command = delivery::transaction_check_command(&stored, self.namespace.get())
             .and_then(|command| self.reserve_for_check(command, record.len()));
         match (command, &mut self.liveness.lock().telemetry_sender) {
-            // If the client has gone or is busy, the broker asks again in the next round.
+            // If the client has gone or is busy, the broker repeats the transaction check in its
+            // next round.
             (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
             _ => false,
         }
@@ -410,8 +415,9 @@ impl GrpcSession {
         Some(queue)
     }
 
-    /// Records that the client sends to a topic, if it is allowed to and there is room. Returns
-    /// whether the topic was added.
+    /// Records that the client sends to `topic`, provided that the client has the permission and
+    /// that the limits on topics and registration memory allow it. Returns whether the topic was
+    /// added.
     pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
         let topics = &mut self.pub_sub_settings.lock().publishing_topics;
         if topics.contains(topic) || topics.len() >= MAX_TOPICS {
@@ -526,7 +532,7 @@ impl GrpcSession {
     }
 
     /// Removes the lite subscriptions of a client that has announced its shutdown. Only a master
-    /// can do this; otherwise the subscriptions are left to expire.
+    /// can remove them. On any other broker this does nothing, and the subscriptions expire later.
     pub(super) fn end_lite_subscriptions(&self) {
         let settings = self.pub_sub_settings.lock();
         if settings.is_lite_consumer && self.broker.node.is_master() {
@@ -587,12 +593,12 @@ impl GrpcSession {
     }
 
     /// Records that a push consumer has received messages, and calls [`Self::record_holder`] for
-    /// them after [`HOLDER_RECORD_DELAY`]. A single task does this for as long as new batches
-    /// arrive.
+    /// these messages after [`HOLDER_RECORD_DELAY`]. One background task makes these calls, and
+    /// keeps running for as long as new batches arrive.
     pub(super) fn track_leases(self: &Arc<Self>, job: &ValidatedPopRequest, popped: &PopResult) {
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
 
-        // The task runs for as long as this queue has batches.
+        // The task that records the holders runs for as long as this queue has batches.
         let has_task = !unrecorded.is_empty();
         unrecorded.extend(popped.batches.iter().map(|part| AutoRenewedPopBatch {
             group: job.group.clone(),

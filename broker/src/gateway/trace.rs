@@ -1,8 +1,8 @@
 //! Writes message traces for gRPC clients, which write none themselves.
 //!
-//! A call only adds records to a bounded buffer. A single task stores them with the client as their
-//! sender, so that tools show them like the traces of remoting clients. Records that do not fit or
-//! cannot be stored are dropped.
+//! A gRPC call only adds trace records to a bounded buffer. A single background task stores the
+//! records with the client as their sender, so that tools show them like the traces of remoting
+//! clients. Records that do not fit into the buffer or cannot be stored are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -33,18 +33,21 @@ use crate::request_error::RequestError;
 
 /// How long records are buffered, so that those of one client can share a trace message.
 const LINGER: Duration = Duration::from_millis(100);
-/// The size limit of the buffer. As many bytes again may be in flight to the log.
+/// The size limit of the buffer of trace records. Up to the same amount may additionally be on its
+/// way to the log.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
-/// No more records are added to a trace message of this size. Its keys also occur in its body, so
-/// limiting the body ensures that the keys fit into the properties of a message.
+/// Once the body of a trace message reaches this size, no more records are added to the message.
+/// The message's keys also occur in its body, so this limit ensures that the keys fit into the
+/// message's properties.
 const FULL_MESSAGE_BYTES: usize = 16 << 10;
-/// Most messages of one call that are traced.
+/// The maximum number of messages that are traced for one call.
 const MAX_RECORDS_PER_CALL: usize = 1_024;
 
 /// A message for the trace topic, with the records of one client.
 struct TraceMessage {
     sender: Principal,
-    /// A set, because a duplicate key would make a search return the message twice.
+    /// The keys of the trace message. They are kept in a set, because a duplicate key would make a
+    /// search return the message twice.
     keys: BTreeSet<String>,
     body: String,
 }
@@ -173,7 +176,8 @@ impl MessageTracer {
                 if let Err(error) = self.append(&message) {
                     drop_reason = Some(error.to_string());
                 }
-                // Write one at a time, so that traces never take buffer space from real messages.
+                // Write each trace message before appending the next, so that traces never take
+                // buffer space from real messages.
                 group_commit.write().await;
             }
         } else if let Err(error) = self.send_to_master(messages.collect()).await {

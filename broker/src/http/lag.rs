@@ -15,8 +15,9 @@ use crate::backlog::BacklogScanner;
 use crate::group_topics::ConsumerGroupTopics;
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, is_parent_of};
 
-/// The time that one scrape may spend on message ages, which may have to be read from disk. The
-/// remaining ages are left out, so that the collector does not time out and miss all other metrics.
+/// The time that one scrape may spend on determining message ages, which may need reads from disk.
+/// When this time is used up, the remaining ages are left out. Otherwise the collector could time
+/// out and miss all other metrics.
 const AGE_READ_BUDGET: Duration = Duration::from_secs(2);
 
 /// The backlog of one consumer group in one topic.
@@ -26,7 +27,8 @@ pub(super) struct ConsumerLag {
     pub(super) topic: String,
     /// Whether this is the backlog in a pop retry topic of [`Self::topic`].
     pub(super) is_retry_topic: bool,
-    /// The sum of the committed offsets; `None` for lite topics, which come and go.
+    /// The sum of the committed offsets. It is `None` for lite topics, because they are constantly
+    /// created and deleted.
     pub(super) committed_offset_sum: Option<i64>,
     /// Messages that have not been delivered yet.
     pub(super) ready_message_count: i64,
@@ -39,7 +41,8 @@ pub(super) struct ConsumerLag {
     pub(super) oldest_unread_age_ms: Option<i64>,
 }
 
-/// All pairs of a group and a topic that it reads, except retry topics and light queues.
+/// Returns each pair of a consumer group and a topic that the group reads. Retry topics and light
+/// queues are left out.
 pub(super) fn pairs(broker: &BrokerState) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for group in broker.metadata.groups.names() {
@@ -109,7 +112,8 @@ pub(super) fn backlogs(broker: &BrokerState, pairs: Vec<(String, String)>) -> Ve
     backlogs
 }
 
-/// The backlog in all lite topics of a group, under the name of their parent.
+/// The total backlog of a group in all its lite topics. It is reported under the name of their
+/// parent topic.
 fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
     let lag = LiteConsumerGroupLag::of(broker, &group, 0)?;
     let age_ms = lag.age_ms(broker.node.clock.now_ms());
@@ -131,12 +135,14 @@ fn of_lite_topics(broker: &BrokerState, group: String) -> Option<ConsumerLag> {
 struct OldestMessage {
     /// The log position, queue id and queue offset of the oldest message so far.
     location: Option<(i64, i32, i64)>,
-    /// Whether a queue could not be read, and so may have an older message.
+    /// Whether one of the queues could not be read. That queue may have an older message, so the
+    /// oldest message is unknown.
     is_unknown: bool,
 }
 
 impl OldestMessage {
-    /// Considers the first message of a queue in the range `offset..end`.
+    /// Takes the first message in the range `offset..end` of a queue, and keeps it if it is older
+    /// than the oldest message so far.
     fn keep_older(
         &mut self,
         broker: &BrokerState,
@@ -303,7 +309,8 @@ struct QueueProgress {
     unacked_offset: i64,
     /// The offset of the first undelivered message.
     unread_offset: i64,
-    /// The number of messages on lease; `None` if the group pulls.
+    /// The number of popped messages that are on lease; `None` if the group consumes with pull
+    /// instead of pop.
     leased_count: Option<i64>,
 }
 
@@ -316,7 +323,8 @@ impl QueueProgress {
         }
     }
 
-    /// `pulled` is the offset that follows the group's last pull, and `end` the end of the queue.
+    /// Returns the progress of a group that pulls. `pulled` is the next offset after the group's
+    /// last pull, and `end` is the end of the queue.
     fn of_pulls(committed: i64, pulled: Option<i64>, end: i64) -> Self {
         Self {
             unacked_offset: committed,

@@ -255,7 +255,7 @@ fn add_replicas(page: &mut MetricsPage, context: &BrokerContext) {
             counts.in_sync,
         ),
     ] {
-        // Only a master counts any replica as in sync.
+        // The in-sync count is 0 on every broker except a master, so only a master gets a row.
         let row = (counts.in_sync > 0).then(|| (MetricLabels::new(), count));
         page.gauges(name, help, row.into_iter().collect());
     }

@@ -14,8 +14,8 @@ use runtime::sync::Mutex;
 
 use crate::context::BrokerContext;
 
-/// The state that the probes report. It exists from before the store is opened until after it is
-/// closed.
+/// The state that the health probes report. It is created before the store is opened, and still
+/// exists after the store is closed.
 #[derive(Default)]
 pub struct HealthProbeState {
     broker_context: OnceLock<Weak<BrokerContext>>,
@@ -46,7 +46,8 @@ impl remoting::http::HealthCheck for HealthProbeState {
             .context()
             .and_then(|context| context.state.store.poisoned())
         {
-            // Only a restart helps, because it recovers the store from disk.
+            // Fail the probe. Only a restart repairs a failed store, because the store is recovered
+            // from disk at startup.
             Some(reason) => Err(HealthProbeFailure::new(format!(
                 "the store failed: {reason}"
             ))),

@@ -8,7 +8,7 @@ use broker_core::quota::{QuotaCounters, QuotaLimiter};
 use protocol::quota::QuotaKind;
 use remoting::metrics::{MetricLabels, MetricsPage};
 
-/// One limit of a user, a topic or a consumer group.
+/// The metric series for one quota limit of a user, a topic or a consumer group.
 pub(super) struct QuotaMetricSeries {
     labels: MetricLabels,
     limiter: Arc<QuotaLimiter>,
@@ -16,7 +16,8 @@ pub(super) struct QuotaMetricSeries {
     limit: u64,
 }
 
-/// All limits, sorted by name within each scope: users first, then topics, then groups.
+/// Returns one series for each quota limit: first for users, then for topics, then for groups.
+/// Within each scope, the series are sorted by name.
 pub(super) fn series(broker: &BrokerState) -> Vec<QuotaMetricSeries> {
     let mut series = Vec::new();
     for (name, limiter) in broker.metadata.quotas() {

@@ -35,8 +35,9 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     add_storage(page, broker);
     quotas::add(page, &limit.cut("quotas", quotas::series(broker)));
 
-    // A slave has the same consumer groups and messages as its master. Only one of them reports
-    // these metrics, or a sum over all brokers would count everything twice.
+    // A slave has the same consumer groups and messages as its master. Only the master, or a slave
+    // that acts for it, reports these metrics. Otherwise a sum over all brokers would count
+    // everything twice.
     if broker.node.is_master() || broker.acting_master.is_acting() {
         add_backlogs(page, broker, &mut limit);
         add_dead_letters(page, broker, &mut limit);

@@ -1,11 +1,11 @@
-//! Redelivers the popped messages that Apache's broker (5.x) has left unacknowledged in a store
-//! that our broker takes over.
+//! Redelivers unacknowledged POP messages after our broker has taken over a store from Apache's
+//! broker (5.x).
 //!
 //! Apache's broker appends a *checkpoint* for each batch that a consumer has popped, and a record
-//! for each acknowledgement. Both wait as timer messages, and enter the revive topic when the
-//! batch's invisible time expires. Our master then copies the unacknowledged messages to the
-//! group's retry topic, as upstream's `PopReviveService` does. The progress is stored in upstream's
-//! format, so Apache's broker can resume from it.
+//! for each acknowledgement. Checkpoints and acknowledgements wait as timer messages, and enter the
+//! revive topic when the batch's invisible time expires. Our master then copies the unacknowledged
+//! messages to the group's retry topic, as upstream's `PopReviveService` does. Our master stores
+//! its progress in upstream's format, so that Apache's broker can resume the work.
 //!
 //! Our broker itself writes no checkpoints, see [`broker_core::pop`].
 
@@ -31,14 +31,15 @@ use crate::append::inner::append_inner;
 /// The consumer group that tracks the progress in the revive topic. Its offset is that of the last
 /// processed record, not of the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
-/// Acknowledgements enter the revive topic at most this long after their batch has expired, in ms.
-/// Timers have a precision of one second.
+/// The longest time, in ms, from the expiry of a batch until its acknowledgements enter the revive
+/// topic. The value allows for timers having a precision of only one second.
 const ACK_GRACE_MS: i64 = 5_000;
-/// This many unindexed timer messages indicate that the broker has just started.
+/// The number of unindexed timer messages from which the timers count as lagging. A backlog of this
+/// size indicates that the broker has just started.
 const MAX_UNINDEXED_TIMERS: i64 = 1_000;
 /// Number of records that are read together.
 const RECORDS_PER_READ: usize = 1_024;
-/// The timeout of one wait for copies to be flushed.
+/// The timeout of each wait for the log to flush the messages that were copied to retry topics.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts while the store is busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -120,14 +121,15 @@ struct UnackedPopCheckpoints {
     /// The checkpoints by their offset in the revive topic.
     by_revive_offset: BTreeMap<i64, PopCheckpoint>,
     acked_offsets: HashMap<PopCheckpointKey, Vec<i64>>,
-    /// The latest expiry of a batch so far. Records arrive in the order of their expiry.
+    /// The latest time at which any batch seen so far expires. Records arrive in the revive topic
+    /// in the order of their expiry times.
     latest_revive_time_ms: i64,
 }
 
 impl UnackedPopCheckpoints {
-    /// Adds the record at this offset of the revive topic. Its tag is `ck` for a checkpoint, `ack`
-    /// for the acknowledgement of one message, or `bAck` for that of several. Returns false if the
-    /// record cannot be parsed.
+    /// Adds the record at this offset of the revive topic. `tag` is `ck` for a checkpoint, `ack`
+    /// for an acknowledgement of one message, or `bAck` for an acknowledgement of several messages.
+    /// Returns false if the record cannot be parsed.
     fn add(&mut self, offset: i64, tag: &[u8], body: &[u8]) -> bool {
         match tag {
             b"ck" => {
@@ -471,7 +473,7 @@ pub(crate) fn fuzz(lines: &[u8]) {
 mod tests {
     use super::*;
 
-    /// Records as a broker 5.3.3 writes them.
+    /// The records in this test have the format that Apache's broker 5.3.3 writes.
     #[test]
     fn unacknowledged_messages_are_found_in_checkpoints() {
         let mut open = UnackedPopCheckpoints::default();

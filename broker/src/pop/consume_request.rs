@@ -4,12 +4,13 @@ use std::borrow::Cow;
 
 use crate::authorization::{AccessControlledRequest, AclResources, consume_resources};
 
-/// A request of a consumer group for the messages of a topic, or about their leases.
+/// Describes a request for the access check. In the request, a consumer group pops messages of a
+/// topic, or changes the leases of such messages.
 pub(crate) struct ConsumeAuthorizationRequest<'a> {
     /// The request's code.
     pub(crate) request_code: i32,
     pub(crate) group: Cow<'a, str>,
-    /// The original topic, even for messages of a retry topic.
+    /// The topic to check. For messages from a retry topic, this is their original topic.
     pub(crate) topic: Cow<'a, str>,
 }
 

@@ -54,18 +54,19 @@ impl From<&ReceiptHandle> for PoppedMessageId {
 pub(super) struct PoppedMessageRef<'a> {
     pub(super) group: &'a str,
     /// The original topic, even if the message comes from a retry topic. For a message of a lite
-    /// topic, the name of that lite topic's queue.
+    /// topic, this is the name of that lite topic's queue.
     pub(super) topic: &'a str,
     pub(super) queue: PopQueueId,
     pub(super) batch: PopBatchId,
     pub(super) offset: i64,
 }
 
-/// Returns the topic under which the lease table keeps a message's lease, and the message's id
-/// there.
+/// Returns the topic under which the lease table keeps a message's lease, and the message's id in
+/// that table.
 ///
-/// For a message of a lite topic, that is the name of the lite topic's queue. Its batch has to be
-/// looked up, because the consumer is not told where the batch starts.
+/// For a message of a lite topic, the returned topic is the name of the lite topic's queue. The
+/// batch of such a message has to be looked up, because the consumer is not told where the batch
+/// starts.
 fn locate<'a>(
     broker: &BrokerState,
     request: &'a ConsumeAuthorizationRequest<'_>,
@@ -88,17 +89,18 @@ fn locate<'a>(
     (Cow::Owned(queue), message)
 }
 
-/// How long a message stays on lease from now on.
+/// A change of a message's lease, which sets how long the message stays invisible from now on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InvisibleTimeChange {
     pub(crate) duration_ms: i64,
-    /// Whether the next delivery is treated as the same attempt.
+    /// Whether the next delivery counts as the same attempt, so that the message's reconsume count
+    /// does not increase.
     pub(crate) keeps_reconsume_times: bool,
 }
 
 impl InvisibleTimeChange {
-    /// A change after which the attempt is counted as failed, unless the message is acknowledged
-    /// within `ms` milliseconds.
+    /// Creates a change that extends the lease to `ms` milliseconds from now. If the message is not
+    /// acknowledged by then, the delivery counts as a failed attempt.
     pub(super) fn counted(ms: i64) -> Self {
         Self {
             duration_ms: ms,
@@ -110,7 +112,7 @@ impl InvisibleTimeChange {
 /// The outcome of acknowledging one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PopAckOutcome {
-    /// The message was on lease with this handle.
+    /// The message was on lease with the given handle, and the lease has now ended.
     Released,
     /// The message's lease had already ended, and no consumer holds it.
     EndedBefore,
@@ -278,7 +280,7 @@ pub(crate) fn change_invisible_time(
 }
 
 /// Makes a message's lease expire after `time`, counted from now. Returns the message's new batch,
-/// or `None` if it is not on lease with this handle.
+/// or `None` if the message is not on lease with this handle.
 pub(super) fn extend(
     broker: &BrokerState,
     leased: &PoppedMessageRef<'_>,
@@ -306,8 +308,8 @@ pub(super) fn extend(
     Some(new_batch)
 }
 
-/// The position in the log of a message; `None` unless it is on lease with this handle and still
-/// stored. May read from disk.
+/// Returns a message's position in the log. Returns `None` if the message is not on lease with this
+/// handle, or is no longer stored. May read from disk.
 pub(crate) fn position_if_held(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -321,7 +323,7 @@ pub(crate) fn position_if_held(
         offset,
     } = message;
 
-    // `release` only computes the change, so it can be used to test the handle.
+    // `release` only computes a change and does not apply it, so it can be used to test the handle.
     let topic_leases = broker.pop_leases.find(&request.group, &topic);
     let is_held = topic_leases
         .and_then(|leases| leases.lock()?.queues.get(&queue)?.release(batch, offset))
@@ -372,7 +374,8 @@ pub(crate) fn renew(
 }
 
 /// Restarts a queue after an offset reset: ends its leases, continues at the offset `next`, and
-/// logs that. Does nothing if the queue has no leases and is already at `next`.
+/// records the restart in the log. Does nothing if the queue has no leases and is already at
+/// `next`.
 pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
@@ -412,8 +415,8 @@ pub(crate) async fn wait_until_loaded(broker: &BrokerState) {
 
 /// Like [`wait_until_loaded`], but blocks, and fails after the timeout. Returns at once on a slave.
 ///
-/// Call this before offsets are reset or deleted. During the load, such a change would miss the
-/// leases, and the load would then restore them.
+/// Call this before offsets are reset or deleted. If offsets were changed while the leases are
+/// still loading, the change would not end those leases, and the load would then restore them.
 pub(crate) fn block_until_loaded(broker: &BrokerState) -> Result<(), RequestError> {
     let is_ready = || broker.pop_leases.is_loaded() || !broker.node.is_master();
     if !is_ready() {
@@ -445,16 +448,17 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
     broker.wake_consumers(topic, group);
 }
 
-/// Ends all leases of a group whose offsets are being deleted, because the leases would commit the
-/// old offsets again.
+/// Ends all leases of a group whose offsets are being deleted. Otherwise the remaining leases would
+/// cause the old offsets to be committed again.
 pub(crate) fn clear_group(broker: &BrokerState, deleted_group: &str) -> Result<(), PutError> {
     broker
         .pop_leases
         .remove_queues(|group, _, _| group == deleted_group);
 
     let mut encoder = PopLeaseRecordEncoder::default();
-    // Log the deletion if the lease topic has any record, even if the table had no queue of this
-    // group. Idle queues are not in the table, but a new master may still read their records.
+    // Log the deletion whenever the lease topic has any record, even if the lease table had no
+    // queue of this group. Idle queues are not in the table, but a new master may still read their
+    // old lease records.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
     if queue.is_some_and(|queue| queue.end_offset() > 0) {
         encoder.push_group_cleared(deleted_group);
@@ -490,8 +494,9 @@ pub(crate) fn store(
     append_leases(broker, &topic, &encoder.take()).map(Some)
 }
 
-/// Like [`store()`], for changes that consumers have requested. Returns what their responses must
-/// wait for: the same as for a send request, except that they never wait for an unavailable slave.
+/// Like [`store()`], for changes that consumers have requested. Returns the durability that the
+/// responses must wait for. It is the same as for a send request, except that these responses never
+/// wait for an unavailable slave.
 pub(crate) fn store_for_response(
     broker: &BrokerState,
     encoder: &mut PopLeaseRecordEncoder,
@@ -532,8 +537,8 @@ pub(super) fn record_at(
 /// The offset of a record in a queue of this topic, which may be a light queue. For a retried
 /// message, it is the offset in the retry topic.
 pub(crate) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
-    // A message that was dispatched to a light queue has its offset there in a property, because
-    // `queue_offset` refers to the topic to which it was sent.
+    // If a message was dispatched to a light queue, its offset in that queue is stored in a
+    // property. The field `queue_offset` refers to the topic to which the message was sent.
     let was_dispatched = store::is_light_queue(topic)
         && record.topic != topic.as_bytes()
         && !record

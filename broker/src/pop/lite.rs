@@ -1,6 +1,7 @@
 //! Delivers the messages of lite topics (upstream `PopLiteMessageProcessor`). Each lite topic is an
-//! ordered queue with the usual leases, which stay in memory only while it has messages in flight.
-//! A pop examines only the lite topics in its client's ready list ([`broker_core::lite`]).
+//! ordered queue with the usual pop leases. The leases stay in memory only while the lite topic has
+//! messages in flight. A pop examines only the lite topics in its client's ready list
+//! ([`broker_core::lite`]).
 
 use broker_core::BrokerState;
 use broker_core::lite::LiteClientKey;
@@ -17,10 +18,11 @@ use crate::append::group_commit::DurabilityRequirement;
 use crate::pop::leases;
 
 const QUEUE: PopQueueId = PopQueueId::LITE;
-/// The most lite topics that one attempt examines, so that it does not occupy its thread for long.
+/// The maximum number of lite topics that one pop attempt examines. The limit keeps an attempt from
+/// occupying its thread for long.
 const MAX_EXAMINED: usize = 256;
 
-/// The client of a pop from lite topics.
+/// A client that pops from lite topics.
 pub(crate) struct LitePopClient {
     pub(crate) client_id: Box<str>,
     pub(crate) user: Option<Box<str>>,
@@ -38,8 +40,8 @@ impl LitePopClient {
     }
 }
 
-/// Wakes the client's next waiting pop when this pop ends, however it ends. That pop takes over the
-/// lite topics that remain in the ready list.
+/// A guard that wakes the client's next waiting pop when the current pop ends for any reason. The
+/// woken pop takes over the lite topics that remain in the ready list.
 pub(super) struct LitePopWakeGuard<'a>(pub(super) &'a BrokerState, pub(super) LiteClientKey<'a>);
 
 impl Drop for LitePopWakeGuard<'_> {
@@ -190,7 +192,8 @@ pub(super) fn check_room(
     }
 }
 
-/// Marks as ready the lite topics in which a wildcard group has a backlog. Blocks.
+/// Finds the lite topics in which a wildcard group has a backlog, and marks them as ready. Blocks
+/// the thread.
 fn mark_backlogs_ready(
     broker: &BrokerState,
     LiteClientKey {

@@ -1,7 +1,8 @@
 //! The lag of a lite consumer group (upstream `LiteConsumerLagCalculator`).
 //!
-//! A lite topic is included if the group has an offset in it, subscribes to it, or is a wildcard
-//! group. Nothing is cached: each call iterates over the lite topics of the parent.
+//! The lag includes a lite topic if the group has an offset in it or subscribes to it. For a
+//! wildcard group, it includes all lite topics. Nothing is cached: each call iterates over the lite
+//! topics of the parent.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,7 +12,8 @@ use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteGroupAttributes, parse_queue_name};
 use store::{LightQueueOffsetSummary, ReadError};
 
-/// The minimum length of the two rankings that are searched for the oldest message.
+/// The oldest message is searched in two rankings of lite topics, by lag and by idle time. This is
+/// the minimum length of each ranking.
 const MIN_RANKED: usize = 8;
 
 /// The unacknowledged messages of a group in its lite topics.
@@ -141,19 +143,20 @@ impl LiteConsumerGroupLag {
     }
 }
 
-/// Whether the group is bound to this topic.
+/// Whether the lite consumer group is bound to `topic` as its parent topic.
 pub(crate) fn is_parent_of(broker: &BrokerState, group: &str, topic: &str) -> bool {
     bound_parent(broker, group).is_some_and(|parent| parent == topic)
 }
 
-/// The topic to which the group is bound.
+/// The parent topic to which the lite consumer group is bound.
 pub(crate) fn bound_parent(broker: &BrokerState, group: &str) -> Option<String> {
     let settings = broker.metadata.groups.find(group)?;
     let attributes = LiteGroupAttributes::of(&settings.attributes)?;
     Some(attributes.parent_topic.to_owned())
 }
 
-/// The number of messages in those lite topics of `parent` that no group consumes.
+/// The total number of messages in unclaimed lite topics of `parent`. A lite topic is unclaimed if
+/// no group consumes it.
 pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
     let table = &broker.metadata.groups;
     let groups = Vec::from_iter(table.names().iter().filter_map(|name| table.find(name)));

@@ -1,5 +1,5 @@
-//! Changes of subscriptions to lite topics (upstream `LiteSubscriptionCtlProcessor`). The table is
-//! in [`broker_core::lite`].
+//! Handles requests that change subscriptions to lite topics (upstream
+//! `LiteSubscriptionCtlProcessor`). The table of subscriptions is in [`broker_core::lite`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -278,8 +278,9 @@ fn seek(
     Ok(())
 }
 
-/// Tells a client that it has lost a lite topic to another client. If the notice is lost, the
-/// client's next complete set triggers another one at the broker that owns the lite topic.
+/// Tells a client that another client has taken over one of its lite topics. If this notice is
+/// lost, the broker that owns the lite topic sends it again when the client next sends its complete
+/// set of subscriptions.
 fn notify_unsubscribe(broker: &BrokerState, group: &str, eviction: LiteEvictionNotice) {
     let connections = &broker.clients.connections;
     if let Some(session) = connections.session(eviction.connection_id) {

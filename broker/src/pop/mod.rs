@@ -55,10 +55,11 @@ use crate::send::put::busy;
 
 use crate::request_error::RequestError;
 
-/// Most bytes of messages in one response. A single message may be longer.
+/// The maximum number of message bytes in one response. A response with a single message may exceed
+/// it.
 const MAX_BYTES: usize = 1 << 20;
-/// A pop may search the queues for at least this long, even if its consumer does not wait for new
-/// messages.
+/// The minimum time that a pop is given to search the queues for stored messages, even if its
+/// consumer does not wait for new messages.
 const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
 /// One in this many pops reads the retry topics first; the others read them last (upstream
 /// `popFromRetryProbability` 20).
@@ -70,7 +71,7 @@ const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct ValidatedPopRequest {
     pub(crate) group: Box<str>,
     pub(crate) topic: Arc<Topic>,
-    /// `None` for any queue.
+    /// The queue to pop from, or `None` for any queue.
     pub(crate) queue_id: Option<i32>,
     pub(crate) max_count: usize,
     /// How long the messages stay invisible to other consumers.
@@ -80,8 +81,9 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) filter_memory: LongPollReservation,
     /// Whether a new group begins at the last message rather than at the first.
     pub(crate) new_group_starts_from_last: bool,
-    /// Set if the group consumes in order. A consumer that has missed a response repeats its
-    /// request with the same id, and gets the same messages again. The id may be empty.
+    /// The attempt id, which is set if the group consumes in order. A consumer that has missed a
+    /// response repeats its request with the same id, and gets the same messages again. The id may
+    /// be empty.
     pub(crate) order_attempt_id: Option<Box<str>>,
     /// The id of the consumer's connection; 0 if it has none.
     pub(crate) connection_id: u64,
@@ -105,22 +107,23 @@ impl ValidatedPopRequest {
 #[derive(Debug)]
 pub(crate) struct PopResult {
     pub(crate) pop_time: i64,
-    /// How many more messages the queues that were read have (upstream `restNum`).
+    /// The number of messages that remain in the queues that this pop has read (upstream
+    /// `restNum`).
     pub(crate) rest_num: i64,
     pub(crate) batches: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
-    /// The records' share of the memory budget, unless they are small. It must be held until the
-    /// response is sent.
+    /// The memory that is reserved for `records`, or `None` if the records are small. The
+    /// reservation must be held until the response is sent.
     pub(crate) memory: Option<MemoryReservation>,
-    /// The response waits until the leases are in the log.
+    /// What the response must wait for, so that it is sent only once the leases are in the log.
     pub(crate) durability: DurabilityRequirement,
 }
 
 /// The messages from one queue.
 #[derive(Debug)]
 pub(crate) struct PoppedQueueBatch {
-    /// The name of the queue, if it is that of a lite topic.
+    /// The queue's name if the queue belongs to a lite topic, and otherwise `None`.
     pub(crate) lite_topic_queue_name: Option<Box<str>>,
     pub(crate) queue: PopQueueId,
     pub(crate) batch: PopBatchId,
@@ -151,7 +154,8 @@ pub(crate) enum PopAttemptOutcome {
     TryAgain,
     /// This queue must be read from disk.
     NeedsDisk(PopQueueId),
-    /// The next messages have this many bytes, for which the memory budget has no room now.
+    /// The memory budget currently has no room for the next messages. The variant holds their size
+    /// in bytes.
     NeedsMemory(usize),
     Refused(RequestError),
 }
@@ -461,7 +465,7 @@ fn attempt_in_memory(
 }
 
 /// Whether this pop reads the queues in priority order, highest first. The group's
-/// `priority.factor` is the percentage of pops that do.
+/// `priority.factor` is the percentage of pops that use this order.
 fn reads_by_priority(broker: &BrokerState, request: &ValidatedPopRequest, random: u16) -> bool {
     const ALWAYS: u32 = 100;
     let attributes = &request.topic.config.attributes;
@@ -513,7 +517,8 @@ fn source_topics(
     sources
 }
 
-/// Removes a queue from the set of queues that are being read from disk, even after a panic.
+/// A guard that, when dropped, removes a queue from the set of queues that are being read from
+/// disk. This also happens after a panic.
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
     topic_leases: &'a GroupTopicPopLeases,
@@ -645,9 +650,9 @@ fn attempt_with_disk(
     builder.deliver(durability)
 }
 
-/// Returns the lease topic if leases can be stored right away. Otherwise logs the pending metadata,
-/// creates the topic if it is missing, and returns `None`, after which the attempt starts over.
-/// Blocks.
+/// Returns the lease topic if leases can be stored right away. Otherwise appends the pending
+/// metadata changes to the log, creates the lease topic if it is missing, and returns `None`. The
+/// pop attempt must then start over. Blocks.
 fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutError> {
     let log = &broker.state_log;
     let needs_setup =
@@ -677,9 +682,9 @@ fn first_offset(
         return min.min(max);
     }
 
-    // The group wants to start from the last message. But if the queue is so young that its first
-    // message is still in memory, the consumer was probably started before that message, so skip
-    // nothing. Do the same if the check fails.
+    // The group wants to start from the last message. But if the queue's first message is still in
+    // memory, the queue is young, and the consumer was probably started before that message
+    // arrived. So skip no messages in that case, or if the check fails.
     let is_young = || broker.is_in_memory(queue.topic(), id.id, 0);
     if min <= 0 && matches!(is_young(), Ok(Some(true)) | Err(_)) {
         0
@@ -759,7 +764,8 @@ impl<'a> PopResultBuilder<'a> {
         self.pop_time.saturating_add(self.request.invisible_ms)
     }
 
-    /// Decides what this pop may take from a queue. Only an ordered pop can be blocked or repeated.
+    /// Decides which messages this pop may take from a queue. Only an ordered pop can be blocked,
+    /// or can be a repetition of an earlier attempt.
     fn decide(&self, leases: &QueuePopLeases) -> OrderedPopDecision {
         match &self.request.order_attempt_id {
             Some(attempt) => leases.next_ordered(attempt, self.pop_time),
@@ -1180,9 +1186,9 @@ fn queue_has_message(
         && (is_retry_topic || may_match(broker, request, queue, next_offset))
 }
 
-/// Whether the filter may match a message at or after this offset. This makes a single read from
-/// memory, so the result is also true if that read leaves messages unexamined, or if they are on
-/// disk.
+/// Whether the filter may match a message at or after this offset. The check makes only a single
+/// read from memory. So it also returns true if that read leaves some messages unexamined, or if
+/// the messages are on disk.
 fn may_match(
     broker: &BrokerState,
     request: &ValidatedPopRequest,

@@ -23,7 +23,8 @@ use crate::authorization::Authorized;
 use crate::pull::subscription;
 use crate::request_error::{RequestError, no_memory_for_poll};
 
-/// The maximum length of a lite consumer's client id, which the state log repeats in each row.
+/// The maximum length of a lite consumer's client id. It is limited because the state log repeats
+/// the id in each row.
 const MAX_LITE_CLIENT_ID_BYTES: usize = 512;
 /// The maximum length of an attempt id, which is the most that a lease record can store. Clients
 /// send a UUID.
@@ -37,8 +38,8 @@ pub(crate) struct PopOptions<'a> {
     pub(crate) invisible_ms: i64,
     /// Type and text of the filter. An empty text matches every message.
     pub(crate) filter_type_and_expression: (&'a str, &'a str),
-    /// Set for a pop from the lite topics of this client. Such a pop needs an `order_attempt_id`,
-    /// and has no filter.
+    /// The client's id, if the pop reads the lite topics that this client subscribes to. Such a pop
+    /// needs an `order_attempt_id`, and has no filter.
     pub(crate) lite_client_id: Option<&'a str>,
     /// The quota permits of the consumer's connection.
     pub(crate) quota_permits: &'a ConnectionQuotaPermits,
@@ -92,8 +93,8 @@ pub(crate) fn validate(
     Ok(pop)
 }
 
-/// Compiles the filter of a pop, and reserves its memory. An empty expression matches every
-/// message.
+/// Compiles the filter of a pop, and reserves memory for the filter. An empty expression matches
+/// every message.
 pub(crate) fn set_filter(
     broker: &BrokerState,
     config: &BrokerConfig,
@@ -275,7 +276,8 @@ pub(super) fn check_lite_client(
     Err(RequestError::new(response_code::INVALID_PARAMETER, remark))
 }
 
-/// The attributes of the request's group, which must be bound to its topic.
+/// Returns the lite attributes of the request's consumer group. Fails unless the group is bound to
+/// the request's topic.
 pub(super) fn lite_attributes<'a>(
     settings: Option<&'a SubscriptionGroupConfig>,
     ConsumeAuthorizationRequest { group, topic, .. }: &ConsumeAuthorizationRequest<'_>,

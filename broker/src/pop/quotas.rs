@@ -1,4 +1,4 @@
-//! Applies quotas to pops. The accounts are in [`broker_core::quota`].
+//! Applies quotas to pops. Quota usage is tracked in [`broker_core::quota`].
 
 use broker_core::BrokerState;
 use broker_core::quota::{LongPollQuotaPermits, RequestQuotaLimiters};
@@ -6,14 +6,14 @@ use tokio::time::Instant;
 
 use super::EmptyPopReason;
 
-/// Whether a pop may read at once.
+/// Whether the quotas allow a pop to read messages without waiting.
 pub(super) fn may_pop(broker: &BrokerState, quotas: RequestQuotaLimiters<'_>) -> bool {
     quotas.is_empty() || quotas.may_poll(broker.node.clock.monotonic())
 }
 
 /// Waits until the quotas allow a pop to read. If that would be after `deadline`, waits until the
-/// deadline and ends the pop without messages. It does not reject the pop right away, because the
-/// consumer would retry immediately.
+/// deadline and ends the pop without messages. The pop is not rejected right away, because the
+/// consumer would then retry immediately.
 pub(super) async fn wait_for_pop(
     broker: &BrokerState,
     quotas: RequestQuotaLimiters<'_>,

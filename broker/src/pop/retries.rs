@@ -1,10 +1,11 @@
-//! Retries of messages that a consumer has failed to process: their properties in the retry topic,
-//! and their migration between retry topics when a group switches between pulling and popping.
+//! Retries of messages that a consumer has failed to process. This module sets the properties of
+//! retried messages. It also migrates them between retry topics when a group switches between
+//! pulling and popping.
 //!
-//! Pulled messages are retried through `%RETRY%<group>`, and popped messages through one retry
-//! topic for each topic ([`PopSourceTopicKind::Retry`]). A consumer reads only the kind that
-//! matches its mode, so without the migration a group that switches would leave messages
-//! unconsumed.
+//! Pulled messages are retried through `%RETRY%<group>`. Popped messages are retried through a
+//! separate retry topic for each source topic ([`PopSourceTopicKind::Retry`]). A consumer reads
+//! only the kind of retry topic that matches its mode. Without the migration, a group that switches
+//! modes would leave retries unconsumed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,15 +27,16 @@ use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
 /// A group is no longer considered to pop a topic after this long without a pop request.
 const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most messages that are moved together.
+/// The maximum number of messages that are moved between retry topics in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
 /// The timeout for flushing moved messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The property that says when a message was first popped, in ms since 1970, as in upstream.
 const FIRST_POP_TIME: &str = "1ST_POP_TIME";
 
-/// The properties of a message that is sent back with the delay level `delay`, or 0 for a dead
-/// letter. The original topic and message id are preserved; `WAIT` and `DELAY` are overwritten.
+/// Returns the properties for a message that a consumer has sent back. `delay` is the delay level
+/// of the retry, or 0 for a dead letter. The original topic and message id are preserved; `WAIT`
+/// and `DELAY` are overwritten.
 pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Vec<u8> {
     let mut properties = with_original_topic(record, record.topic);
     if find_property(&properties, property::ORIGIN_MESSAGE_ID).is_none() {
@@ -47,7 +49,7 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
     }
 
     if delay == 0 {
-        // A dead letter must not enter the light queues of its message again.
+        // A dead letter must not be dispatched to the light queues of the original message again.
         remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
     }
     set_property(&mut properties, property::WAIT, b"false");
@@ -59,9 +61,9 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
     properties
 }
 
-/// The properties of a record, with `RETRY_TOPIC` set to `topic` as its original topic. A retry or
-/// a dead letter that already has this property keeps its value. In any other message, the value
-/// comes from the producer and is overwritten.
+/// Returns the properties of `record`, with `RETRY_TOPIC` set to the original topic `topic`. If the
+/// record is a retry or a dead letter that already has `RETRY_TOPIC`, the existing value is kept.
+/// In any other record, an existing value comes from the producer and is overwritten.
 fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> {
     let mut properties = record.properties.to_vec();
     let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
@@ -73,8 +75,8 @@ fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> 
     properties
 }
 
-/// The existing pop retry topics of this group and topic, except those whose name is also that of
-/// another group's retry topic.
+/// Returns the names of the existing pop retry topics for `group` and `topic`. A name is left out
+/// if it is also the name of another group's retry topic.
 pub(crate) fn pop_retry_topics(broker: &BrokerState, group: &str, topic: &str) -> Vec<String> {
     let metadata = &broker.metadata;
     let is_shared = |name: &str| {
@@ -142,7 +144,7 @@ fn claim_pop_retry_topic(
     Ok(retry_topic)
 }
 
-/// Where a message is copied if it was not acknowledged in time.
+/// The destination for the copy of a popped message that was not acknowledged in time.
 pub(super) struct PopRedeliveryTarget {
     pub(super) topic: Arc<Topic>,
     queue_id: i32,
@@ -163,8 +165,8 @@ impl PopRedeliveryTarget {
     }
 }
 
-/// The target for a message that was popped from a queue of `topic` or of its retry topic: the
-/// retry topic, or the dead-letter topic if the message has run out of retries.
+/// Returns where to redeliver a message that was popped from `topic` or from its retry topic. The
+/// target is the retry topic, or the dead-letter topic if the message has run out of retries.
 pub(super) fn redelivery_target(
     broker: &BrokerState,
     settings: &SubscriptionGroupConfig,
@@ -350,8 +352,9 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
     }
 }
 
-/// Whether the group pops this topic, or could begin to. The topic name may come from a client, so
-/// it is not trusted.
+/// Whether `group` may have a pop retry topic for `topic`. That is the case if the group already
+/// pops the topic, or could begin to pop it. The topic name may come from a client, so it is not
+/// trusted.
 fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> bool {
     let metadata = &broker.metadata;
     let config = broker.node.config();
@@ -364,7 +367,8 @@ fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> b
         && PopSourceTopicKind::Retry.topic(group, topic).len() <= MAX_RETRY_TOPIC_BYTES
 }
 
-/// The group's dead-letter topic. It is created if it is missing, which blocks.
+/// Returns the group's dead-letter topic. If the topic is missing, creates it, which blocks the
+/// thread.
 fn dead_letter_topic(broker: &BrokerState, group: &str) -> Result<Arc<Topic>, PutError> {
     on_demand_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
 }

@@ -1,6 +1,7 @@
-//! The master's background work for popped messages. One thread restores the leases from the log.
-//! It also copies messages whose lease has expired to the group's retry topic, or to its
-//! dead-letter topic after too many attempts (upstream `PopReviveService`).
+//! The master's background work for popped messages (upstream `PopReviveService`). One thread
+//! restores the leases from the log. When a message's lease expires, the same thread copies the
+//! message to the group's retry topic. After too many attempts, the message goes to the group's
+//! dead-letter topic instead.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -32,34 +33,36 @@ const GROUP: &str = "CID_RMQ_SYS_LEASES";
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest sleep while a lease is pending, because the wall clock may be adjusted.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the thread checks whether copies have become durable, in ms.
+/// How often the revive thread checks whether the copies of expired messages have become durable,
+/// in ms.
 const FLUSH_POLL_INTERVAL_MS: i64 = 100;
 /// The timeout of one wait for a flush, after which the thread checks whether it must stop.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The most messages that are copied together.
+/// The maximum number of expired messages that are copied in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
-/// The size at which a batch of copies is full.
+/// The size in bytes at which a batch of copied messages is full.
 const MAX_BYTES: usize = 1 << 20;
 /// Number of records that are read together.
 const RECORDS_PER_READ: usize = 1_024;
-/// A summary of all leases is stored once the lease topic has more uncommitted records than this,
-/// and more than four for each batch on lease. A new master starts reading at the latest summary,
-/// so this limits how much it must read.
+/// A summary of all leases is stored once the number of uncommitted records in the lease topic
+/// exceeds both this value and four times the number of leased batches. A new master starts reading
+/// at the latest summary, so this limits how much it must read.
 const SUMMARY_AFTER: i64 = 20_000;
 /// The size at which a summary record is full.
 const SUMMARY_BYTES: usize = 256 * 1024;
-/// With more batches on lease than this, nothing more is delivered. This many batches need about
-/// 200 MB.
+/// If more batches than this are on lease, no further messages are delivered. This many batches
+/// need about 200 MB.
 const MAX_BATCHES: usize = 2_000_000;
-/// A group's entry for a topic is removed if it has no leases and has not popped for this long.
+/// A group's entry for a topic is removed from the lease table if the entry has no leases and the
+/// group has not popped for this long.
 const FORGET_AFTER: Duration = Duration::from_mins(10);
-/// A message that cannot be copied stays on lease for this time.
+/// If an expired message cannot be copied, its lease is extended by this time.
 const COPY_RETRY_DELAY_MS: i64 = 600_000;
-/// A message that cannot be read stays on lease for this time.
+/// If an expired message cannot be read, its lease is extended by this time.
 const READ_RETRY_DELAY_MS: i64 = 10_000;
-/// How long the consumers whose leases are renewed automatically have to find a new master, in ms.
+/// The time that a consumer with automatically renewed leases is given to find a new master, in ms.
 /// Clients update their route every 30 s.
 const HOLDER_GRACE_MS: i64 = 60_000;
 
@@ -138,7 +141,8 @@ impl Service for RunningPopReviveService {
 #[derive(Default)]
 struct ReviveOffsetCommitState {
     committed_offset: i64,
-    /// The next offset to commit, and the position up to which the log must be durable before that.
+    /// The next offset to commit, and a log position. The offset may be committed once the log is
+    /// durable up to that position.
     pending_commit: Option<(i64, u64)>,
 }
 
@@ -357,8 +361,8 @@ impl PopReviveService {
         next_run_ms
     }
 
-    /// Commits the offsets past messages whose copies have become durable. Returns whether other
-    /// copies are not durable yet.
+    /// Advances the committed offsets past the expired messages whose copies have become durable.
+    /// Returns whether any other copies are not durable yet.
     fn commit_durable(
         &self,
         topic_leases: &GroupTopicPopLeases,
@@ -475,8 +479,8 @@ impl PopReviveService {
             }
             drop(lease_queues);
 
-            // The idle entry of a lite topic is removed at once. Any other is kept until the group
-            // has stopped popping.
+            // The idle entry of a lite topic is removed at once. The entry of any other topic is
+            // kept until the group has stopped popping.
             lease_table.remove_if(&topic_leases, |lease_queues| {
                 let last_pop_at = lease_queues.last_pop_at.unwrap_or_default();
                 let is_lite = topic.starts_with(lite::QUEUE_PREFIX);
@@ -536,7 +540,8 @@ impl PopReviveService {
 pub(super) struct ExpiredPopReviver<'a> {
     pub(super) broker: &'a BrokerState,
     pub(super) topic_leases: &'a GroupTopicPopLeases,
-    /// How often the messages were retried without leaving their queue, because it is ordered.
+    /// For messages of an ordered queue: how often they were retried in place, without leaving the
+    /// queue.
     pub(super) orderly_reconsume_times: i32,
 }
 
@@ -600,7 +605,8 @@ impl ExpiredPopReviver<'_> {
         read_result
     }
 
-    /// Whether the batch was extended with [`InvisibleTimeChange::keeps_reconsume_times`].
+    /// Whether the batch is suspended, which means that its lease was extended with
+    /// [`InvisibleTimeChange::keeps_reconsume_times`].
     fn is_suspended(&self, queue: PopQueueId, batch: PopBatchId) -> bool {
         self.topic_leases.lock().is_some_and(|lease_queues| {
             let leases = lease_queues.queues.get(&queue);
@@ -778,8 +784,8 @@ impl ExpiredPopReviver<'_> {
     }
 
     /// Handles an `error` which shows that one of these messages can never be copied, for example
-    /// after `maxMessageSize` was lowered. Several messages are copied again one by one. A single
-    /// message is the cause of the error, and is postponed.
+    /// because `maxMessageSize` was lowered. If there are several messages, tries to copy them one
+    /// by one. If there is only one, that message is the cause of the error, and is postponed.
     fn copy_singly(
         &self,
         settings: &SubscriptionGroupConfig,

@@ -1,5 +1,6 @@
-//! A consumer returns a message that it could not handle. The message goes to the group's retry
-//! topic, with a longer delay each time, and finally to the dead-letter topic.
+//! Handles messages that a consumer sends back because it failed to consume them. Such a message
+//! goes to the consumer group's retry topic, with a longer delay each time, and finally to the
+//! dead-letter topic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ const DLQ_QUEUES: i32 = 1;
 /// Delay level of a message's first retry. Each further retry uses the next level.
 const FIRST_RETRY_LEVEL: i32 = 3;
 /// The timeout for finding another broker group and storing a retry there. It must be shorter than
-/// the 3 s for which Go's client waits for the response to a send-back.
+/// 3 s, which is how long Go's client waits for the response to a send-back.
 const OTHER_GROUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The producer group of a retry that is sent to another broker group (upstream
 /// `MixAll.CLIENT_INNER_PRODUCER_GROUP`).
@@ -34,8 +35,8 @@ const INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
 pub(crate) struct SendBackRequest {
     pub(crate) group: String,
     pub(crate) phy_offset: i64,
-    /// The delay level of the retry. 0 selects the next level, and a negative value the dead-letter
-    /// topic.
+    /// The delay level of the retry. 0 selects the next level. A negative value sends the message
+    /// to the dead-letter topic.
     pub(crate) delay_level: i32,
     /// The retry limit, or `None` to use the consumer group's limit.
     pub(crate) max_reconsume_times: Option<i32>,
@@ -47,8 +48,8 @@ impl AccessControlledRequest for SendBackRequest {
         request_code::CONSUMER_SEND_MSG_BACK
     }
 
-    /// Lists only the group. The permission on the topic is checked later, because the topic is
-    /// known only once the message has been read.
+    /// Returns only the consumer group as a resource to authorize. The permission on the topic is
+    /// checked later, because the topic is known only once the message has been read.
     fn resources(&self) -> AclResources<'_> {
         smallvec![group_resource(&self.group)]
     }
@@ -227,13 +228,14 @@ fn store_durably(
         RequestError::system_error(error.to_string())
     })?;
 
-    // After the response, the consumer commits an offset past the original message, possibly on a
-    // slave. If the copy were lost then, the message would never be redelivered.
+    // Wait until the copy is durable. After the response, the consumer commits an offset past the
+    // original message, possibly on a slave. If the copy were lost after that, the message would
+    // never be redelivered.
     broker.wait_durable(appended.end_phy_offset, epoch)?;
     Ok(appended.end_phy_offset - appended.phy_offset)
 }
 
-/// Builds the retry of `record` that another broker group is asked to store.
+/// Builds a retry message from `record`, to be stored by another broker group.
 fn retry_for_other_group<'a>(
     retry_topic: &'a str,
     queue_count: i32,
@@ -269,8 +271,9 @@ fn hand_off(broker: &BrokerState, retry: &EscapeMessage<'_>, max_reconsume_times
 /// Sends a message to the retry topic of another broker group, as Java's consumer does after a
 /// failed send-back (`DefaultMQPushConsumerImpl.sendMessageBackAsNormalMessage`).
 ///
-/// That group's master makes the message a dead letter if it was retried more than
-/// `max_reconsume_times`. Returns `Some` if the message was stored, and `None` after any failure.
+/// The master of the other group makes the message a dead letter if the message was retried more
+/// than `max_reconsume_times` times. Returns `Some` if the message was stored, and `None` after any
+/// failure.
 async fn send_to_other_group(
     broker: &BrokerState,
     retry: &EscapeMessage<'_>,

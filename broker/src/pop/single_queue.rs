@@ -1,7 +1,7 @@
 //! Pops one batch from one queue. All pops that read from disk or from lite topics use this path.
 //!
-//! It decides what to read under the lease lock, reads without the lock, checks that the decision
-//! still holds, and stores the lease.
+//! A pop first decides what to read, while it holds the lease lock. It then reads without the lock,
+//! checks that its decision still holds, and stores the lease.
 
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::queue::{
@@ -31,8 +31,8 @@ struct BatchDraft {
     next_offset: i64,
 }
 
-/// One attempt to pop a batch from a queue. An error from its methods tells the caller how the pop
-/// continues without this batch.
+/// One attempt to pop a batch from a queue. When a method of this type returns an error, the error
+/// tells the caller how to continue the pop without this batch.
 pub(super) struct SingleQueuePopContext<'a, 'b> {
     pub(super) result_builder: &'a mut PopResultBuilder<'b>,
     pub(super) topic_leases: &'a GroupTopicPopLeases,
@@ -100,8 +100,8 @@ impl SingleQueuePopContext<'_, '_> {
 
     /// The outcome of the attempt if the store cannot read the queue.
     fn unreadable_outcome(&self) -> PopAttemptOutcome {
-        // A lite topic stays in its ready list and would be tried first again. Only a refusal lets
-        // the other lite topics overtake it.
+        // An unreadable lite topic stays in its ready list, so the next pop would try it first
+        // again. Refuse the pop, because only a refusal lets the other lite topics go first.
         if self.is_lite() {
             PopAttemptOutcome::Refused(busy())
         } else {

@@ -1,5 +1,6 @@
-//! Access control of remoting requests: it checks their signatures, and the permissions of requests
-//! that have no type of their own. For typed requests, see [`crate::authorization`].
+//! Access control of remoting requests. This module checks the signatures of all requests. It
+//! checks permissions only for requests that are not decoded into a dedicated type. For typed
+//! requests, see [`crate::authorization`].
 //!
 //! The table of requests (`routes.rs`) has the [`RequiredPermission`] of each request. The decision
 //! itself is made in [`broker_core::access`].
@@ -28,7 +29,8 @@ use crate::authorization::{
     PRINCIPAL_USER, Principal, audit, is_shared_topic, names_of, resource,
 };
 
-/// The wildcard that stands for a topic or group that a request should name but does not.
+/// The wildcard that is checked in place of a topic or group name, if a request lacks a required
+/// name or concerns all topics or groups.
 const UNNAMED: &str = "*";
 /// The ext fields that name a consumer group.
 const GROUP_FIELDS: [&str; 5] = [
@@ -39,18 +41,18 @@ const GROUP_FIELDS: [&str; 5] = [
     "destGroup",
 ];
 
-/// Where a request names topics and groups.
+/// Which part of a request holds the names of its topics and groups.
 #[derive(Clone, Copy)]
 enum AclResourceSource {
-    /// In its ext fields.
+    /// The names are in the request's ext fields.
     Fields,
-    /// Nowhere, because the request concerns all topics or groups.
+    /// The request has no names, because it concerns all topics or groups.
     All,
-    /// In its body, from which this function reads them.
+    /// The names are in the request's body. The contained function reads them.
     Body(fn(&RequiredPermission, &[u8]) -> BodyResourcesResult),
 }
 
-/// What a request does with the topics and groups that it names.
+/// The permissions that a request requires, mainly on the topics and groups that it names.
 #[derive(Clone, Copy)]
 pub(super) struct RequiredPermission {
     topic_actions: AclActionSet,
@@ -59,7 +61,8 @@ pub(super) struct RequiredPermission {
     resource_source: AclResourceSource,
     /// Whether the request may omit the topic or group.
     resources_optional: bool,
-    /// Whether, with the accounts of `plain_acl.yml`, only administrators may send the request.
+    /// Whether only administrators may send the request when the accounts of `plain_acl.yml` are
+    /// used.
     needs_admin: bool,
     /// Whether every ACL 2.0 user (RocketMQ 5.3) may send the request.
     allows_any_user: bool,
@@ -67,9 +70,11 @@ pub(super) struct RequiredPermission {
     allows_consumers: bool,
     /// Whether the permissions apply only to ACL 2.0 users, not to the accounts of `plain_acl.yml`.
     skips_plain_acl: bool,
-    /// Whether brokers routinely send the request to each other, so that only refusals are audited.
+    /// Whether brokers routinely send the request to each other. Such a request is audited only if
+    /// it is refused.
     is_inter_broker: bool,
-    /// Whether the handler authorizes the request, so that [`check`] does not.
+    /// Whether the request's handler does the authorization. If so, [`check`] does not authorize
+    /// the request.
     is_checked_by_handler: bool,
 }
 
@@ -96,7 +101,8 @@ impl RequiredPermission {
         is_checked_by_handler: false,
     };
 
-    /// For our own requests between brokers, which need a super user or `admin: true`.
+    /// For RocketCluster's own requests between brokers. Only super users, or accounts with
+    /// `admin: true`, may send them.
     pub(super) const BROKER: Self = Self {
         needs_admin: true,
         is_inter_broker: true,
@@ -109,7 +115,7 @@ impl RequiredPermission {
         ..Self::SUPER_USER
     };
 
-    /// For requests that their handler decodes into a type and then authorizes.
+    /// For typed requests. Their handler decodes them and then does the authorization.
     pub(super) const TYPED: Self = Self {
         is_checked_by_handler: true,
         ..Self::ACCOUNT
@@ -151,8 +157,9 @@ impl RequiredPermission {
         }
     }
 
-    /// Also accepts `Sub`, on the topics that `Sub` allows a user to consume. Unlike listing `Sub`
-    /// among the actions, this does not mark the request as one that reads messages.
+    /// Also allows the request for users who may consume the topic through the `Sub` permission.
+    /// Unlike listing `Sub` among the actions, this does not mark the request as one that reads
+    /// messages.
     pub(super) const fn or_consumer(self) -> Self {
         Self {
             allows_consumers: true,
@@ -168,7 +175,7 @@ impl RequiredPermission {
         }
     }
 
-    /// The request concerns all topics or groups, whatever it names.
+    /// Marks the request as concerning all topics or groups, regardless of the names in it.
     pub(super) const fn on_all(self) -> Self {
         Self {
             resource_source: AclResourceSource::All,
@@ -385,8 +392,9 @@ pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> BodyResources
     Ok(of_group_config(needs, config))
 }
 
-/// The resources of a group's configuration: the group, and the parent topic that it is bound to,
-/// because the binding reveals the parent's lite topics.
+/// Returns the resources in a consumer group's configuration: the group itself, and the parent
+/// topic to which the group is bound. The parent topic is included because the binding lets the
+/// group see the parent's lite topics.
 fn of_group_config(
     needs: &RequiredPermission,
     config: SubscriptionGroupConfig,
@@ -422,8 +430,8 @@ pub(super) fn of_deleted_groups(needs: &RequiredPermission, body: &[u8]) -> Body
     Ok(names.map(|name| group(needs, name)).collect())
 }
 
-/// Authenticates the sender of a request, and returns its principal. For a forwarded request, that
-/// is the client on whose behalf the sender acts.
+/// Authenticates the sender of a request, and returns the request's principal. For a forwarded
+/// request, the principal is the client on whose behalf the sender acts.
 ///
 /// `previous` caches the sender of the connection's last request.
 pub(super) fn authenticate(
@@ -458,8 +466,8 @@ pub(super) fn authenticate(
 /// Returns the principal on whose behalf a request is forwarded to another broker.
 ///
 /// While access control is being turned on, the other broker may already require a user although
-/// this one does not. So if a request is signed but `principal` has no user, the signature is
-/// verified here.
+/// this broker does not. So if a request is signed but `principal` has no user, this function
+/// verifies the signature to find the user.
 pub(super) fn signer(
     broker: &BrokerState,
     connection: &Connection,
@@ -481,8 +489,8 @@ pub(super) fn signer(
 /// Returns the client's address from a request that was forwarded to a broker without access
 /// control.
 ///
-/// A broker that signs its own requests would vouch for this address to other brokers, so it
-/// accepts the address only from a super user.
+/// If this broker signs its own requests, it would vouch for the address when it passes the request
+/// on to other brokers. Such a broker therefore accepts the address only from a super user.
 #[cold]
 pub(super) fn forwarded_address(
     broker: &BrokerState,

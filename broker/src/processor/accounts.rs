@@ -26,8 +26,8 @@ fn acl(broker: &BrokerState, error_code: i32) -> Result<&Arc<PlainAclManager>, R
     broker.node.acl.as_ref().ok_or_else(disabled)
 }
 
-/// Applies `edit` to the accounts. A failure gets `error_code`, and a remark that begins with
-/// `description`.
+/// Applies `edit` to the accounts. On failure, the returned error has the code `error_code` and a
+/// remark that begins with `description`.
 fn edit(
     broker: &BrokerState,
     edit: PlainAclEdit,
@@ -116,10 +116,10 @@ pub(super) fn update_white_list(
     )
 }
 
-/// GET_BROKER_CLUSTER_ACL_INFO (52): the version of each file.
+/// GET_BROKER_CLUSTER_ACL_INFO (52): returns the version of each ACL file.
 pub(super) fn get_versions(broker: &Arc<BrokerState>, _: &RemotingCommand) -> RequestHandlerResult {
     let versions = acl(broker, response_code::SYSTEM_ERROR)?.versions();
-    // The main file comes last.
+    // The main ACL file is the last one in `versions`.
     let main_version = versions.last().map(|(_, version)| *version);
     let versions_by_path: BTreeMap<String, _> = versions
         .iter()

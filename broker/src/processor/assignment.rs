@@ -1,4 +1,4 @@
-//! The queues of consumers that let the broker assign them (5.x): QUERY_ASSIGNMENT (400) and
+//! Broker-side assignment of queues to consumers (5.x): QUERY_ASSIGNMENT (400) and
 //! SET_MESSAGE_REQUEST_MODE (401).
 
 use std::collections::BTreeSet;
@@ -88,8 +88,8 @@ fn balanced_queues(
     ))
 }
 
-/// Returns whether a group pops or pulls a topic. The retry topics of pull consumers are always
-/// pulled.
+/// Returns the mode, pop or pull, in which a group consumes a topic. The retry topics of pull
+/// consumers always use the pull mode.
 pub(crate) fn request_mode(
     broker: &BrokerState,
     topic: &str,

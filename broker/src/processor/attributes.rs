@@ -1,5 +1,5 @@
-//! Attributes of topics and consumer groups, and their changes in the form that 5.x tools send:
-//! `+key=value` sets, `-key` removes.
+//! Attributes of topics and consumer groups, and changes to these attributes. A change has the form
+//! that 5.x tools send: `+key=value` sets an attribute, and `-key` removes it.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -84,7 +84,8 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
         validate_value: |value| one_of(value, &["COMPACTION", "DELETE"]),
     },
     AttributeSpec::changeable("message.type", |value| match value {
-        // These types exist since 5.4. The error text is still that of 5.3, which omits them.
+        // These two message types exist since RocketMQ 5.4. The error text below is still the text
+        // of 5.3, so it does not list them.
         "PRIORITY" | lite::MESSAGE_TYPE => Ok(()),
         _ => one_of(
             value,
@@ -102,8 +103,9 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
     }),
-    // Our own attributes. Brokers set `ORDER_QUEUES` and `ORDER_WRITER`, but tools that copy a
-    // topic send them too.
+    // Upstream does not have the following attributes. Only brokers set `ORDER_QUEUES` and
+    // `ORDER_WRITER`. Requests may still contain these two, because a tool that copies a topic
+    // sends all of its attributes.
     AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),
@@ -116,7 +118,8 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable(ORDER_WRITER, |_| Ok(())),
 ];
 
-/// Our own attributes, one for each [`QuotaKind`].
+/// Describes the quota attributes, of which there is one for each [`QuotaKind`]. Upstream does not
+/// have these attributes.
 const QUOTA_ATTRIBUTE: AttributeSpec = AttributeSpec::changeable(ATTRIBUTE_PREFIX, |value| {
     match value.parse::<NonZeroU64>() {
         Ok(_) => Ok(()),
@@ -173,8 +176,8 @@ fn in_range(value: &str, min: i64, max: i64) -> Result<(), AttributeChangeError>
     }
 }
 
-/// Converts a map of changes, as request bodies have it, to the comma-separated form that [`alter`]
-/// takes.
+/// Converts the attribute changes in a request body from a map to the comma-separated form that
+/// [`alter`] takes.
 pub(super) fn changes(map: &Attributes) -> String {
     let change = |(key, value): (&String, &String)| {
         if key.starts_with('-') {

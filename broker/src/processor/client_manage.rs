@@ -20,8 +20,8 @@ use crate::pull::subscription;
 
 /// HEART_BEAT (34).
 ///
-/// It runs on the connection's own task, like [`connection_closed`], so a client is never
-/// registered after its connection has closed.
+/// This handler and [`connection_closed`] both run on the connection's own task. A client is
+/// therefore never registered after its connection has closed.
 ///
 /// The response omits the ext fields of 5.x's heartbeat V2, so that clients keep sending V1.
 pub(crate) fn heartbeat(
@@ -109,7 +109,8 @@ pub(crate) fn register(
     outcome
 }
 
-/// The error for when the client tables are full, or a client has used up its share of them.
+/// Returns the error for a registration that does not fit. Either the client tables are full, or
+/// the client has used up its share of them.
 pub(crate) fn no_room() -> RequestError {
     let remark = "[OVERLOAD]no room for the groups and subscriptions of this client";
     RequestError::new(response_code::SYSTEM_BUSY, remark)
@@ -269,8 +270,8 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
         broker.clients.connections.close(connection_id);
     }
 
-    // In a broker group that elects its master, only the master sees lock renewals, so the other
-    // members must not expire locks.
+    // In a broker group that elects its master, only the master sees lock renewals. The other
+    // members must not expire locks, because they cannot tell which locks are still in use.
     if broker.node.is_master() || !broker.node.elects_master() {
         broker.clients.locks.remove_expired(now);
     }
@@ -285,8 +286,9 @@ fn should_notify_members(broker: &BrokerState, group: &str) -> bool {
         .is_none_or(|config| config.notify_consumer_ids_changed_enable)
 }
 
-/// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member, including the new one. Members of a
-/// broadcasting group are not notified, because they do not share queues (as in 5.x).
+/// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member of a consumer group, including a member
+/// that has just joined. As in 5.x, the members of a broadcasting group are not notified, because
+/// they do not divide the queues among themselves.
 pub(crate) fn notify_members(broker: &BrokerState, group: &str) {
     if !broker.node.config().notify_consumer_ids_changed_enable {
         return;
@@ -357,7 +359,8 @@ mod tests {
         let running = broker.await.unwrap();
         let broker = &running.state;
         let address = broker.node.listen_address().to_string();
-        // Two clients, because the broker closes the connection of an expired client.
+        // Use a second client for the lock requests, because the broker closes the first client's
+        // connection when that client expires.
         let client = RemotingClient::default();
         let other = RemotingClient::default();
         let ask = async |client: &RemotingClient, code: i32, body: String| {

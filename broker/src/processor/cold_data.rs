@@ -75,7 +75,8 @@ pub(crate) fn get_info(
     )
 }
 
-/// SET_COMMITLOG_READ_MODE (2004): whether the system reads ahead in log files.
+/// SET_COMMITLOG_READ_MODE (2004): sets whether the operating system reads ahead in commit log
+/// files.
 pub(crate) fn set_read_mode(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

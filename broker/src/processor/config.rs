@@ -14,7 +14,8 @@ use protocol::{RemotingCommand, json, response_code};
 use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::Principal;
 
-/// Keys that no request may change, in addition to those of `configBlackList`.
+/// The config keys that no request may change. The setting `configBlackList` can add more such
+/// keys.
 const CONFIG_BLACK_LIST: &[&str] = &[
     "configBlackList",
     "brokerConfigPath",
@@ -30,9 +31,9 @@ const COMPATIBILITY_KEYS: &[(&str, &str)] = &[("filterServerNums", "0")];
 
 /// GET_BROKER_CONFIG (26).
 ///
-/// Besides upstream's `version`, the response carries `configHash`, the hash of the file that the
-/// process started with. Comparing it with the hash of the current file shows whether the file has
-/// changed since.
+/// Besides upstream's field `version`, the response has the field `configHash`. This is the hash of
+/// the config file as it was when the process started. A caller can compare it with the hash of the
+/// current file to see whether the file has changed.
 pub(crate) fn get_broker_config(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,
@@ -61,8 +62,8 @@ pub(crate) fn get_broker_config(
 /// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Writes the configuration
 /// file, so it may block.
 ///
-/// Dynamic keys take effect at once. The other keys are only written to the file and take effect
-/// after a restart, and only a super user may change them.
+/// Changes of dynamic keys take effect at once. Changes of the other keys are only written to the
+/// file, and take effect after a restart. Only a super user may change a key that needs a restart.
 ///
 /// A successful response can have a remark, for example that a key needs a restart or that the file
 /// could not be written.
@@ -78,7 +79,8 @@ pub(crate) fn update_broker_config(
     }
     check_black_list(broker, &properties)?;
 
-    // Try the changes on a copy of the configuration, so that an invalid one changes nothing.
+    // Try the changes on a copy of the configuration, so that an invalid change leaves the real
+    // configuration untouched.
     let mut trial_config = (*broker.node.config()).clone();
     let changes = ConfigChanges::classify(broker, &properties, &mut trial_config)?;
     changes.authorize(principal, request.code)?;
@@ -117,7 +119,8 @@ struct ConfigChanges<'a> {
     dynamic: Vec<(&'a str, &'a str)>,
     /// The changes that take effect after a restart.
     at_start: Vec<(&'a str, &'a str)>,
-    /// The last of the dynamic keys that only a super user may change.
+    /// A dynamic key in the request that only a super user may change. If the request has several
+    /// such keys, this is the last one.
     privileged_key: Option<&'a str>,
     /// Remarks about the keys that are ignored.
     remarks: Vec<String>,
@@ -170,8 +173,8 @@ impl<'a> ConfigChanges<'a> {
         Ok(changes)
     }
 
-    /// Requires a super user if a key is privileged or needs a restart. Such keys include access
-    /// control, paths and the addresses of servers.
+    /// Checks that `principal` is a super user if the request changes a privileged key or a key
+    /// that needs a restart. Examples are the keys for access control, paths and server addresses.
     fn authorize(&self, principal: &Principal, request_code: i32) -> Result<(), RequestError> {
         let restart_key = self.at_start.first().map(|(key, _)| *key);
         if let Some(key) = restart_key.or(self.privileged_key) {
@@ -184,8 +187,8 @@ impl<'a> ConfigChanges<'a> {
         Ok(())
     }
 
-    /// Checks the ranges and combinations of the values in `trial_config`. An error in a key that
-    /// the request does not change is ignored.
+    /// Checks that the values in `trial_config` are in range and consistent with each other. Errors
+    /// in keys that the request does not change are ignored.
     fn validate(&self, trial_config: BrokerConfig) -> Result<(), RequestError> {
         let mut changes = self.at_start.iter().chain(&self.dynamic);
         if let Err(config::broker::ConfigError::Refused { key, value, reason }) =
@@ -266,9 +269,11 @@ impl<'a> ConfigChanges<'a> {
 fn needs_restart(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
     let startup_config = &broker.node.settings.raw_config;
     match key {
-        // The store's buffers were sized for the value at startup.
+        // The store's buffers were sized for the value at startup, so a larger value needs a
+        // restart.
         "maxMessageSize" => config.max_message_size > startup_config.max_message_size,
-        // The members of a group that elects its master identify each other by their addresses.
+        // In a group that elects its master, the members identify each other by address. So a
+        // member cannot change its address while it runs.
         "brokerIP1" | "brokerIP2" | "listenPort" => {
             ReplicationMode::of(startup_config).elects_master()
         }

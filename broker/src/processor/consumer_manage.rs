@@ -1,4 +1,4 @@
-//! Requests of consumers other than pulls: group members (38), offsets (14, 15, 29–32), queue locks
+//! Consumer requests other than pulls: group members (38), offsets (14, 15, 29–32) and queue locks
 //! (41, 42).
 
 use std::sync::Arc;
@@ -29,21 +29,21 @@ use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
 
-/// How long a master that may have been replaced keeps renewing locks. A consumer trusts a renewed
-/// lock for 30 s, and the next master keeps the lock for 60 s. So the consumer stops before the
-/// next master can grant the lock to another one.
+/// How long a master that may have been replaced keeps renewing queue locks. A consumer trusts a
+/// renewed lock for 30 s, and the next master keeps the lock for 60 s. So the consumer stops
+/// consuming before the next master can grant the lock to another consumer.
 const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
-/// The timeout for asking another broker group whether a consumer group reads a topic. Consumers
-/// wait for 3 s or more.
+/// The timeout for asking another broker group whether a consumer group reads a topic. It is
+/// shorter than the request timeout of the waiting consumer, which is at least 3 s.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The ext field with which another broker group asks, in a QUERY_TOPICS_BY_CONSUMER, whether a
-/// consumer group is new to a topic. Its value is that topic.
+/// An ext field of QUERY_TOPICS_BY_CONSUMER. A broker sets it to ask another broker group whether a
+/// consumer group is new to a topic. The field's value is that topic.
 const DECIDING_TOPIC_FIELD: &str = "decidingTopic";
-/// The ext field in the response to a [`DECIDING_TOPIC_FIELD`] question that says how many
-/// milliseconds ago a new consumer group began to read the topic.
+/// An ext field of the response to a [`DECIDING_TOPIC_FIELD`] question. It says how many
+/// milliseconds ago the new consumer group began to read the topic.
 const READER_AGE_FIELD: &str = "readerAgeMs";
-/// The placeholder that is reported as a group's only member during a forced rebalance, because
-/// clients ignore an empty list.
+/// The placeholder that is reported as a group's only member during a forced rebalance. An empty
+/// member list would have no effect, because clients ignore it.
 const NO_MEMBER: &str = "forced-rebalance";
 
 /// GET_CONSUMER_LIST_BY_GROUP (38).
@@ -81,8 +81,8 @@ pub(crate) fn get_consumer_list_by_group(
 pub(super) fn ensure_offsets_known(broker: &BrokerState) -> Result<(), RequestError> {
     let is_undecided = broker.node.role.role() == ReplicaRole::Undecided;
 
-    // A master with a fixed role accepts slaves as soon as it has queried them, so it has their
-    // offsets by then, even if its role is still undecided.
+    // A master with a fixed role begins to accept slaves as soon as it has fetched their offsets.
+    // So if it accepts slaves, it knows the offsets, even if its role is still undecided.
     if is_undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
         return Err(broker.not_master().into());
     }
@@ -91,13 +91,14 @@ pub(super) fn ensure_offsets_known(broker: &BrokerState) -> Result<(), RequestEr
 
 /// QUERY_CONSUMER_OFFSET (14).
 ///
-/// Without a stored offset, the response is 0 for a young queue, whose first message is still in
-/// memory, so that the queue is read from the start. For other queues it is QUERY_NOT_FOUND (22),
-/// and the client decides where to start.
+/// If the group has no stored offset, the response depends on the queue. If the queue's first
+/// message is still in memory, the response is 0, so the client reads the queue from the start.
+/// Otherwise the response is QUERY_NOT_FOUND (22), and the client decides where to start.
 ///
 /// For an empty queue, upstream answers 22 too. A client that wants to start at the end then asks
-/// for the maximum offset with a second request, and it misses messages that arrive between the two
-/// requests. An empty queue has only one possible offset, so this broker answers it directly.
+/// for the maximum offset with a second request, and misses messages that arrive between the two
+/// requests. An empty queue has only one possible offset, so this broker returns that offset
+/// directly.
 ///
 /// With `honorConsumeFromWhere`, the client decides where to start only if the queue already had
 /// messages when the group began to read the topic.
@@ -124,7 +125,7 @@ enum ReaderStatus {
     Unknown,
     /// The group has offsets for the topic, so a queue without an offset was added later.
     Established,
-    /// The group began to read the topic recently, at this point.
+    /// The group began to read the topic recently. The value says when.
     New(ReaderStart),
 }
 
@@ -214,7 +215,7 @@ async fn reader_status(
 /// What another broker group knows about a consumer group on a topic.
 struct PeerAnswer {
     reads_topic: bool,
-    /// When the consumer group began to read the topic, if it is new there.
+    /// When the consumer group began to read the topic, if the other broker group considers it new.
     began_at_ms: Option<i64>,
 }
 
@@ -247,9 +248,9 @@ async fn ask_peer(
     })
 }
 
-/// Completes the response to a QUERY_TOPICS_BY_CONSUMER in which another broker group asks whether
-/// a consumer group is new. If the group is new here, this adds [`READER_AGE_FIELD`]. Any other
-/// response is returned unchanged.
+/// Completes the response to a QUERY_TOPICS_BY_CONSUMER request. If another broker group has asked
+/// whether a consumer group is new, and it is new on this broker, [`READER_AGE_FIELD`] is added. In
+/// all other cases the response is returned unchanged.
 pub(super) fn answer_peer_question(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -579,10 +580,11 @@ pub(crate) fn get_earliest_msg_storetime(
         .with_ext("timestamp", timestamp.to_string()))
 }
 
-/// Whether this broker has been the master since it read `term` and the acknowledgement `epoch`.
+/// Whether this broker has been the master without interruption since the caller read `term` and
+/// `epoch`. `epoch` is the epoch of the pending send acknowledgements.
 ///
-/// In controller mode, a partitioned master keeps its role. So there it must also have been
-/// confirmed as master within the last [`MAX_UNCONFIRMED_RENEWALS`].
+/// In controller mode, a master keeps its role during a network partition. In that mode, the broker
+/// must therefore also have been confirmed as master within the last [`MAX_UNCONFIRMED_RENEWALS`].
 fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
     let since = broker
         .node

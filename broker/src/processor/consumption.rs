@@ -204,7 +204,8 @@ fn add_consume_stats(
     Ok(())
 }
 
-/// Returns the first offset of a queue that was never popped, or `None` if the queue has no leases.
+/// Returns the offset of the first message in a queue that has not been popped yet. Returns `None`
+/// if the queue has no leases.
 fn next_pop_offset(leases: &GroupTopicPopLeases, queue_id: i32) -> Option<i64> {
     let queue = PopQueueId {
         topic_kind: PopSourceTopicKind::Topic,
@@ -224,8 +225,9 @@ pub(crate) fn query_topic_consume_by_who(
     ok_json(&GroupList { group_list })
 }
 
-/// QUERY_CORRECTION_OFFSET (308): for each queue, the smallest offset of all groups except
-/// `filterGroups`, or 2⁶³ − 1 if `compareGroup` lags behind that offset.
+/// QUERY_CORRECTION_OFFSET (308): returns an offset for each queue. It is the smallest consumer
+/// offset among all groups except `filterGroups`. If `compareGroup` lags behind that offset, the
+/// result for the queue is 2⁶³ − 1 instead.
 ///
 /// Upstream modifies its offset table while it responds
 /// (`ConsumerOffsetManager.queryMinOffsetInAllGroup`). This broker only reads.
@@ -390,8 +392,9 @@ pub(crate) fn clone_group_offset(
     broker.change_state(|| clone_offsets(broker, request))
 }
 
-/// Copies the offsets of `srcGroup` to `destGroup`, for the request's topic or else for all topics.
-/// Unless the request has `offline`, topics that the source group does not read are skipped.
+/// Copies the offsets of `srcGroup` to `destGroup`. If the request names a topic, only that topic's
+/// offsets are copied. Topics that `srcGroup` does not read are skipped, unless the request sets
+/// `offline`.
 fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHandlerResult {
     let source = request.text("srcGroup")?;
     let destination = request.text("destGroup")?;

@@ -30,8 +30,9 @@ impl DeferredResponseContext {
         }
     }
 
-    /// Builds a successful response that is held until the log meets `target`. It reuses the
-    /// acknowledgement of a send, with 0 in the fields that describe a stored message.
+    /// Builds a successful response that is held back until the log meets `target`. The response is
+    /// represented as a pending send acknowledgement, with 0 in the fields that describe a stored
+    /// message.
     pub(super) fn pending(
         &self,
         payload: SendAckPayload,
@@ -62,7 +63,8 @@ impl DeferredResponseContext {
     }
 }
 
-/// Starts a write of the log, and sends `pending` once the log has reached its position.
+/// Starts a write of the log, and sends the response `pending` once the log has reached the
+/// position that the response waits for.
 pub(super) fn respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,

@@ -29,8 +29,8 @@ use crate::forward::{
 use crate::pull::subscription;
 use crate::request_error::busy;
 
-/// How long a client has to respond to a request from the master. The master waits for the same
-/// time.
+/// How long a client has to respond to a request that is relayed from the master. The master uses
+/// the same timeout.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ForwardedRequestOrigin for Arc<Connection> {
@@ -42,7 +42,8 @@ impl ForwardedRequestOrigin for Arc<Connection> {
         let client = Arc::clone(self);
         Box::new(move |master, request| {
             if client.is_congested() {
-                // Rejecting is safe: the master checks a transaction again later.
+                // Rejecting the master's request is safe, because the master repeats a transaction
+                // check later.
                 master.send(&RemotingCommand::from(busy()).reply_to(&request));
             } else if request.is_oneway() {
                 client.oneway(request);
@@ -166,9 +167,9 @@ pub(super) fn intercept(
 
 /// Reserves memory for a request that is forwarded or throttled.
 ///
-/// Such a request may wait for a long time, so it takes only spare memory. That may never be enough
-/// for a large send, which therefore takes any free memory if its connection has no request in
-/// flight.
+/// Such a request may wait for a long time, so it normally takes only spare memory. The spare
+/// memory may never be enough for a large send. A large send may therefore take any free memory,
+/// provided that its connection has no request in flight.
 pub(super) fn reserve(
     broker: &BrokerState,
     connection: &Connection,
@@ -298,7 +299,7 @@ fn forward(
 }
 
 /// Returns an empty response to a pull or a pop, which makes the consumer poll again immediately.
-/// After an error response it would wait for 3 s.
+/// After an error response, the consumer would wait for 3 s.
 fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
     match request.code {
         code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => {

@@ -146,8 +146,8 @@ pub(crate) fn get_all_subscription_group(
         .json_body(&wrapper))
 }
 
-/// The creation of a group by GET_SUBSCRIPTIONGROUP_CONFIG. It needs a consumer's permission,
-/// because a consumer's first heartbeat would create the group too.
+/// The access check for a GET_SUBSCRIPTIONGROUP_CONFIG request that creates the group. It needs the
+/// same permission as a consumer, because a consumer's first heartbeat would create the group too.
 struct GroupCreation<'a>(&'a str);
 
 impl AccessControlledRequest for GroupCreation<'_> {
@@ -267,8 +267,8 @@ fn delete_group(
 ) -> Result<(), RequestError> {
     if deletes_offsets {
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
-        // Delete the group's pop retry topics too. Once the offsets are gone, a new group of this
-        // name would get all old retries again.
+        // Delete the group's pop retry topics too. If they stayed without the offsets, a new group
+        // of this name would get all old retries again.
         let topics = broker.metadata.offsets.topics_of_group(name);
         delete_topics(
             broker,

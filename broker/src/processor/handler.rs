@@ -135,8 +135,8 @@ pub(crate) fn page(
     Ok(Some(start..end))
 }
 
-/// Success with a JSON body that has maps keyed by queues, in the form that the client's language
-/// can read.
+/// A success response with a JSON body that contains maps keyed by message queues. The maps are
+/// written in the form that clients in the requester's programming language can read.
 pub(crate) fn ok_keyed<T: serde::Serialize>(
     request: &RemotingCommand,
     body: &T,

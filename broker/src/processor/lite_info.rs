@@ -20,8 +20,8 @@ use crate::pop::pop_request::topic_of;
 const DEFAULT_SUBSCRIPTIONS: i32 = 1_000;
 /// The maximum number of subscriptions in a response to GET_LITE_CLIENT_INFO.
 const MAX_SUBSCRIPTIONS: i32 = 10_000;
-/// The maximum number of rows in a ranking of GET_LITE_GROUP_INFO. Each row may read a message from
-/// disk.
+/// The maximum number of rows in a top-k list of GET_LITE_GROUP_INFO. Computing a row may require
+/// reading a message from disk.
 const MAX_TOP_K: i32 = 1_000;
 
 /// GET_BROKER_LITE_INFO (200074).
@@ -192,7 +192,8 @@ pub(crate) fn get_lite_group_info(
     ok_json(&body?)
 }
 
-/// Returns a group's total lag in all lite topics, and the `top_k` that lag the most.
+/// Returns a group's total lag across all its lite topics, and the `top_k` lite topics with the
+/// highest lag.
 fn lag_in_all(
     broker: &BrokerState,
     group: &str,

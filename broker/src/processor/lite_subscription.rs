@@ -31,8 +31,9 @@ pub(super) fn change_lite_subscriptions(
         return Err(RequestError::new(response_code::ILLEGAL_OPERATION, remark));
     }
 
-    // The connection is recorded in order to notify the client of lost subscriptions. A broker that
-    // forwards a change notifies its own clients, so record 0, which stands for no connection.
+    // The connection id is recorded so that the client can be notified when it loses a
+    // subscription. If another broker has forwarded the change, that broker notifies the client. In
+    // that case record 0, which means "no connection".
     let is_forwarded = request.ext(FORWARDED).is_some() && principal.may_be_forwarded();
     let connection = if is_forwarded { 0 } else { connection };
     for change in &changes {

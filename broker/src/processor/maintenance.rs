@@ -35,8 +35,8 @@ pub(crate) fn clean_expired_consume_queue(
 /// CLEAN_UNUSED_TOPIC (316): deletes the queues of topics that are not configured any more. Removes
 /// files, so it may block.
 ///
-/// A slave does nothing: its log can contain messages of a new topic before it has copied the
-/// topic's settings.
+/// A slave does nothing, because it may replicate the messages of a new topic before it has copied
+/// the topic's settings. Such a topic would wrongly look unused.
 pub(crate) fn clean_unused_topic(
     broker: &Arc<BrokerState>,
     _request: &RemotingCommand,

@@ -1,5 +1,5 @@
-//! Dispatches each request to the function that serves it. Sends and pulls are matched here, all
-//! others through the table in `routes.rs`.
+//! Dispatches each request to the function that serves it. Sends and pulls are matched in this
+//! module. All other requests are looked up in the table in `routes.rs`.
 
 mod access;
 mod accounts;
@@ -90,14 +90,15 @@ impl RequestError {
     }
 }
 
-/// Appends a refusal to the connection's output, unless the client must not get it.
+/// Appends a refusal to the connection's output, unless the request's `RefusalPolicy` suppresses
+/// it.
 fn refuse_inline(refusal: RemotingCommand, request: &RemotingRequestView<'_>, out: &mut BytesMut) {
     if RefusalPolicy::of(request).sends(&refusal) {
         respond_inline(&refusal.reply_to(request), out);
     }
 }
 
-/// State of one connection's task that is reused between requests, to avoid allocations.
+/// The state of one connection's task. It is reused between requests, to avoid allocations.
 #[derive(Default)]
 pub struct RemotingConnectionState {
     config: Option<Arc<BrokerConfig>>,
@@ -106,7 +107,7 @@ pub struct RemotingConnectionState {
     pending_acks: Vec<PendingSendAck>,
     /// Whether `acks_awaiting_topic_route` or `lease_changes` has entries.
     has_deferred_responses: bool,
-    /// Responses that must also wait until the name servers know the topic.
+    /// The send responses that must also wait until the name servers know the message's topic.
     acks_awaiting_topic_route: Vec<(PendingSendAck, Arc<Topic>)>,
     lease_changes: pop::PendingPopLeaseChanges,
     /// Whether messages were appended that must still be written with
@@ -114,7 +115,8 @@ pub struct RemotingConnectionState {
     needs_commit_log_write: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
-    /// The response to a failed sign-in, while its request is deferred.
+    /// The refusal for a failed sign-in. It is held here while the response to that request is
+    /// delayed.
     delayed_refusal: Option<Box<RequestError>>,
     /// Set after the first request if `enableNamespaceV2` is off, so that later sends and pulls are
     /// not searched for a namespace.
@@ -124,14 +126,14 @@ pub struct RemotingConnectionState {
     forwarder: ClientForwarder,
 }
 
-/// One listening port of the broker.
+/// Dispatches the requests that arrive on one listening port of the broker.
 pub struct RequestDispatcher {
     /// The broker that this port serves.
     pub(crate) broker_context: Arc<BrokerContext>,
     /// Decides who may send which request, if access control is on.
     pub(crate) authorizer: Option<Authorizer>,
-    /// Whether this is the port whose number is two below the main one. It serves everything except
-    /// pulls.
+    /// Whether this is the VIP channel, whose port number is two below the main port. The VIP
+    /// channel serves all requests except pulls.
     pub(crate) is_vip_channel: bool,
 }
 
@@ -195,12 +197,13 @@ impl RequestDispatcher {
             }
         }
 
-        // The request may be a send, so use the format of a send's refusal. Other clients ignore
-        // its additional fields.
+        // The request may be a send, so write the refusal in the format for sends. For any other
+        // request, clients ignore the additional fields.
         error.write_send(&self.broker_context.state, request, out);
     }
 
-    /// Decodes a request of the table of routes, and authorizes it unless its handler does.
+    /// Decodes a request that is listed in the table of routes. Also authorizes the request, unless
+    /// its handler does that.
     fn decode(
         &self,
         principal: &Principal,
@@ -351,7 +354,8 @@ impl RequestDispatcher {
         namespace::warn_if_ignored(context, connection, request);
         dispatch(context, connection, principal, request, command, out);
 
-        // If this client's requests are forwarded, the master must also learn of its registration.
+        // If this client's requests are forwarded to the master, the master must also learn when
+        // the client registers or unregisters.
         match request.header.code {
             code::HEART_BEAT => local.forwarder.renew(broker, connection),
             code::UNREGISTER_CLIENT => {
@@ -586,7 +590,7 @@ fn respond_after_metadata(
 }
 
 /// Serves a request on a thread that may block. Responds with a "busy" error if there is no memory
-/// for the request, or if the thread pool does not accept it.
+/// for the request, or if the thread pool rejects the request.
 fn serve_blocking(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -620,9 +624,9 @@ fn serve_blocking(
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if
 /// there is no room.
 ///
-/// Such a request may wait for a long time, so it takes only the spare half of the request pool,
-/// and then of the overflow pool. Requests of administrators and other brokers may use all of the
-/// overflow pool.
+/// Such a request may wait for a long time, so it may use only the spare half of the request pool.
+/// If that is full, it may use the spare half of the overflow pool. Requests of administrators and
+/// other brokers may use all of the overflow pool.
 fn reserve_memory(
     memory: &MemoryBudget,
     route: &RequestDispatchEntry,
@@ -649,7 +653,8 @@ fn within_budget(
 ) -> RequestHandlerResult {
     let response = response?;
     let bytes = response.body.len();
-    // The reservation is only a probe. The connection accounts for the response when it sends it.
+    // The reservation only tests whether there is room, and is released at once. The connection
+    // reserves the memory for the response when it sends the response.
     let has_room = || memory.responses.try_reserve(bytes).is_some();
     if bytes <= LARGE_BYTES || route.may_use_reserve() || has_room() {
         Ok(response)

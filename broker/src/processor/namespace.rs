@@ -107,8 +107,9 @@ pub(super) fn qualify<'a>(
     })))
 }
 
-/// Returns the qualified name of the retry topic in a request that names no group. Without the
-/// group, a name such as `%RETRY%a_b` is ambiguous, so it is resolved against the existing topics.
+/// Returns the qualified name of the retry topic that a request accesses, if the request has no
+/// group field. Without the group, a name such as `%RETRY%a_b` is ambiguous, so the name is
+/// resolved against the existing topics.
 fn existing_retry_topic(
     context: &BrokerContext,
     namespace: &Namespace,

@@ -2,8 +2,8 @@
 //! (200151), CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052), NOTIFICATION (200054),
 //! POLLING_INFO (200055), POP_LITE_MESSAGE (200070).
 //!
-//! The rules are in [`mod@pop`] and [`leases`]. Acknowledgements of one socket read are stored in one
-//! record.
+//! The rules are in [`mod@pop`] and [`leases`]. All acknowledgements that arrive in one socket read
+//! are stored in a single record.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -53,13 +53,14 @@ use crate::pop::{
 const FROM_LAST: i32 = 1;
 /// The longest long-poll time of a pop. Clients ask for 15 to 20 s.
 const MAX_POLL: Duration = Duration::from_secs(120);
-/// A pop is rejected if it arrives more than this many milliseconds after its consumer's poll time
-/// has expired.
+/// The grace period, in milliseconds, for a pop that arrives after its poll time has already
+/// expired. A pop that is later than this is rejected.
 const TOO_LATE_MS: i64 = 500;
 /// The maximum number of bits that are read from a batch acknowledgement's bit set. Each bit stands
 /// for one offset, counted from the first message.
 const MAX_BITS: usize = 1 << 16;
-/// The memory limit for the messages that one BATCH_ACK_MESSAGE names: enough for about 100,000.
+/// The memory limit for the message ids in one BATCH_ACK_MESSAGE. It is enough for about 100,000
+/// messages.
 const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
 /// Serves POP_MESSAGE and POP_LITE_MESSAGE.
@@ -192,8 +193,8 @@ async fn wait_and_respond(
     );
 }
 
-/// Decodes the header of a pop. POP_LITE_MESSAGE is converted to an ordered pop, and its client id
-/// is returned too.
+/// Decodes the header of a pop. A POP_LITE_MESSAGE request is converted to an ordered pop, and the
+/// request's client id is returned too.
 fn read_header(
     request: &RemotingRequestView<'_>,
 ) -> Result<(PopMessageRequestHeader, Option<String>), RequestError> {
@@ -396,8 +397,8 @@ fn pop_response_header(
 ///
 /// There is one entry for the queue and one for each message
 /// (`<topic kind> qo<queue id>%<offset> <count>`). A consumer looks for the message's entry first,
-/// and then for the queue's. Early 5.0 clients apply the queue's entry to all messages, so it has
-/// the smallest count (upstream `ConsumerOrderInfoManager.update`).
+/// and then for the queue's entry. Early 5.0 clients apply the queue's entry to all messages, so
+/// that entry holds the smallest count of the batch (upstream `ConsumerOrderInfoManager.update`).
 fn push_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
     let min_count = batch.reconsume_times.iter().min().copied().unwrap_or(0);
     push_entry(counts, batch.queue, format_args!("{min_count}"));
@@ -472,7 +473,8 @@ fn rewrite_retry_records(
     body
 }
 
-/// The authorized group and topic whose leases a request changes, and the lite topic if the leases
+/// The owner of the leases that a request changes. The first field is the consumer group and the
+/// topic, for which the request was authorized. The second field is the lite topic, if the leases
 /// belong to one.
 type LeaseOwner = (
     Authorized<ConsumeAuthorizationRequest<'static>>,
@@ -481,14 +483,15 @@ type LeaseOwner = (
 
 /// A request that changes leases.
 enum LeaseRequest {
-    /// Acknowledges messages, which are grouped by their owner.
+    /// Acknowledges messages. They are grouped by the owner of their leases.
     Acknowledge(Vec<(LeaseOwner, Vec<PoppedMessageId>)>),
     /// Changes a message's invisible time. The last field is the revive queue id of its receipt
     /// handle.
     Extend(LeaseOwner, PoppedMessageId, InvisibleTimeChange, i32),
 }
 
-/// Changes of leases that are not stored yet, and the responses that wait until they are.
+/// Lease changes that are not stored yet, together with the responses that must wait until the
+/// changes are stored.
 #[derive(Default)]
 pub(super) struct PendingPopLeaseChanges {
     writer: PopLeaseRecordEncoder,
@@ -570,8 +573,8 @@ fn lease_refusal(code: i32, error: RequestError) -> RemotingCommand {
     }
 }
 
-/// Stores the lease changes of one socket read in a single record. Their responses are added to
-/// `pending_acks`, or written to `out` as errors if that fails.
+/// Stores the lease changes from one socket read in a single record. On success, the responses are
+/// added to `pending_acks`. If storing fails, error responses are written to `out`.
 pub(super) fn finish(
     broker: &Arc<BrokerState>,
     changes: &mut PendingPopLeaseChanges,
@@ -595,11 +598,12 @@ pub(super) fn finish(
     }
 }
 
-/// Decodes and authorizes a request that changes leases, before it is forwarded, because an Apache
-/// master would serve it with the permissions of this broker.
+/// Decodes and authorizes a request that changes leases, before the request is forwarded to the
+/// master. The check must happen here, because an Apache master would serve the request with this
+/// broker's permissions.
 ///
-/// The error that this broker is not the master is expected here, and means that the request was
-/// authorized.
+/// Validation may fail because this broker is not the master. That error is expected here, and
+/// means that the authorization has passed.
 pub(super) fn authorize_lease_change(
     broker: &BrokerState,
     principal: &Principal,
@@ -761,8 +765,8 @@ impl SingleLeaseFields {
     }
 }
 
-/// Checks that the queue exists, and that `offset` lies in it, at least `min_distance_to_end`
-/// before its end.
+/// Checks that the queue exists and that `offset` lies within it. The offset must be at least
+/// `min_distance_to_end` before the end of the queue.
 fn check_queue_offset(
     broker: &BrokerState,
     stored_topic: &str,
@@ -862,8 +866,8 @@ fn read_batch_acks(
 }
 
 impl LeaseRequest {
-    /// The heap memory of the request, except for its names, whose size the frame length already
-    /// covers.
+    /// Returns the heap memory that the request uses. Names are not counted, because the frame
+    /// length already accounts for them.
     fn heap_bytes(&self) -> usize {
         let Self::Acknowledge(acks) = self else {
             return 0;

@@ -121,8 +121,9 @@ fn query_response(result: &QueryMessageResult) -> RemotingCommand {
 /// Returns the log position below which the next page of results is searched.
 ///
 /// `last_key` is empty for the first page. Otherwise it ends with `@<unique key>@<position>` of the
-/// last message that the client has. Tools send it to all brokers, but the position is valid in
-/// only one log. The other brokers have no next page and return 0.
+/// last message that the client has. Tools send the same `last_key` to all brokers, but its
+/// position is valid in only one broker's log. On the other brokers there is no next page, and this
+/// function returns 0.
 fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
     if last_key.is_empty() {
         return Ok(u64::MAX);

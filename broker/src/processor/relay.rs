@@ -2,8 +2,9 @@
 //! CONSUME_MESSAGE_DIRECTLY (309). INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) asks each member of a
 //! group with request 221.
 //!
-//! A relayed request is built from the fields that the consumer needs; nothing else of the caller's
-//! request reaches it. The consumer's response is returned with the opaque of the original request.
+//! A relayed request contains only the fields that the consumer needs; the rest of the caller's
+//! request is not forwarded. The consumer's response is returned with the `opaque` (the request id)
+//! of the original request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
 use super::reset_offset::VERSION_WITH_RESET;
 use crate::authorization::{Authorizer, Principal};
 
-/// First client version that can answer these requests (V3_1_8_SNAPSHOT).
+/// The first client version that can answer relayed requests (V3_1_8_SNAPSHOT).
 const VERSION_WITH_RELAYS: i32 = 62;
 /// The timeout for a request that is relayed to a consumer, as in upstream.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,9 +1,9 @@
 //! Request-reply messaging: a consumer's reply (324, 325) is pushed directly to the requesting
 //! producer (326). See upstream `ReplyMessageProcessor`.
 //!
-//! A producer is known only to the masters that have received its heartbeat. In upstream, the other
-//! masters reject the reply, and the consumer has to try them until it finds the right one. Here a
-//! master forwards the reply to the other masters.
+//! A producer is known only to the masters that have received its heartbeat. In upstream, any other
+//! master rejects the reply, and the consumer has to try one master after another. Here, a master
+//! that does not know the producer forwards the reply to the other masters.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,11 +31,12 @@ use crate::send::quotas::SendThrottleMode;
 
 /// The timeout for pushing a reply to the producer, as in upstream.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// A producer that has just started sends its first heartbeat within this time, so a reply waits
-/// this long for an unknown producer. Upstream rejects a reply that arrives before the heartbeat.
+/// How long a reply waits for an unknown producer. A producer that has just started sends its first
+/// heartbeat within this time. Upstream rejects a reply that arrives before that heartbeat.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The start of upstream's remark for a reply that was not pushed. Clients log it.
+/// The start of upstream's remark for a reply that could not be pushed to the producer. Clients log
+/// this remark.
 const PUSH_FAILED: &str = "push reply message";
 /// The end of upstream's remark if the producer is unknown.
 const NOT_FOUND: &str = " not found.";

@@ -1,9 +1,11 @@
 //! INVOKE_BROKER_TO_RESET_OFFSET (222).
 //!
-//! The broker resets the offsets itself, as 5.x does: it keeps the new offset of each queue and
-//! returns it to the next pull of that queue, whether or not a consumer is online. With
-//! `useServerSideResetOffset=false` the clients do it, as in 4.9: every member receives the new
-//! offsets with request 220, drops its queues and continues from there.
+//! As in RocketMQ 5.x, the broker resets the offsets itself. It keeps the new offset of each queue
+//! and returns that offset to the queue's next pull, so no consumer needs to be online.
+//!
+//! With `useServerSideResetOffset=false`, the clients perform the reset, as in 4.9. Every member of
+//! the group receives the new offsets in request 220, drops its queues, and continues from the new
+//! offsets.
 
 use std::sync::Arc;
 
@@ -256,8 +258,8 @@ fn reset_through_clients(
     Ok(new_offsets)
 }
 
-/// Encodes the new offsets for a client. C++ clients expect a list, and all others a map keyed by
-/// queues.
+/// Encodes the new offsets for a client. C++ clients expect a list. All other clients expect a map
+/// whose keys are queues.
 fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
     if language == LanguageCode::Cpp {
         let entry = |(queue, offset): (&MessageQueue, &i64)| MessageQueueForC {

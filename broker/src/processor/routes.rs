@@ -2,7 +2,8 @@
 //! under which conditions. Sends, pulls and pops are not in this table, because
 //! `RequestDispatcher::serve_locally` matches them first.
 //!
-//! A new request needs a row here and a function in the file of its subject.
+//! To support a new request, add a row to this table, and put its handler function in the file for
+//! that subject.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -46,15 +47,17 @@ pub(super) enum RequestCodeHandler {
     ),
     /// On a thread that may block, for functions that read or write files or wait for the log.
     Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
-    /// Like `Blocking`, for functions that authorize what they decode or read.
+    /// Like `Blocking`, for functions that do their own authorization, because the resources are
+    /// known only after decoding the request or reading stored data.
     Authorizing(fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Authorizing`, for requests after which the broker may send its own requests over the
     /// connection. The function gets the connection's id.
     Subscribing(fn(&Arc<BrokerState>, u64, &Principal, &RemotingCommand) -> RequestHandlerResult),
-    /// Like `Blocking`, for functions that need more of the broker than its state, for example the
-    /// Raft group.
+    /// Like `Blocking`, for functions that need the whole `BrokerContext` rather than only the
+    /// `BrokerState`, for example to reach the Raft group.
     Commanding(fn(&Arc<BrokerContext>, &RemotingCommand) -> RequestHandlerResult),
-    /// On a task of its own, for functions that ask a client or another broker first.
+    /// On a task of its own, for functions that must query a client or another broker before they
+    /// respond.
     Relay(fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture),
 }
 
@@ -63,13 +66,15 @@ pub(super) struct RequestDispatchEntry {
     code: i32,
     pub(super) handler: RequestCodeHandler,
     pub(super) master_only: bool,
-    /// The policy by which a member that is not the master forwards the request, in a group that
-    /// elects its master. `None` if the request is always served locally.
+    /// How the request is forwarded to the master if another member receives it. This applies only
+    /// in groups that elect their master. `None` if the request is always served locally.
     pub(super) forward: Option<ForwardPolicy>,
-    /// Whether a successful response promises that a topic or group exists or is deleted. Such a
-    /// response waits until the change is on disk, or committed by a dledger group, and until the
-    /// name servers know it. Upstream does the same: a consumer asks for the route of its retry
-    /// topic right after its heartbeat.
+    /// Whether a successful response promises that a topic or group now exists, or is now deleted.
+    /// Such a response is delayed until the change is durable (on disk, or committed by the dledger
+    /// group), and until the name servers know of the change.
+    ///
+    /// Upstream delays the response too. For example, a consumer asks for the route of its retry
+    /// topic right after the heartbeat that creates the topic.
     pub(super) waits_for_durable_metadata: bool,
     /// Who may send the request, if access control is on.
     permission: RequiredPermission,
@@ -171,9 +176,9 @@ impl RequestDispatchEntry {
         BY_CODE.get(&code).copied()
     }
 
-    /// Rejects a `master_only` request unless this broker is the master. On a slave, the next copy
-    /// of the master's metadata would overwrite the change, so the error names the master's
-    /// address.
+    /// Rejects a `master_only` request unless this broker is the master. A change made on a slave
+    /// would be overwritten when the slave next copies the master's metadata. The error names the
+    /// master's address.
     pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
         let role = broker.node.role.current();
         if !self.master_only {
@@ -456,7 +461,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::inline(code::GET_ORDER_QUEUES, topics::get_order_queues)
         .on_master()
         .needs(RequiredPermission::BROKER),
-    // The response shows only that all earlier requests of the connection have been read.
+    // This request does nothing. Its response only tells the sender that the broker has read all
+    // earlier requests on the connection.
     RequestDispatchEntry::inline(code::FORWARDING_BARRIER, |_, _| {
         Ok(RemotingCommand::response(response_code::SUCCESS))
     })
@@ -661,7 +667,8 @@ pub(super) fn needs(request_code: i32) -> RequiredPermission {
         .map_or(RequiredPermission::ACCOUNT, |route| route.permission)
 }
 
-/// Whether other brokers or administrators send this request, and producers and consumers do not.
+/// Whether this request is sent only by other brokers or administrators, and not by producers or
+/// consumers.
 pub(crate) fn is_server_request(request_code: i32) -> bool {
     // GET_ALL_TOPIC_CONFIG is included because it is the first request of a slave that copies
     // metadata.
@@ -720,9 +727,10 @@ mod tests {
     use crate::authorization::Authorizer;
     use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
-    /// The permissions that the reference documents for accounts of `plain_acl.yml`. `T` means a
-    /// permission on the topic, `G` one on the group, and an empty string just a valid signature.
-    /// All other requests are only for administrators.
+    /// The permission that each request needs from an account of `plain_acl.yml`, according to the
+    /// reference documentation. `T` means a permission on the topic, and `G` means a permission on
+    /// the group. An empty string means that a valid signature is enough. Requests that are not
+    /// listed are only for administrators.
     const NEEDED: &[(i32, &str)] = &[
         (code::SEND_MESSAGE, "T"),
         (code::SEND_MESSAGE_V2, "T"),
@@ -788,7 +796,7 @@ mod tests {
         (code::GET_BROKER_EPOCH_CACHE, ""),
     ];
 
-    /// A request with this code that names a topic and a group.
+    /// Builds a request with this code that refers to `topic` and `group`.
     fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
         let topic_field = match request {
             code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => "b",
@@ -804,8 +812,8 @@ mod tests {
             ))
     }
 
-    /// A broker with access control. Typed requests are served, because their handlers authorize
-    /// them. For other requests, only the permission check runs.
+    /// A test broker with access control. A request whose handler does its own authorization (a
+    /// typed request) is served in full. For any other request, only the permission check runs.
     struct GuardedBroker {
         dispatcher: Arc<RequestDispatcher>,
         address: String,
@@ -897,7 +905,7 @@ mod tests {
             let before = self.refusals();
             let mut local = RemotingConnectionState::default();
 
-            // Decide twice, because the second decision may use the cached result of the first.
+            // Authorize the request twice, to test the cached decision as well.
             for _ in 0..2 {
                 if is_typed {
                     let limit = std::time::Duration::from_mins(1);
@@ -941,8 +949,8 @@ mod tests {
         }
     }
 
-    /// Adds the required fields, because a request that cannot be decoded is rejected before it is
-    /// authorized.
+    /// Adds the fields that the request needs in order to be decoded. Without them, the broker
+    /// would reject the request before checking its authorization.
     fn with_required_fields(mut request: RemotingCommand) -> RemotingCommand {
         let group = request.ext("consumerGroup").unwrap_or("own").to_owned();
         let fields = "e queueId offset extraInfo maxMsgNums invisibleTime pollTime bornTime initMode \
@@ -960,12 +968,14 @@ mod tests {
         request
     }
 
-    /// Requests for which this broker is stricter than Apache's 5.3.3, with the permission that it
-    /// needs.
+    /// Requests for which this broker is stricter than Apache's broker 5.3.3, each with the
+    /// permission that this broker requires.
     ///
-    /// Apache's broker serves them to every authenticated user. Its documentation does not say so,
-    /// and some of them change the broker or reveal everything. `T`, `G` and `C` mean one of the
-    /// listed actions on the topic, the group or the cluster, and `S` means a super user.
+    /// Apache's broker serves these requests to every authenticated user. Apache's documentation
+    /// does not say so, and some of the requests change the broker or reveal all its data.
+    ///
+    /// `T`, `G` and `C` mean that the user needs one of the listed actions on the topic, the group
+    /// or the cluster. `S` means that the user must be a super user.
     const STRICTER: &[(i32, &str, &str)] = &[
         (code::UPDATE_AND_CREATE_TOPIC_LIST, "T", "Create"),
         (code::UPDATE_AND_CREATE_STATIC_TOPIC, "T", "Create"),
@@ -1001,13 +1011,14 @@ mod tests {
         (code::SET_COMMITLOG_READ_MODE, "C", "Update"),
         (code::BATCH_ACK_MESSAGE, "TG", "Sub"),
         (code::QUERY_ASSIGNMENT, "TG", "Sub"),
-        // Upstream needs only `Update` on the cluster, but the request names an address that the
-        // broker then signs in to.
+        // Upstream requires only `Update` on the cluster. This broker requires a super user,
+        // because the request makes it sign in to an address that the sender chooses.
         (code::EXCHANGE_BROKER_HA_INFO, "S", ""),
     ];
 
-    /// Requests for which this broker is more lenient than Apache's 5.3.3. That version accepts
-    /// only `Get`, so its consumers cannot start with `Sub` alone. Later versions accept both.
+    /// Requests for which this broker is more lenient than Apache's broker 5.3.3. That version
+    /// requires the action `Get`, so a consumer that has only `Sub` cannot start. Later versions
+    /// accept either action.
     const MORE_LENIENT: &[(i32, &str, &str)] = &[
         (code::SEARCH_OFFSET_BY_TIMESTAMP, "T", "Sub,Get"),
         (code::GET_MAX_OFFSET, "T", "Sub,Get"),
@@ -1075,7 +1086,8 @@ mod tests {
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-        // 5.3.3 does not know these requests.
+        // Apache's broker 5.3.3 does not know the list deletion requests, so they are checked
+        // separately here.
         for (request, list) in [
             (code::DELETE_TOPIC_IN_BROKER_LIST, "topicList"),
             (code::DELETE_SUBSCRIPTION_GROUP_LIST, "groupNameList"),
@@ -1165,7 +1177,8 @@ mod tests {
             }
         }
 
-        // Unlike a user of 5.3, an account that may only send can read positions.
+        // An account of `plain_acl.yml` that may only send can still query queue positions. A user
+        // of the 5.3 access control cannot.
         for &request in POSITION_QUERIES {
             let command = naming(request, "sent", "own");
             assert!(broker.decide("somebody", "secret-1", command).await);
@@ -1185,7 +1198,8 @@ mod tests {
         code::RECALL_MESSAGE,
     ];
 
-    /// The requests with which consumers find out where to start in a queue, or seek.
+    /// The requests with which a consumer finds the offset at which to start in a queue, or to
+    /// which to seek.
     const POSITION_QUERIES: &[i32] = &[
         code::GET_MAX_OFFSET,
         code::GET_MIN_OFFSET,
@@ -1193,8 +1207,8 @@ mod tests {
         code::GET_EARLIEST_MSG_STORETIME,
     ];
 
-    /// The other requests of stock consumers: push, pull, lite pull, pop, ordered and broadcasting
-    /// ones.
+    /// The requests that stock consumers send, apart from `POSITION_QUERIES`. This covers push,
+    /// pull, lite pull, pop, ordered and broadcasting consumers.
     const SENT_BY_CONSUMERS: &[i32] = &[
         code::HEART_BEAT,
         code::UNREGISTER_CLIENT,
@@ -1264,7 +1278,8 @@ mod tests {
 
         let of_consumers = [SENT_BY_CONSUMERS, POSITION_QUERIES].concat();
         for request in served().chain(SERVED_DIRECTLY) {
-            // These requests have empty lists here, so they change nothing.
+            // Skip the requests that take a list of topics or groups. In this test their lists are
+            // empty, so they change nothing.
             let names_nothing = matches!(
                 request,
                 code::UPDATE_AND_CREATE_TOPIC_LIST

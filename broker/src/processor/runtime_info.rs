@@ -30,8 +30,8 @@ const CAPACITIES: [(&str, &str); 6] = [
     ("ackThreadPoolQueueCapacity", "100000"),
     ("EndTransactionThreadPoolQueueCapacity", "100000"),
 ];
-/// Statistics of upstream parts that this broker does not have. Tools expect the keys, so they are
-/// reported as 0.
+/// The keys of statistics for upstream components that this broker does not have. Tools expect
+/// these keys, so each is reported with the value 0.
 const ZEROS: [&str; 15] = [
     "dispatchMaxBuffer",
     "pageCacheLockTimeMills",
@@ -251,9 +251,9 @@ fn add_storage(table: &mut RuntimeTable, broker: &BrokerState, store_stats: &Sto
     );
 }
 
-/// Upstream's classes for the duration of a put, with their upper limits in microseconds
-/// (`PUT_MESSAGE_ENTIRE_TIME_MAX_DESC`). Upstream measures in milliseconds, so its first class is
-/// "below one".
+/// Upstream's histogram buckets for the duration of a put (`PUT_MESSAGE_ENTIRE_TIME_MAX_DESC`),
+/// each with its upper limit in microseconds. Upstream measures whole milliseconds, so its first
+/// bucket means "below 1 ms".
 const PUT_TIME_CLASSES: [(&str, u64); 13] = [
     ("[<=0ms]", 1_000),
     ("[0~10ms]", 10_000),

@@ -13,11 +13,14 @@ use crate::authorization::Principal;
 use crate::forward::FLAG_FORWARDED;
 use crate::pop::send_back::{SendBackRequest, send_back};
 
-/// From this client version on, the request's own `maxReconsumeTimes` is used (V3_4_9).
+/// The first client version (V3_4_9) for which the broker uses the `maxReconsumeTimes` of the
+/// request.
 const VERSION_WITH_MAX_RECONSUME_TIMES: i32 = 121;
-/// At least one in this many unanswered send-backs is logged.
+/// The sampling rate for logging refused send-backs that get no response: at least one in this many
+/// is logged.
 const REFUSALS_PER_LOG_LINE: u64 = 256;
-/// A remark can contain the client's text, so only its beginning is logged.
+/// The maximum number of bytes of a refusal's remark that are logged. The limit is needed because a
+/// remark can contain text from the client.
 const MAX_LOGGED_REMARK_BYTES: usize = 512;
 
 pub(crate) fn consumer_send_msg_back(
@@ -55,8 +58,8 @@ fn parse(request: &RemotingCommand) -> Result<SendBackRequest, RequestError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RefusalPolicy {
     All,
-    /// Only permission errors are sent. Retrying does not resolve them, so the application should
-    /// see them.
+    /// Only permission errors are sent to the client. A retry does not resolve such an error, so
+    /// the application should see it.
     OnlyDenials,
     None,
 }
@@ -64,9 +67,9 @@ pub(super) enum RefusalPolicy {
 impl RefusalPolicy {
     pub(super) fn of(request: &RemotingRequestView<'_>) -> Self {
         let header = &request.header;
-        // The policy applies only to a valid send-back that comes directly from a consumer. A
-        // broker that has forwarded the request needs every response, and applies the policy
-        // itself.
+        // The policy applies only to a valid send-back that comes directly from a consumer. If
+        // another broker has forwarded the request, that broker needs every response, and applies
+        // the policy itself.
         let is_from_consumer = header.code == request_code::CONSUMER_SEND_MSG_BACK
             && header.flag & FLAG_FORWARDED == 0
             && parse(&request.to_command()).is_ok();
@@ -80,10 +83,10 @@ impl RefusalPolicy {
 
     /// Like [`Self::of`], for a request whose connection is known.
     ///
-    /// Java's client does check the response code, but closes its connection if there is no
-    /// response (`NettyRemotingClient.invokeSync`). If that connection is a member of the consumer
-    /// group, the consumer would leave the group and stop consuming. So such a connection gets all
-    /// refusals.
+    /// Unlike Go's client, Java's client checks the response code. It also closes its connection if
+    /// it gets no response (`NettyRemotingClient.invokeSync`). If that connection is a member of
+    /// the consumer group, the consumer would leave the group and stop consuming. So such a
+    /// connection gets all refusals.
     pub(super) fn of_connection(
         broker: &BrokerState,
         connection: &Connection,
@@ -100,7 +103,8 @@ impl RefusalPolicy {
         if is_member { Self::All } else { policy }
     }
 
-    /// Whether the client gets this response. Logs the reason if it does not.
+    /// Returns whether `response` is sent to the client. If it is withheld, the reason for the
+    /// refusal is logged.
     pub(super) fn sends(self, response: &RemotingCommand) -> bool {
         let is_sent = match self {
             Self::All => true,
@@ -116,8 +120,9 @@ impl RefusalPolicy {
     }
 }
 
-/// Logs a refusal that is not sent. Clients retry, so only the 1st, 2nd, 4th and so on are logged,
-/// and then one in [`REFUSALS_PER_LOG_LINE`].
+/// Logs a refusal that is withheld from the client. Clients keep retrying, so the log is sampled:
+/// only the 1st, 2nd, 4th, 8th refusal and so on are logged, and later one in
+/// [`REFUSALS_PER_LOG_LINE`].
 fn log_unanswered(refusal: &RemotingCommand) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;

@@ -1,8 +1,9 @@
-//! SEND_MESSAGE (10), SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320): translates requests for
-//! [`put`](crate::send::put) and its results into responses.
+//! Handles SEND_MESSAGE (10), SEND_MESSAGE_V2 (310) and SEND_BATCH_MESSAGE (320). Translates each
+//! request into a call of [`put`](crate::send::put), and the result of that call into a response.
 //!
-//! A message is appended to the log's memory while its request is read. [`finish`] then passes the
-//! responses of all requests of one socket read to [`crate::append::group_commit`].
+//! A message is appended to the log in memory as soon as its request is read. One read from the
+//! socket can contain several requests. After all of them are handled, [`finish`] passes their
+//! responses to [`crate::append::group_commit`].
 
 use std::sync::Arc;
 
@@ -27,7 +28,8 @@ use crate::send::put::{
 };
 use crate::send::quotas::SendNotAppendedReason;
 
-/// First client version whose `maxReconsumeTimes` is used (V3_4_9).
+/// The first client version (V3_4_9) for which the broker honors the request's `maxReconsumeTimes`
+/// field.
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 
 /// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
@@ -171,8 +173,9 @@ fn queue_ack(
     }
 }
 
-/// Passes the responses of one socket read to the group commit, after storing the lease changes of
-/// that read. Responses that wait for the registration of a new topic get their own tasks.
+/// Finishes the requests that arrived in one read from the socket. Stores the lease changes of
+/// these requests, and then passes their responses to the group commit. A response that must wait
+/// for a new topic to be registered is sent by a separate task.
 pub(super) fn finish(
     context: &BrokerContext,
     connection: &Arc<Connection>,

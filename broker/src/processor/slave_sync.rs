@@ -12,14 +12,14 @@ use super::handler::{RequestError, RequestHandlerResult, ok, ok_json, ok_text};
 use crate::replication::ha;
 use crate::replication::ha::metadata_sync;
 
-/// Size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row may exceed
-/// it.
+/// The size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row of a
+/// part may exceed this size.
 const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 const NO_CONTROLLER_MODE: &str = "this broker has enableControllerMode=false";
 
-/// GET_ALL_CONSUMER_OFFSET (43). Slaves of this implementation ask for parts that fit in a frame;
-/// all others get the whole table.
+/// Handles GET_ALL_CONSUMER_OFFSET (43). Our own slaves ask for the table in parts that each fit in
+/// a frame. All other callers get the whole table at once.
 pub(crate) fn get_all_consumer_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -29,8 +29,8 @@ pub(crate) fn get_all_consumer_offset(
         return ok_text(broker.metadata.offsets.encode());
     };
 
-    // Read the position before the offsets, so that the offsets include every deletion and reset
-    // below it.
+    // Read the log position before the offsets, so that the offsets reflect every deletion and
+    // reset below that position.
     let position = broker.state_log.read_phy_offset().to_string();
     let (text, last_key) = broker
         .metadata
@@ -43,8 +43,8 @@ pub(crate) fn get_all_consumer_offset(
     })
 }
 
-/// GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for a log position, below which lie all
-/// messages that these offsets count as delivered.
+/// Handles GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for a log position. Every message
+/// that the returned offsets count as delivered lies below that position.
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -53,7 +53,8 @@ pub(crate) fn get_all_delay_offset(
     if request.ext(metadata_sync::DELIVERED_BELOW).is_none() {
         return Ok(response);
     }
-    // Read the position after the offsets, so that it is past every delivery that they count.
+    // Read the log position after the offsets, so that the position lies past every delivery that
+    // the offsets count.
     let delivered_below = broker.store.confirm_offset().to_string();
     Ok(response.with_ext(metadata_sync::DELIVERED_BELOW, delivered_below))
 }

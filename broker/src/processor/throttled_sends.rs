@@ -1,10 +1,11 @@
 //! The sends of one remoting connection that wait for a quota. Oneway sends also wait here while
 //! the group has no master.
 //!
-//! They are set aside, so that the connection's other requests are served in the meantime. Each
-//! topic has its own queue, and a new send joins it before any other check. This preserves the
-//! order even if the quota or the master changes. Only the first send of a queue is charged to the
-//! quota, so a client cannot take other clients' turns, and a rejected send costs nothing.
+//! These sends are set aside, so that the connection's other requests are served in the meantime.
+//! Each topic has its own queue of waiting sends. A new send joins its topic's queue before any
+//! other check, which preserves the order even if the quota or the master changes. Only the first
+//! send in a queue is charged to the quota. So a client cannot take other clients' turns, and a
+//! rejected send uses no quota.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use super::{
 };
 use crate::send::quotas::{MAX_THROTTLED_BYTES, SendThrottleMode, refuse_waiting_send};
 
-/// How long past [`MAX_DELAY`] a send that was already charged may still be stored, for example
-/// after a master change.
+/// A send that was already charged to its quota may still be stored this long after [`MAX_DELAY`]
+/// has passed, for example after a master change.
 const MAX_LATENESS: Duration = Duration::from_millis(250);
 /// The memory that a queued send takes in addition to its frame.
 const SEND_OVERHEAD_BYTES: usize = 256;
@@ -37,7 +38,7 @@ const SEND_OVERHEAD_BYTES: usize = 256;
 pub(super) struct ThrottledSends {
     by_topic: BTreeMap<Box<str>, ThrottledSendQueue>,
     bytes: usize,
-    /// When [`resume`] must be called next. It is set as long as any queue has a send.
+    /// When [`resume`] must be called next. This is `Some` as long as any send is waiting.
     due_at: Option<Instant>,
     /// The throttling state of the request that is being served.
     current: SendAttempt,
@@ -66,7 +67,8 @@ struct ThrottledSend {
     queued_at: Instant,
     is_oneway: bool,
     is_charged: bool,
-    /// This send's [`RemotingConnectionState::delayed_refusal`], kept here while it waits.
+    /// This send's [`RemotingConnectionState::delayed_refusal`]. It is kept here while the send
+    /// waits.
     delayed_refusal: Option<Box<RequestError>>,
     _memory: MemoryReservation,
 }
@@ -90,8 +92,8 @@ impl ThrottledSend {
 }
 
 impl ThrottledSendQueue {
-    /// Returns the index and the deadline of the next send that can expire. Oneway sends and
-    /// charged sends do not expire here.
+    /// Returns the index and the deadline of the next send that can expire. Oneway sends, and sends
+    /// that were already charged to the quota, are skipped.
     fn next_expiry(&self) -> Option<(usize, Instant)> {
         let (index, send) = self
             .sends
@@ -220,11 +222,11 @@ impl ThrottledSends {
         }
     }
 
-    /// Makes the current send, which has been charged, wait for `delay`.
+    /// Makes the current send wait for `delay`. The send has already been charged to its quota.
     ///
-    /// A new send joins its topic's queue. If there is no room, it pauses its connection instead.
-    /// For a send that is already queued, [`serve_due_sends`] takes the deferral from the
-    /// connection and keeps the send in its queue.
+    /// A new send joins its topic's queue. If there is no room for the send, the whole connection
+    /// is paused instead. A send that is already queued stays in its queue: [`serve_due_sends`]
+    /// takes the deferral from the connection and applies it there.
     #[cold]
     pub(super) fn defer(
         &mut self,
@@ -407,8 +409,8 @@ fn serve_due_sends(
     freed_bytes
 }
 
-/// Rejects the uncharged sends of a topic's queue that have waited for [`MAX_DELAY`]. Returns the
-/// number of bytes freed.
+/// Rejects the sends in a topic's queue that have waited for [`MAX_DELAY`] without being charged to
+/// the quota. Returns the number of bytes freed.
 fn refuse_expired_sends(
     broker: &BrokerState,
     local: &RemotingConnectionState,

@@ -191,9 +191,9 @@ pub(crate) fn update_and_create_topic_list(
 
 /// Adds the attributes that a topic gets implicitly.
 ///
-/// Tools that copy a topic also send the attributes that brokers maintain. For an existing topic,
-/// changes to these attributes are ignored rather than rejected, unless they come from a super
-/// user.
+/// Some attributes are maintained by the brokers, but tools that copy a topic send them too. If the
+/// topic already exists, changes to these attributes are therefore ignored rather than rejected.
+/// Only a super user can change them.
 fn add_defaults(broker: &BrokerState, config: &mut TopicConfig, is_super_user: bool) {
     let old_topic = broker.metadata.topics.get(&config.topic_name);
     if !is_super_user && let Some(topic) = &old_topic {
@@ -237,9 +237,9 @@ fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError
 
 /// DELETE_TOPIC_IN_BROKER (215). Removes files, so it may block.
 ///
-/// `mqadmin deleteSubGroup` of 5.x deletes the group's topics at every address of the cluster and
-/// stops at the first error. So a slave with a fixed role accepts the request. It does nothing,
-/// because it copies the deletion from its master.
+/// A slave with a fixed role accepts this request but does nothing, because it copies the deletion
+/// from its master. It must not return an error: `mqadmin deleteSubGroup` of 5.x deletes the
+/// group's topics at every address of the cluster, and stops at the first error.
 pub(crate) fn delete_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -251,8 +251,8 @@ pub(crate) fn delete_topic(
     )
 }
 
-/// DELETE_TOPIC_IN_BROKER_LIST (5002) of 5.5.1: deletes several topics. If any of them may not be
-/// deleted, none is.
+/// DELETE_TOPIC_IN_BROKER_LIST (5002) of RocketMQ 5.5.1: deletes several topics. If the deletion of
+/// any one topic is not allowed, no topic is deleted.
 pub(crate) fn delete_topic_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -315,8 +315,8 @@ pub(super) fn delete_topics(
     topics.try_for_each(|topic| broker.delete_topic(&topic).map_err(RequestError::unchanged))
 }
 
-/// Runs `delete`, waits until its records are durable, and removes the queues of the deleted
-/// topics. Blocks.
+/// Runs `delete`, waits until the log records of the deletion are durable, and then removes the
+/// queues of the deleted topics. This function blocks.
 pub(super) fn confirm_deletion(
     broker: &BrokerState,
     delete: impl FnOnce() -> Result<(), RequestError>,

@@ -1,4 +1,4 @@
-//! GET_UNREAD_MESSAGES (20201): counts the messages that would be lost unconsumed if this broker
+//! GET_UNREAD_MESSAGES (20201): counts the unconsumed messages, which would be lost if this broker
 //! were removed. The operator sends this request before it removes a broker group.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,8 +79,8 @@ type TopicsByConsumerGroup = BTreeMap<String, BTreeSet<String>>;
 fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     let mut groups = BTreeSet::from_iter(broker.metadata.groups.names());
     groups.extend(broker.clients.consumers.all().into_keys());
-    // A group that is named like a light queue is not in the table of groups, so it is found by its
-    // offsets.
+    // A consumer group whose name has the form of a light queue's name is not in the table of
+    // groups. Find such groups through their committed offsets.
     let groups_with_offsets = broker.metadata.offsets.groups().into_iter();
     groups.extend(groups_with_offsets.filter(|group| store::is_light_queue(group)));
 
@@ -223,8 +223,9 @@ fn unclaimed_by_topic(
     unclaimed_counts
 }
 
-/// The largest number of unread messages among the groups that have committed offsets in a topic.
-/// System groups are ignored. Returns `None` if no other group has committed an offset.
+/// Returns the number of messages in a topic that the slowest consumer group has not read. Only
+/// groups that have committed offsets in the topic count, and system groups are ignored. Returns
+/// `None` if there is no such group.
 fn unread_by_slowest_group(broker: &BrokerState, topic: &str) -> Option<i64> {
     let groups = broker.metadata.offsets.groups_of_topic(topic);
     groups
@@ -244,8 +245,9 @@ fn stored_count(broker: &BrokerState, topic: &str) -> i64 {
         .sum()
 }
 
-/// The number of messages in light queues that no group reads, except the messages that all former
-/// readers have consumed. There may be millions of such queues, so only the total is reported.
+/// Counts the messages in the light queues that no consumer group currently reads. A message is not
+/// counted if all former readers of its queue have consumed it. There may be millions of such
+/// queues, so only the total is reported.
 fn unclaimed_in_light_queues(broker: &BrokerState, group_topics: &TopicsByConsumerGroup) -> i64 {
     let read_topics: BTreeSet<&String> = group_topics.values().flatten().collect();
 

@@ -21,12 +21,12 @@ use super::handler::{ExtFieldGetters as _, RequestError, RequestHandlerResult, b
 use crate::authorization::{PRINCIPAL_ADDRESS, PRINCIPAL_USER};
 use crate::replication::ha::{metadata_sync, peer};
 
-/// The size of one page of users in the response to a slave, in bytes. The last user of a page may
-/// exceed it.
+/// The size in bytes of one page of users in the response to a slave. The last user on a page may
+/// take the page beyond this size.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// How long a request to change a user waits for a slave to learn its master's address. Such a
-/// slave asks the name servers every second.
+/// How long a slave that does not know its master's address yet waits for that address before it
+/// rejects a request to change a user. Such a slave asks the name servers every second.
 const MASTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<AclUserChangeError> for RequestError {
@@ -46,8 +46,9 @@ impl From<AclUserValidationError> for RequestError {
 
 /// Changes a user by calling `apply`, and responds once the change is durable.
 ///
-/// `mqadmin -c` sends each change to the master and to its slaves in any order. A slave therefore
-/// forwards the change, and the master accepts the duplicate.
+/// `mqadmin -c` sends each change to the master and to its slaves, in any order. A slave therefore
+/// forwards the change to the master instead of rejecting it, and the master accepts the same
+/// change more than once.
 pub(super) async fn change(
     broker: Arc<BrokerState>,
     from: SocketAddr,
@@ -87,8 +88,9 @@ async fn change_on_master(
     let response = apply(broker, from, &request)?;
     broker.publish_metadata(level).await?;
 
-    // Write the users to their file too: after a restart, the broker uses that file until it has
-    // caught up with the log. If users are not logged, the file is the only durable copy.
+    // Also write the users to their config file, because a restarted broker uses that file until it
+    // has caught up with the state log. If the state log does not record users, the file is their
+    // only durable copy.
     let writer = Arc::clone(&broker.metadata.config_writer);
     let flush_result = runtime::task::spawn_blocking(move || writer.flush()).await;
     if !is_logged && !matches!(flush_result, Ok(true)) {
@@ -103,8 +105,8 @@ async fn forward_to_master(
     master_address: &str,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
-    // A client without credentials does not sign the request again, so the master sees the
-    // signature of the original user.
+    // Use a client without credentials, so that the request is not signed again. The master then
+    // sees the signature of the original user.
     let client = RemotingClient::new(ClientConfig {
         tls: Some(Arc::clone(&broker.node.tls)),
         ..ClientConfig::default()
@@ -207,8 +209,8 @@ pub(super) fn has_super_user_rights(broker: &BrokerState, request: &RemotingComm
     !has_users || is_by_super_user(broker, request)
 }
 
-/// Rejects a request that sets, changes or removes a quota, unless it [has super user
-/// rights](has_super_user_rights): permissions on a topic or on users are not enough. With
+/// Rejects a request that sets, changes or removes a quota, unless the request [has super user
+/// rights](has_super_user_rights). Permissions on a topic or on users are not enough. With
 /// `plain_acl.yml`, only administrators reach this check.
 pub(super) fn check_quota_change(
     broker: &BrokerState,
@@ -307,7 +309,8 @@ pub(super) fn grant(
     edit(broker, name, |user| Ok(user.granted(&acl.policies)?))
 }
 
-/// AUTH_DELETE_ACL (3008). Without a resource, all permissions of the user are deleted.
+/// AUTH_DELETE_ACL (3008). If the request names no resource, all permissions of the user are
+/// deleted.
 pub(super) fn revoke(
     broker: &BrokerState,
     _: SocketAddr,
@@ -363,7 +366,8 @@ pub(super) fn list_users(
         .filter(|user| user.username.contains(filter))
         .map(|user| user.info(with_password))
         .collect();
-    // Upstream sends no body for an empty list, which its own dashboard cannot read.
+    // Send a body even for an empty list. Upstream omits the body then, but upstream's own
+    // dashboard cannot read such a response.
     ok_json(&users)
 }
 
@@ -398,9 +402,10 @@ pub(super) fn list_acls(
     ok_json(&acls)
 }
 
-/// Returns all users with their passwords and permissions to a slave, in pages that fit into a
-/// frame. The slave must sign as a super user (`innerClientAuthenticationCredentials`). The
-/// response has no body if the slave already has the current version.
+/// Answers a slave's request for all users, with their passwords and permissions. The users are
+/// sent in pages that each fit into a frame. The slave must sign the request as a super user
+/// (`innerClientAuthenticationCredentials`). The response has no body if the slave already has the
+/// current version of the users.
 pub(super) fn all_for_slaves(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

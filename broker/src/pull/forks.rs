@@ -1,5 +1,6 @@
-//! Applies the [forks of the log](broker_core::forks) to pulls and offset commits, so
-//! that a consumer whose offset comes from lost messages receives all new ones.
+//! Applies the [forks of the log](broker_core::forks) to pulls and offset commits. After the log
+//! has lost its tail, a consumer's offset may refer to lost messages. This module ensures that such
+//! a consumer still receives all new messages.
 
 use std::net::SocketAddr;
 
@@ -8,7 +9,8 @@ use broker_core::forks::{ConsumerIdentity, Membership, QueueReader, UncrossedFor
 use broker_core::longpolling::{ForkAhead, ValidatedPullRequest};
 use broker_core::metadata::subscription::is_system_group;
 
-/// The sender of a pull or a commit, and the queue that it names.
+/// The consumer that has sent a pull or an offset commit, together with the queue that the request
+/// refers to.
 pub(crate) struct Consumer<'a> {
     pub(crate) group: &'a str,
     pub(crate) topic: &'a str,
@@ -19,11 +21,13 @@ pub(crate) struct Consumer<'a> {
 }
 
 impl Consumer<'_> {
-    /// The fork that the consumer of a pull at `offset` has yet to cross, with the offset to which
-    /// that consumer would be rewound. Returns `None` if it has crossed all forks.
+    /// Returns the fork that the consumer has yet to cross when it pulls at `offset`, and the
+    /// offset to which the consumer would be rewound. Returns `None` if the consumer has crossed
+    /// all forks.
     ///
-    /// `commit_offset` is the field of that name in the pull. Push consumers fill it in even if the
-    /// pull commits nothing (`has_commit_flag` is false), as in every pull from a slave.
+    /// `commit_offset` is the pull request's field of that name. Push consumers fill in the field
+    /// even if the pull commits nothing (`has_commit_flag` is false). For example, a pull from a
+    /// slave never commits.
     #[cold]
     pub(crate) fn fork_ahead(
         &self,
@@ -34,8 +38,9 @@ impl Consumer<'_> {
     ) -> Option<Box<ForkAhead>> {
         let (consumer, fork) = self.uncrossed_fork(broker, offset)?;
 
-        // A push consumer whose offset is rewound drops the messages that it has not processed yet.
-        // So it resumes at its commit offset if that lies before the fork, and gets them again.
+        // When a push consumer is rewound, it drops the messages that it has not processed yet. So
+        // if its commit offset lies before the fork, rewind it to the commit offset. It then
+        // receives the dropped messages again.
         let members = broker.clients.consumers.group(self.group);
         let is_clustering_push =
             members.is_some_and(|members| !members.is_pull() && !members.is_broadcasting());
@@ -52,8 +57,9 @@ impl Consumer<'_> {
         }))
     }
 
-    /// The offset to store when the consumer commits `offset`. Until the consumer has crossed a
-    /// fork, it has processed no message after that fork, so the offset is limited to the fork.
+    /// Returns the offset to store when the consumer commits `offset`. A consumer that has not
+    /// crossed a fork has processed no message after that fork, so the stored offset is capped at
+    /// the fork.
     pub(crate) fn limit_commit(&self, broker: &BrokerState, offset: i64) -> i64 {
         if broker.state_log.forks().is_empty() {
             return offset;
@@ -62,10 +68,10 @@ impl Consumer<'_> {
             return offset;
         };
 
-        // The first offset of a group without members probably comes from a tool, so it is stored
-        // without a limit. It may also come from a running consumer that has not sent a heartbeat
-        // yet. The commit is therefore distrusted: a consumer that pulls at that offset is still
-        // rewound.
+        // If a group has no members and no offset yet, the commit probably comes from a tool, so
+        // store the offset without capping it. But the commit could also come from a running
+        // consumer that has not sent a heartbeat yet. So mark the commit as distrusted: a consumer
+        // that pulls at this offset is still rewound.
         let offsets = &broker.metadata.offsets;
         let committed_offset = offsets.query(self.group, self.topic, self.queue_id);
         let has_members = broker.clients.consumers.group(self.group).is_some();
@@ -177,8 +183,9 @@ pub(super) fn resume_offset(job: &ValidatedPullRequest) -> Option<i64> {
     Some(resume_offset)
 }
 
-/// Records that the response to a pull lets its consumer continue at `next_offset`. A consumer that
-/// has reached the fork has crossed it, even if no message follows yet.
+/// Records that the consumer has crossed its fork, if `next_offset` is at or past that fork.
+/// `next_offset` is where the response to the pull tells the consumer to continue. Reaching the
+/// fork counts as crossing it, even if the queue has no message after the fork yet.
 #[inline]
 pub(super) fn advance(broker: &BrokerState, job: &ValidatedPullRequest, next_offset: i64) {
     if let Some(ahead) = &job.fork

@@ -3,10 +3,10 @@
 //! Messages in memory are read on the connection's task. Reads from disk run on a limited number of
 //! blocking threads.
 //!
-//! Memory for a response is reserved after its messages are read, because only then is its size
-//! known. If the connection or the memory budget has no room for a large response, the response is
-//! dropped, and its messages are read again when there is room. Consumers that get the same large
-//! records share one copy of them.
+//! Memory for a response is reserved after the messages are read, because only then is the size of
+//! the response known. If the connection or the memory budget has no room for a large response, the
+//! response is dropped, and the messages are read again when there is room. Consumers that get the
+//! same large records share one copy of them.
 
 pub(crate) mod forks;
 pub(crate) mod quotas;
@@ -44,8 +44,8 @@ const COLD_PAUSE: Duration = Duration::from_secs(1);
 /// How long a pull waits for memory. Stock push consumers give up after 30 s.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
-/// The *room* for a large response: its turn on the connection, and its memory. A pull obtains both
-/// in [`wait_for_room`].
+/// The resources that a large response needs: a turn to write on the connection, and a memory
+/// reservation. A pull obtains both in [`wait_for_room`].
 struct ResponseRoom {
     large_response_permit: LargeResponsePermit,
     memory: MemoryReservation,
@@ -76,8 +76,8 @@ struct HeaderBuffer {
     len_without_variable_digits: usize,
 }
 
-/// The number of characters that the opaque and the `offsets` (next, minimum and maximum) occupy in
-/// the header of a response.
+/// The number of characters that the request id (`opaque`) and the `offsets` (next, minimum and
+/// maximum) occupy in the header of a response.
 fn variable_digits(opaque: i32, offsets: [i64; 3]) -> usize {
     let width = |number: i64| {
         let sign = usize::from(number < 0);
@@ -89,9 +89,9 @@ fn variable_digits(opaque: i32, offsets: [i64; 3]) -> usize {
 
 /// A response whose records are copied into the output buffer before its header is known.
 ///
-/// The space that is left for the header is predicted from the previous header, assuming that the
-/// pull gets all the messages that it asks for. The prediction is nearly always right; otherwise
-/// the records are moved.
+/// Space for the header is left in front of the records. Its size is predicted from the previous
+/// header, assuming that the pull gets all the messages that it asks for. The prediction is nearly
+/// always right. If it is wrong, the records are moved.
 struct ResponseDraft<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
@@ -209,7 +209,8 @@ pub(crate) fn serve(
     }
 }
 
-/// Retries the pulls that wait for a queue, because its offset was reset or its topic was deleted.
+/// Retries the pulls that are suspended on a queue. Call this after a consumer offset of the queue
+/// was reset, or after the topic was deleted.
 pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     if let Some(queue) = broker.store.find_queue(topic, queue_id) {
         let pulls = broker.suspended_polls.take_pulls_of_queue(&queue);
@@ -219,7 +220,8 @@ pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     }
 }
 
-/// Retries pulls on a thread that may block, because many of them would delay the caller.
+/// Retries suspended pulls on a thread that may block, because retrying many pulls on the current
+/// thread would delay the caller.
 pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
     let state = Arc::clone(broker);
     let runtime = broker.pools.admin_requests.runtime();
@@ -252,8 +254,8 @@ pub(crate) fn cold_read_limits(config: &BrokerConfig) -> ColdReadLimits {
     }
 }
 
-/// Whether this pull asks for a message that is not in memory, and its group has exceeded the limit
-/// of such cold reads. May read from disk.
+/// Whether this pull asks for a message that is not in memory (a cold read), and the pull's
+/// consumer group has exceeded its limit for cold reads. May read from disk.
 fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     let config = broker.node.config();
     let now = broker.node.clock.monotonic();
@@ -351,8 +353,8 @@ fn wait_for_room(
     });
 }
 
-/// The store request for a pull. Under memory pressure, it asks only for a batch that is too small
-/// to need a reservation, or for one message.
+/// Builds the store request for a pull. Under memory pressure, the request is limited to a batch so
+/// small that it needs no memory reservation, or to a single message if that message is larger.
 fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> GetMessageRequest<'j> {
     let mut request = job.request();
     if broker.node.memory.responses.is_under_pressure() {
@@ -361,8 +363,9 @@ fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> Get
     request
 }
 
-/// The number of bytes to reserve before reading from disk, so that a message is not read only to
-/// be dropped: the size of the first message of the request.
+/// Returns the size of the first message that `request` would read. Reserving this much memory
+/// before reading from disk avoids reading a message that then has to be dropped for lack of
+/// memory.
 ///
 /// Returns `None` if there is no memory pressure, if that message needs no reservation, or if a
 /// filter makes its size unknown. May read from disk.
@@ -473,8 +476,9 @@ fn record_cold_read(broker: &BrokerState, job: &ValidatedPullRequest, result: &G
     }
 }
 
-/// Changes the result for a consumer that has read lost messages, so that it continues with the
-/// first message that was stored since this broker became master. May read from disk.
+/// Rewinds a consumer that has read messages which were later lost. Changes `result` so that the
+/// consumer continues with the first message stored since this broker became master. May read from
+/// disk.
 #[cold]
 fn rewind_to_promotion(
     broker: &BrokerState,
@@ -494,7 +498,8 @@ fn rewind_to_promotion(
             result.next_begin_offset = next;
         }
 
-        // The promotion was long ago, so the consumer's offset has another cause.
+        // This broker was not promoted recently, so a failover does not explain why the consumer's
+        // offset is past the end of the queue. Leave the result unchanged.
         Ok(None) => {}
         Err(_) => {
             result.status = GetMessageStatus::ServiceNotAvailable;
@@ -561,8 +566,9 @@ fn try_from_memory(
     PullAttemptOutcome::Answered
 }
 
-/// The offset to which the consumer must move instead of reading, because its offset was reset or
-/// lies past a fork of the log. A pending reset is consumed by this call.
+/// Returns the offset to which the consumer must move, if this pull must not read at the requested
+/// offset. That is the case if the consumer's offset was reset, or lies past a fork of the log.
+/// This call consumes a pending reset.
 #[inline]
 fn moved_offset(broker: &BrokerState, job: &ValidatedPullRequest) -> Option<i64> {
     let offsets = &broker.metadata.offsets;
@@ -579,7 +585,8 @@ fn moved_offset(broker: &BrokerState, job: &ValidatedPullRequest) -> Option<i64>
 /// Whether the consumer has read messages that this master has since lost.
 ///
 /// Such a consumer needs [`rewind_to_promotion`]. Upstream (`DefaultMessageStore.getMessage`) moves
-/// it to the end of the queue instead, which skips the messages that have arrived since.
+/// the consumer to the end of the queue instead, which skips the messages that have arrived since
+/// the loss.
 fn has_read_lost_messages(job: &ValidatedPullRequest, result: &GetMessageResult) -> bool {
     job.has_committed_past_queue_end && result.status == GetMessageStatus::OffsetOverflowBadly
 }
@@ -675,8 +682,9 @@ fn verdict(
     }
 }
 
-/// Whether a consumer may legitimately be ahead of this master, because it has read from the
-/// master's successor, or from a follower that exposes committed messages sooner.
+/// Whether a consumer may legitimately be ahead of this master. The consumer may have read from
+/// this master's successor, or from a follower that exposes committed messages sooner than the
+/// master does.
 #[cold]
 fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     crate::forward::may_be_replaced(broker) || job.queue_offset <= job.queue.end_offset()

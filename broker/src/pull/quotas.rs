@@ -1,4 +1,4 @@
-//! Applies quotas to pulls. The accounts are in [`broker_core::quota`].
+//! Applies quotas to pulls. The usage of each quota is tracked in [`broker_core::quota`].
 
 use std::sync::Arc;
 use std::time::Duration;

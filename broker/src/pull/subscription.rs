@@ -36,9 +36,9 @@ const TAG: &str = "TAG";
 const SQL92: &str = "SQL92";
 /// Longest wait that a pull may ask for; clients ask for 15 to 20 s and give up after 30 s.
 const MAX_SUSPEND: Duration = Duration::from_secs(120);
-/// Longest wait of a pull whose offset is ahead of the committed offset because a filter skipped
-/// messages. A push consumer commits past skipped messages only when a pull returns nothing. Until
-/// then they look like a backlog, so the pull should return soon.
+/// The longest wait for a pull whose offset is ahead of the committed offset because a filter
+/// skipped messages. A push consumer commits past skipped messages only after a pull returns
+/// nothing. Until then, the skipped messages look like a backlog, so the pull should return soon.
 const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
 /// The bit in a group's forbidden table that forbids reading (upstream `PermName.INDEX_PERM_READ`).
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
@@ -172,8 +172,8 @@ fn check_role(
 ) -> Result<(), RequestError> {
     let may_read = match role {
         ReplicaRole::Master => true,
-        // While the master is gone, name servers may show this slave in its place, so the slave
-        // must serve pulls even without `slaveReadEnable`.
+        // While the master is gone, name servers may advertise this slave as the master. The slave
+        // must then serve pulls even without `slaveReadEnable`.
         ReplicaRole::Slave if config.enable_slave_acting_master => {
             config.slave_read_enable || !broker.metadata_sync.is_master_reachable()
         }
@@ -222,8 +222,8 @@ fn check_broker_permission(
     Ok(())
 }
 
-/// The configuration of the pull's group, which is created if that is allowed. Fails if the group
-/// does not exist or may not consume.
+/// Returns the configuration of the pull's consumer group. A missing group is created if automatic
+/// creation is allowed. Fails if the group still does not exist, or may not consume.
 #[inline]
 fn consumable_group(
     broker: &BrokerState,
@@ -268,7 +268,7 @@ fn readable_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, Reques
     Ok(topic)
 }
 
-/// The consume queue with this physical id.
+/// Returns the topic's consume queue with the physical id `queue_id`.
 #[inline]
 fn open_queue(
     broker: &BrokerState,
@@ -288,7 +288,9 @@ fn open_queue(
     }
 }
 
-/// The fork of the log that the pull's consumer has yet to cross, if there is one.
+/// Returns the oldest fork of the log that the pull's consumer has not crossed yet, if any. A fork
+/// is a point at which messages were lost from the log, so the consumer's offset may have to be
+/// rewound.
 #[inline]
 fn fork_ahead(
     broker: &BrokerState,
@@ -317,8 +319,8 @@ fn fork_ahead(
     )
 }
 
-/// How long the pull may wait for new messages. Returns `None` if it must be answered at once,
-/// because it does not ask to wait, or because `maxLongPolls` pulls are already waiting.
+/// Returns how long the pull may wait for new messages. Returns `None` if the pull must be answered
+/// at once: either it does not ask to wait, or `maxLongPolls` pulls are already waiting.
 #[inline]
 fn suspend_timeout(
     broker: &BrokerState,
@@ -368,8 +370,8 @@ fn may_have_skipped_messages(
             .is_some_and(|members| !members.is_pull() && !members.is_broadcasting())
 }
 
-/// The filter of a subscription from a heartbeat, or `None` unless it is a valid subscription by
-/// tags.
+/// Returns the tag filter of a subscription that a heartbeat registered. Returns `None` if the
+/// subscription is invalid or does not filter by tags.
 pub(crate) fn tag_filter(
     broker: &BrokerState,
     subscription: &SubscriptionData,
@@ -380,11 +382,11 @@ pub(crate) fn tag_filter(
     registered_tag_filter(broker, subscription).ok()
 }
 
-/// Adds the subscription from the consumer's heartbeats to a pull that is forwarded to the master,
-/// if this broker would accept the pull.
+/// Prepares a pull for forwarding to the master. If this broker would accept the pull, adds the
+/// subscription that the consumer's heartbeats have registered here.
 ///
-/// A master that has just started may get no heartbeat for 30 s, and would reject a pull without a
-/// subscription until then.
+/// A master that has just started may get no heartbeat for 30 s. Until the first heartbeat arrives,
+/// the master would reject any pull that carries no subscription.
 pub(crate) fn add_subscription(
     broker: &BrokerState,
     connection: &Connection,
@@ -511,7 +513,8 @@ fn registered_filter(
     }
 }
 
-/// Fails if the group's forbidden table forbids reading the topic, or the parent of a lite topic.
+/// Fails if the group's forbidden table does not allow the group to read the topic. For a lite
+/// topic, the parent topic is checked as well.
 #[inline]
 fn check_not_forbidden(broker: &BrokerState, group: &str, topic: &str) -> Result<(), RequestError> {
     let groups = &broker.metadata.groups;
@@ -527,8 +530,8 @@ fn check_not_forbidden(broker: &BrokerState, group: &str, topic: &str) -> Result
     Ok(())
 }
 
-/// The filter of a registered subscription by tags. It uses the hashes that the client has
-/// computed, if there are any.
+/// Returns the filter for a tag subscription that a heartbeat registered. If the client has
+/// supplied tag hashes, the filter uses them.
 fn registered_tag_filter(
     broker: &BrokerState,
     subscription: &SubscriptionData,

@@ -1,4 +1,4 @@
-//! Finds the newest messages of a topic that have a tag.
+//! Finds the newest messages with a given tag in a topic.
 //!
 //! Upstream puts every tag into the key index, which makes each send more expensive. The queue
 //! entries already contain the hash of the tag, so this module scans them backwards instead.
@@ -14,8 +14,8 @@ use crate::append::properties::tags_code;
 
 /// The number of queue entries (*units*) that are read together.
 const BATCH_UNITS: i64 = 4_096;
-/// The maximum number of queue entries that one search reads. These are 200 MB, and reading them
-/// takes well under the 9 s that the Java tools wait.
+/// The maximum number of queue entries that one search reads. This many entries take up 200 MB.
+/// Reading them takes much less time than the 9 s for which the Java tools wait.
 pub(crate) const MAX_UNITS: i64 = 10_000_000;
 /// The maximum total size of the records that one search returns, as in a search by key. The first
 /// record may exceed it.
@@ -136,7 +136,8 @@ impl MessageQueryByTag<'_> {
         Ok(count)
     }
 
-    /// A cursor for each queue of the topic, over the entries within the time range of the query.
+    /// Returns a cursor for each queue of the topic. Each cursor covers the entries within the time
+    /// range of the query.
     fn cursors(&self, store: &MessageStore) -> Result<Vec<TagSearchCursor>, ReadError> {
         let cursor = |queue_id| {
             let offset =
@@ -152,8 +153,8 @@ impl MessageQueryByTag<'_> {
         queues.into_iter().map(cursor).collect()
     }
 
-    /// Reads the record at this position of the log. Returns `None` if the record is gone, or if it
-    /// has a different tag with the same hash.
+    /// Reads the record at this position of the log. Returns `None` if the record is gone, or if
+    /// its tag only has the same hash as the wanted tag.
     fn read(&self, store: &MessageStore, position: i64) -> Result<Option<Bytes>, ReadError> {
         let bytes = u64::try_from(position).map_or(Ok(None), |at| store.record_at_known(at))?;
         Ok(bytes.filter(|bytes| {

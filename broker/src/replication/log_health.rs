@@ -41,7 +41,7 @@ pub(crate) struct CommitLogHealthMonitor {
     stall_timeout: Duration,
     at_limit_since: Option<Instant>,
     flushed_offset: u64,
-    /// When the flushed offset last advanced, or there was nothing to flush.
+    /// The last time at which the flushed offset advanced, or at which there was nothing to flush.
     flushed_at: Instant,
 }
 

@@ -1,9 +1,9 @@
 //! Compacted topics (`cleanup.policy=COMPACTION`): the newest record of each key is kept even
 //! though old log files are deleted.
 //!
-//! Before the oldest file may be deleted, the master appends a copy of each of its records that is
-//! still the newest of its key. Slaves and followers receive the copies with the log, like any
-//! message. They keep the file until the copies have arrived.
+//! Before the oldest log file may be deleted, the master copies the records that are still the
+//! newest of their key to the end of the log. Slaves and followers receive the copies through
+//! replication, like any message. They keep the old file until the copies have arrived.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -28,7 +28,7 @@ const BATCH_BYTES: u64 = 1 << 20;
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 /// Maximum number of attempts to append one batch to a busy log.
 const TRIES: usize = 1_000;
-/// How often a slave looks for the copies of its master.
+/// The interval at which a slave checks whether the record copies from its master have arrived.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for the log to be flushed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,11 +36,12 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// time, instead of one file. The compacted topics then have to be scanned less often.
 const LOW_DISK_USAGE: f64 = 0.7;
 
-/// The pause after the whole log was copied for little gain. Without it, records would be copied
-/// endlessly if the newest records of compacted topics alone fill the disk.
+/// How long compaction pauses after it has gone through the whole log and freed little space.
+/// Without the pause, records would be copied endlessly if the newest records of compacted topics
+/// alone fill the disk.
 const PAUSE_IF_FULL: Duration = Duration::from_mins(10);
 
-/// Why a file of the log must stay for now.
+/// Why a log file cannot be deleted yet.
 #[derive(Debug, thiserror::Error)]
 enum CompactionError {
     #[error("the broker is stopping")]
@@ -65,8 +66,9 @@ enum CompactionError {
 #[derive(Clone, Copy, Debug, Default)]
 struct DeletableLogPrefix {
     end_phy_offset: u64,
-    /// `MessageStore::truncation_count` when the prefix was determined. If visible records were
-    /// truncated later, the newer records of some keys may be gone.
+    /// The value of `MessageStore::truncation_count` when this prefix was determined. A later
+    /// truncation invalidates the prefix, because it may have removed the newer records of some
+    /// keys.
     store_truncation_count: u64,
 }
 
@@ -81,8 +83,9 @@ struct LowYieldBackoff {
 impl LowYieldBackoff {
     /// Records that `deletable` bytes can be deleted after `copied` bytes were copied.
     ///
-    /// Once the deletable bytes add up to a whole log of `log_bytes` bytes, the totals are reset. A
-    /// pause then begins if more than three quarters of those bytes had to be copied.
+    /// Both values are added to running totals. Once the deletable bytes reach `log_bytes`, the
+    /// size of the whole log, the totals are reset. A pause then begins if more than three quarters
+    /// of the deletable bytes had to be copied.
     fn record(&mut self, deletable: u64, copied: u64, log_bytes: u64, now: Duration) {
         self.deletable_bytes += deletable;
         self.copied_bytes += copied;
@@ -103,7 +106,8 @@ impl LowYieldBackoff {
 #[derive(Debug, Default)]
 struct CompactionProgress {
     deletable: DeletableLogPrefix,
-    /// The end of the file that retention wants to delete, if it is not prepared yet.
+    /// The end position of the log file that retention wants to delete, if compaction has not
+    /// prepared that file for deletion yet.
     expiring_file_end_phy_offset: Option<u64>,
 }
 
@@ -126,8 +130,8 @@ impl Service for CompactionWorker {
 
     fn step(&mut self) -> NextStep {
         self.0.step();
-        // On a slave, `wait_for_master` may have consumed the wake-up for a new request. So check
-        // for a request instead of relying on the signal.
+        // On a slave, `wait_for_master` may have consumed the wake-up that announced a new request
+        // from retention. So check for such a request instead of relying on the signal.
         match self.0.progress.lock().expiring_file_end_phy_offset {
             Some(_) => NextStep::Again,
             None => NextStep::Idle,
@@ -150,9 +154,9 @@ impl CompactionService {
         CompactionWorker(Arc::clone(self))
     }
 
-    /// Whether this part of the log holds no record that a compacted topic must keep. If that is
-    /// not known yet, returns false and wakes the compaction thread, which triggers the deletion
-    /// again when it has finished.
+    /// Returns whether the range `log` may be deleted, because it holds no record that a compacted
+    /// topic must keep. If that is not known yet, returns false and wakes the compaction thread.
+    /// That thread triggers the deletion again when it has finished.
     pub(crate) fn can_release(&self, log: &Range<u64>) -> bool {
         let table = self.state.metadata.topics.table();
         if !table.iter().any(|topic| topic.is_compacted) {
@@ -177,7 +181,7 @@ impl CompactionService {
         self.signal.is_stopped()
     }
 
-    /// Prepares the file that retention has asked for, if any.
+    /// If retention has asked to delete a log file, prepares that file for deletion.
     fn step(&self) {
         let Some(file_end) = self.progress.lock().expiring_file_end_phy_offset.take() else {
             return;
@@ -348,8 +352,9 @@ impl CompactionService {
         }
     }
 
-    /// Waits for a while on a slave that lacks its master's copies. Returns false if the slave has
-    /// to give up, because the service stops or the store has no background threads.
+    /// Waits for a while on a slave that has not received its master's record copies yet. Returns
+    /// false if the slave must give up waiting, because the service is stopping or the store has no
+    /// background threads.
     fn wait_for_master(&self) -> bool {
         // Without background threads, no copies can arrive while this step runs, so waiting is
         // useless.
@@ -487,8 +492,8 @@ fn batch_len(records: &[NewestKeyRecord]) -> usize {
     count.max(1)
 }
 
-/// The properties for a copy of this record. The copy must not enter the light queues that already
-/// have the message.
+/// Returns the properties for a copy of this record. They ensure that the copy is not dispatched to
+/// the light queues, which already have the original message.
 fn properties_for_copy<'a>(record: &MessageRecordView<'a>) -> Cow<'a, [u8]> {
     if record.property(LIGHT_QUEUE_PROPERTIES[0]).is_none() {
         return Cow::Borrowed(record.properties);

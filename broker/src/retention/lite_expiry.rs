@@ -12,32 +12,35 @@ use store::{PendingLightQueueRemoval, PutError};
 
 /// Maximum number of pages of queues that one step scans.
 const PAGES_PER_STEP: usize = 128;
-/// A step stops scanning once this many queues have expired.
+/// One step of the expiry search stops scanning once it has found this many expired queues.
 const REMOVALS_PER_STEP: usize = 8192;
 
 /// The state of a master's search for expired lite topics.
 #[derive(Default)]
 pub(crate) struct LiteTopicExpiryScanner {
-    /// Since when this master has served consumers, on the monotonic clock.
+    /// The time at which this master began to serve consumers, on the monotonic clock.
     serving_consumers_since: Option<Duration>,
     /// When the last search began, on the monotonic clock.
     last_scan_at: Option<Duration>,
     /// The parent topics that the current search has not finished, each with its cursor.
     scan_cursors: Vec<(String, usize)>,
-    /// Removals that are appended to the log, but whose queues may still have offsets and leases.
+    /// The queue removals that have been appended to the log, but are not finished. The removed
+    /// queues may still have consumer offsets and leases.
     removals: Vec<PendingLightQueueRemoval>,
-    /// The ack epoch in which `removals` were appended. If it changes, they may have been lost.
+    /// The epoch of `pending_send_acks` in which `removals` were appended. If the epoch changes,
+    /// the log may have lost those removals.
     pending_ack_table_epoch: u64,
 }
 
 impl LiteTopicExpiryScanner {
-    /// Finishes the confirmed removals, and scans a limited number of queues for expired ones.
-    /// Never waits for the log.
+    /// Finishes the removals that the log has confirmed, and scans a limited number of queues to
+    /// find expired ones. Never waits for the log.
     pub(crate) fn step(&mut self, broker: &BrokerState) {
         let ack_epoch = broker.pending_send_acks.epoch();
         if !broker.state_log.is_writer() || ack_epoch != self.pending_ack_table_epoch {
-            // This broker is not the master, or its pending removals may be lost, so start over.
-            // The queues of those removals keep their old offsets.
+            // This broker is not the master, or the log may have lost the pending removals, so
+            // start over. The pending removals are not finished, so the consumer offsets of their
+            // queues are not deleted.
             *self = Self {
                 pending_ack_table_epoch: ack_epoch,
                 ..Self::default()

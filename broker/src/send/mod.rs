@@ -1,5 +1,5 @@
-//! Handles messages from producers. The functions here return data, not frames, except that send
-//! responses are written from a prepared template.
+//! Handles messages from producers. The functions here return data rather than encoded frames. The
+//! exception is the response to a send, which is written from a prepared template.
 
 pub(crate) mod put;
 pub(crate) mod quotas;

@@ -1,9 +1,11 @@
-//! Stores the messages of producers: the checks of upstream `SendMessageProcessor`, the properties
-//! that the broker adds, delay levels, retry and dead-letter topics. This file knows nothing of
-//! frames; its results are data.
+//! Stores the messages of producers. This module runs the checks of upstream's
+//! `SendMessageProcessor`, adds the broker's properties, and handles delay levels, retry topics and
+//! dead-letter topics. It knows nothing about protocol frames, and returns its results as plain
+//! data.
 //!
-//! A message is only appended to the log's memory here. The caller writes it together with the
-//! others of the same batch ([`crate::append::group_commit`]).
+//! This module only appends a message to the log's in-memory buffer. The caller then writes the
+//! message out, together with the other messages of the same batch
+//! ([`crate::append::group_commit`]).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -49,7 +51,8 @@ use crate::authorization::{
 use crate::forward::is_serving_master;
 use crate::request_error::RequestError;
 
-/// Upstream's limit: the length field is a signed 16-bit integer.
+/// The maximum size of a message's properties. It is upstream's limit, which stores the length of
+/// the properties as a signed 16-bit integer.
 pub(crate) const MAX_PROPERTIES_BYTES: usize = 32_767;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
@@ -70,7 +73,7 @@ pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) is_batch: bool,
     /// Whether the `maxReconsumeTimes` of the header is used.
     pub(crate) uses_max_reconsume_times: bool,
-    /// Bytes of this connection's requests that are not answered yet.
+    /// The total size of this connection's requests that are not answered yet.
     pub(crate) connection_in_flight_bytes: usize,
     /// The quota permits of this connection.
     pub(crate) quota_permits: &'a ConnectionQuotaPermits,
@@ -87,7 +90,8 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
     }
 }
 
-/// The result for a message that was appended but is not written yet.
+/// The result of a send whose message was appended to the log's buffer, but is not written to the
+/// file yet.
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
     /// Whether the name servers knew the topic before the append. If not, the topic is new, and the
@@ -101,7 +105,8 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) response_code: i32,
     /// The handle with which the producer can later commit, roll back or recall the message.
     pub(crate) handle: Option<ProducerHandle>,
-    /// How long a quota delays the response, with [`SendThrottleMode::DelayedResponse`].
+    /// How long the response must be delayed because of a quota. This applies in the mode
+    /// [`SendThrottleMode::DelayedResponse`].
     pub(crate) quota_delay: Duration,
 }
 
@@ -113,7 +118,8 @@ pub(crate) enum ProducerHandle {
     Recall(Box<str>),
 }
 
-/// The special ways in which a single message is stored. None applies to an ordinary message.
+/// Describes the special handling that a single message needs when it is stored. An ordinary
+/// message needs none.
 #[derive(Clone, Copy)]
 struct MessageHandling {
     /// The message was retried too often, and goes to the dead-letter topic.
@@ -126,7 +132,8 @@ struct MessageHandling {
     timer_slot: Option<i64>,
 }
 
-/// A message of a batch that has been checked, and whose properties are complete.
+/// One message of a batch. The message has been checked, and its properties are in their final
+/// form.
 struct BatchEntry<'a> {
     flag: i32,
     body: &'a [u8],
@@ -135,7 +142,8 @@ struct BatchEntry<'a> {
     scanned: ScannedProperties,
 }
 
-/// Settings and topics that are looked up once and used for all messages of a socket read.
+/// Appends the messages of producers to the log. It looks up settings and topics once, and reuses
+/// them for all messages of one socket read.
 #[derive(Clone, Copy)]
 pub(crate) struct MessageAppender<'a> {
     pub(crate) broker: &'a Arc<BrokerState>,
@@ -161,7 +169,8 @@ impl Default for PutMessageBuffers {
 }
 
 impl PutMessageBuffers {
-    /// Frees buffers that are too large to be kept outside the memory budget.
+    /// Frees the buffers that have grown large. The memory budget does not count these buffers, so
+    /// only small ones are kept.
     #[inline]
     pub(crate) fn release_large(&mut self) {
         if self.properties.capacity() > memory::SMALL_BYTES {
@@ -180,8 +189,8 @@ impl PutMessageBuffers {
     }
 }
 
-/// A topic from the appender's snapshot of the topic table (`Known`), or from elsewhere (`Made`):
-/// usually one that was just created.
+/// The topic of a send. A `Known` topic was found in the appender's snapshot of the topic table. A
+/// `Made` topic was not in the snapshot, usually because it has just been created.
 pub(crate) enum ResolvedTopic<'a> {
     Known(&'a Arc<Topic>),
     Made(Arc<Topic>),
@@ -216,7 +225,8 @@ impl<'a> MessageAppender<'a> {
         };
 
         stored.quota_delay = delay;
-        // A retry may have gone to the dead-letter topic instead.
+        // Check `stored.topic` too. It differs from the requested topic if a retried message went
+        // to the dead-letter topic.
         stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
         Ok(stored)
     }
@@ -592,8 +602,8 @@ impl<'a> MessageAppender<'a> {
         Ok(scan(properties))
     }
 
-    /// Checks that the producer may send to each light queue that the message enters. A retry
-    /// enters none.
+    /// Checks that the producer is allowed to send to each light queue that the message will be
+    /// added to. A retried message is not added to any light queue.
     #[cold]
     fn check_light_queues(
         &self,
@@ -752,8 +762,9 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("batch request does not support retry group"));
         }
 
-        // Only `sysFlag` marks a batch as transactional. The property TRAN_MSG does not, because a
-        // message of a committed transaction still has it when a consumer sends the message again.
+        // Only `sysFlag` marks a batch as transactional. The property TRAN_MSG is ignored, because
+        // it can be a leftover: when a consumer resends a message of a committed transaction, the
+        // message still has that property.
         if header.sys_flag & TRANSACTION_BITS != 0 {
             self.allows_transactions()?;
             return Err(illegal_batch(
@@ -763,7 +774,7 @@ impl<'a> MessageAppender<'a> {
         Ok(())
     }
 
-    /// Checks one message of a batch, and returns the scan of its properties.
+    /// Checks one message of a batch, and returns the result of scanning its properties.
     #[inline]
     fn check_batch_message(
         &self,
@@ -794,8 +805,8 @@ impl<'a> MessageAppender<'a> {
         Ok(scanned)
     }
 
-    /// Returns the properties of a message of a batch with a unique key, and without the properties
-    /// that must not be stored.
+    /// Returns the properties to store for one message of a batch. A unique key is added if it is
+    /// missing, and properties that must not be stored are removed.
     #[inline]
     fn rewrite_batch_properties(
         &self,
@@ -806,7 +817,7 @@ impl<'a> MessageAppender<'a> {
         strip_broker_properties(&mut properties)?;
 
         if scanned.is_transactional {
-            // Left in place, this property would begin a transaction when a consumer sends the
+            // Remove `TRAN_MSG`. Otherwise it would begin a transaction when a consumer sends the
             // message again.
             remove_property(&mut properties, property::TRAN_MSG);
         }
@@ -835,7 +846,8 @@ impl<'a> MessageAppender<'a> {
         stats.put(topic.stats(stats), messages, bytes);
     }
 
-    /// Builds the result for an appended message, with the durability that its response waits for.
+    /// Builds the result for an appended message. The result includes the durability level that the
+    /// message must reach before the response is sent.
     fn build_result(
         &self,
         topic: ResolvedTopic<'a>,
@@ -955,8 +967,9 @@ impl<'a> MessageAppender<'a> {
         self.broker.metadata.groups.find(group).ok_or_else(absent)
     }
 
-    /// If the message is a retry that has exceeded its group's maximum, returns the group's
-    /// dead-letter topic, which is created if necessary. Returns `None` for any other message.
+    /// Returns the consumer group's dead-letter topic if the message has been retried more often
+    /// than the group allows. The topic is created if necessary. Returns `None` for any other
+    /// message.
     fn dead_letter(
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
@@ -1003,16 +1016,16 @@ impl<'a> MessageAppender<'a> {
         }
     }
 
-    /// Whether a message with a transaction mark, either the property `TRAN_MSG` or a bit of
-    /// `sysFlag`, is a half message. Fails if transactions are disabled, or if only `sysFlag` has
-    /// the mark.
+    /// Decides whether a message with a transaction mark is a half message. The mark is either the
+    /// property `TRAN_MSG` or a bit of `sysFlag`. Fails if transactions are disabled, or if only
+    /// `sysFlag` has the mark.
     ///
     /// The mark can be a leftover in two cases:
     ///
     /// - Clients before 4.6.1 keep it on messages that they send to a retry topic.
-    /// - A committed message that a consumer sends again keeps `TRAN_MSG`, and stock clients then
-    ///   set `sysFlag` too. Such a message begins a new transaction only if its `PGROUP` is absent
-    ///   or names the sender's group.
+    /// - When a consumer resends a committed message, the message still has `TRAN_MSG`, and stock
+    ///   clients then set `sysFlag` too. Such a message begins a new transaction only if its
+    ///   `PGROUP` is absent or names the sender's group.
     #[cold]
     fn is_half_message(
         &self,
@@ -1078,12 +1091,12 @@ impl<'a> MessageAppender<'a> {
     }
 }
 
-/// Waits until a topic that a send has just created is logged and registered with the name servers,
-/// as upstream does.
+/// After a send has created a topic, waits until the topic is recorded in the log and registered
+/// with the name servers. Upstream waits too.
 ///
-/// Returns the log position after the topic's record, for which the response must wait too. Returns
-/// `None` if the topic could not be logged: the message is then stored, but a crash could lose its
-/// topic.
+/// Returns the log position at which the topic's record ends. The send response must also wait for
+/// that position. Returns `None` if the topic could not be recorded. In that case, the message is
+/// stored, but a crash could lose its topic.
 pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic) -> Option<u64> {
     // The topic's record may come after the message in the log.
     let end = broker

@@ -1,8 +1,9 @@
-//! Applies the quotas of users and topics to sends of both protocols. The accounts are in
-//! [`broker_core::quota`].
+//! Applies the quotas of users and topics to remoting and gRPC sends. The usage of each quota is
+//! tracked in [`broker_core::quota`].
 //!
-//! Clients are slowed down here where possible, because no response code makes remoting producers
-//! back off. The rejection is `SYSTEM_BUSY`, which is `TOO_MANY_REQUESTS` in gRPC.
+//! Where possible, a send that exceeds a quota is delayed instead of rejected, because no response
+//! code makes remoting producers back off. A rejected send gets `SYSTEM_BUSY`, or
+//! `TOO_MANY_REQUESTS` in gRPC.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use super::put::ProducerSendRequest;
 use crate::authorization::{Authorized, Principal};
 use crate::request_error::{RequestError, busy};
 
-/// Once this many bytes of a connection or gRPC client wait for a quota, further sends that would
-/// have to wait are rejected.
+/// The limit on the total size of the sends that wait for a quota, per connection or gRPC client.
+/// Once it is reached, further sends that would have to wait are rejected.
 pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
 
 /// How the caller slows down a send that is over a quota.
@@ -24,16 +25,16 @@ pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
 pub(crate) enum SendThrottleMode {
     /// The caller waits, and then repeats the send as [`SendThrottleMode::Resumed`].
     Deferred {
-        /// How long the send has already been queued after other deferred sends.
+        /// How long the send has already waited behind other deferred sends.
         waited_ms: u16,
     },
-    /// Like [`SendThrottleMode::Deferred`], for a oneway send. It is never rejected, because the
-    /// producer would not learn of that.
+    /// Like [`SendThrottleMode::Deferred`], but for a oneway send. A oneway send is never rejected,
+    /// because the producer would not learn of the rejection.
     Oneway,
-    /// The send has been charged and has waited.
+    /// The send has already been charged to its quotas, and has finished waiting.
     Resumed,
-    /// The caller delays the response. This is for replies, which are delivered before they are
-    /// stored.
+    /// The caller delays the response instead of the send. This mode is for reply messages, which
+    /// are delivered before they are stored.
     DelayedResponse,
     /// The send is not slowed down, because it belongs to the same batch as an admitted message.
     RestOfBatch,
@@ -43,7 +44,8 @@ pub(crate) enum SendThrottleMode {
 #[derive(Debug)]
 pub(crate) enum SendNotAppendedReason<E = RequestError> {
     Refused(E),
-    /// The send is charged, and has to wait this long; see [`SendThrottleMode::Deferred`].
+    /// The send has been charged to its quotas, and has to wait this long. See
+    /// [`SendThrottleMode::Deferred`].
     Deferred(Duration),
 }
 
@@ -53,8 +55,8 @@ impl<E: From<RequestError>> From<RequestError> for SendNotAppendedReason<E> {
     }
 }
 
-/// The rejection of a send that has no time or memory left to wait for a quota. It is recorded in
-/// that quota's statistics, and as a failed send.
+/// Rejects a send that cannot wait for a quota, because no time or memory is left for waiting. The
+/// rejection is recorded in the quota's statistics, and is counted as a failed send.
 #[cold]
 pub(crate) fn refuse_waiting_send(
     broker: &BrokerState,

@@ -71,9 +71,9 @@ pub(crate) async fn recall(
     Ok(recalled.msg_id)
 }
 
-/// The address of the master to which the request must be forwarded. Returns `None` if this broker
-/// handles the request: the message is its own, the request was already forwarded, the handle is
-/// invalid, or the master is unknown.
+/// Returns the address of the master to which the request must be forwarded. Returns `None` if this
+/// broker handles the request itself. It does so if it stores the message, if the request was
+/// already forwarded, if the handle is invalid, or if the master is unknown.
 async fn owning_master(broker: &BrokerState, request: &RecallRequest) -> Option<String> {
     let handle = RecallHandle::decode(&request.handle)?;
     if handle.broker_name == broker.node.name() || request.is_forwarded {

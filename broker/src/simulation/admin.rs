@@ -24,7 +24,8 @@ fn delete_group_request(group: Name) -> RemotingCommand {
 }
 
 impl History {
-    /// Creates the topics and groups that are missing or may differ.
+    /// Creates or updates the topics and groups that are missing, or whose settings may differ from
+    /// the intended ones.
     pub(super) fn create_missing(&mut self) {
         for (topic, queues) in self.topics.clone() {
             let attributes = match topic {
@@ -60,7 +61,7 @@ impl History {
         }
     }
 
-    /// Sends the request, unless the setting is known to have this value.
+    /// Sends `request`, unless the model shows that `setting` certainly has `value` already.
     fn configure(
         &mut self,
         setting: Setting,
@@ -72,8 +73,9 @@ impl History {
         }
     }
 
-    /// Sends an admin request that must take effect, whatever the state of the disk and the slave.
-    /// A request that repeats an earlier one appends nothing to the log.
+    /// Sends an admin request that must take effect, whatever the state of the disk and of the
+    /// slave. `event` is recorded even if the request appends nothing to the log, which happens
+    /// when it repeats an earlier request.
     fn administer(&mut self, request: RemotingCommand, event: Event) {
         let begin = self.log_end();
         if !self.submit(request, [event.clone()], ignore_response()) {
@@ -114,8 +116,8 @@ impl History {
         self.administer_leases(delete_group_request(group), Event::GroupDeleted(group));
     }
 
-    /// Repeats the request of a deletion. A deletion appends several records, and a fault may have
-    /// left only some of them.
+    /// Sends the request for the deletion in `event` again. A deletion appends several records to
+    /// the log, and a fault may have lost some of them.
     pub(super) fn repeat_deletion(&mut self, event: &Event) {
         match *event {
             Event::TopicDeleted(topic) => self.delete_topic(topic),
@@ -167,7 +169,8 @@ impl History {
         self.administer(request.json_body(&body), set);
     }
 
-    /// Creates the user, changes the password or deletes the user.
+    /// Creates the test user if it is missing. Otherwise changes its password or deletes it, at
+    /// random.
     pub(super) fn change_user(&mut self) {
         let exists = self.master().state.metadata.users.find(USER).is_some();
         let password = format!("password-{}", self.trace.len());

@@ -1,4 +1,5 @@
-//! Compares brokers with the model, and ends a history.
+//! Compares the brokers with the model, and runs the final checks of a history (one simulation
+//! run).
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC};
@@ -21,7 +22,7 @@ const MAX_ROUNDS: u32 = 30;
 const HISTORIES_PER_BACKLOG: u32 = 16;
 
 impl History {
-    /// Checks the messages that have entered queues since the log ended at `begin`.
+    /// Checks the messages that were added to queues at or after the log position `begin`.
     pub(super) fn observe_arrivals(&mut self, begin: u64) {
         let now = self.environment.time.latest_ms();
         self.observe_requeued_half_messages(begin);
@@ -82,8 +83,8 @@ impl History {
         }
     }
 
-    /// Checks that a transaction is abandoned only after its last check, or after
-    /// `fileReservedTime`.
+    /// Checks that the broker abandons a transaction only after the last check-back with its
+    /// producer, or after `fileReservedTime`.
     fn check_abandonment(&self, half: &MessageRecordView<'_>) {
         let config = self.master().state.node.config();
         let checks = half.property("TRANSACTION_CHECK_TIMES").unwrap_or(b"0");
@@ -144,7 +145,8 @@ impl History {
             .chain(GROUPS.map(Setting::RetriesOfGroup))
             .chain(modes.into_iter().flatten())
             .chain(subscriptions())
-            // A slave takes the users from the log when it becomes master.
+            // Check the user's password only on a master, because a slave takes the users from the
+            // log only when it becomes master.
             .chain(
                 broker
                     .node
@@ -181,8 +183,8 @@ impl History {
         self.check_state(&self.slave.as_ref().unwrap().state);
     }
 
-    /// Ends all faults and the history. Checks that all messages are delivered, that expired files
-    /// are deleted, and that the brokers become idle with equal logs.
+    /// Ends the history: removes all faults and runs the final checks. All messages must be
+    /// delivered, expired files must be deleted, and the brokers must become idle with equal logs.
     pub(super) fn finish(&mut self) {
         self.announce("end the faults");
         self.master_volume.set_used_percent(0);
@@ -207,8 +209,8 @@ impl History {
         }
     }
 
-    /// Checks that a transaction stays decided on a master that restarts with its op queue offset
-    /// past the decision's op message.
+    /// Checks that a transaction stays decided after a restart of the master, even if the committed
+    /// offset of the op queue has already passed the op message that records the decision.
     fn check_old_decisions(&mut self) {
         if self.producers.decided.is_empty() {
             return;
@@ -221,7 +223,8 @@ impl History {
         self.repeat_decisions();
     }
 
-    /// Advances the time, by more in each round, and runs the steps of all background threads.
+    /// Advances the time, and runs the steps of all background threads. A round with a higher
+    /// `number` advances the time further.
     fn round(&mut self, number: u32) {
         self.environment.time.advance(6_000 << number.min(7));
         self.announce("a round");
@@ -269,7 +272,7 @@ impl History {
         panic!("{}", self.first_unfinished(due_until).unwrap());
     }
 
-    /// Pops and acknowledges. Returns whether there were messages.
+    /// Pops messages from `topic` and acknowledges them. Returns whether there were any.
     fn consume(&mut self, group: Name, topic: Name) -> bool {
         let popped = self.pop_from(group, topic, 32);
         self.acknowledge_all(&popped);
@@ -448,7 +451,7 @@ fn keepers(broker: &BrokerState) -> String {
     )
 }
 
-/// Returns every pair of a pop consumer group and a topic.
+/// Returns every combination of a topic and a consumer group that uses pop.
 pub(super) fn popping_groups() -> impl Iterator<Item = (Name, Name)> {
     let groups = [POP_GROUP, ORDERED_GROUP].into_iter();
     groups.flat_map(|group| TOPICS.map(|topic| (group, topic)))

@@ -14,7 +14,8 @@ pub(super) struct Producers {
     pub(super) transactions: BTreeMap<MessageNumber, (Name, Decision)>,
     /// Half messages that their producers have not committed or rolled back yet.
     pub(super) prepared: Vec<PreparedMessage>,
-    /// Half messages and their copies for which a decision was sent.
+    /// The half messages for which a producer has sent a commit or a rollback. This includes the
+    /// copies of half messages that the broker's transaction checks refer to.
     pub(super) decided: Vec<PreparedMessage>,
     /// Timer messages with their topics and recall handles.
     pub(super) recallable: Vec<(Name, MessageNumber, String)>,
@@ -27,7 +28,7 @@ pub(super) struct PreparedMessage {
     pub(super) position: i64,
 }
 
-/// A message that a consumer has on lease.
+/// A message that a consumer has popped, and on which it holds a lease.
 pub(super) struct PoppedMessage {
     pub(super) group: Name,
     pub(super) topic: Name,

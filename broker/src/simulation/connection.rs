@@ -1,4 +1,5 @@
-//! A remoting connection without a socket and a task: the caller serves its own request.
+//! A remoting connection that has neither a socket nor a task. The caller's own thread runs the
+//! broker code that serves each request.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -23,7 +23,8 @@ use super::model::{
 use super::process::{BROKER_NAME, BackgroundStep, DELAY_LEVELS_MS};
 use super::producers::{ignore_response, number_of};
 
-/// A consumer that pops this often must get something from each queue with a backlog.
+/// Within this many pops of a topic, a consumer must get a message from each of the topic's queues
+/// that has a backlog.
 const FAIR_POPS: usize = 24;
 
 fn offset_request(code: i32, (topic, queue_id): QueueKey) -> RemotingCommand {
@@ -246,7 +247,8 @@ impl History {
         }
     }
 
-    /// Lets the master load its leases, for which pops and acknowledgements would otherwise wait.
+    /// Makes the master load its pop leases, if it has not done so yet. Pops and acknowledgements
+    /// would otherwise wait for the leases to be loaded.
     pub(super) fn load_leases(&mut self) {
         if !self.master().state.pop_leases.is_loaded() {
             self.step_master(BackgroundStep::Leases);
@@ -314,7 +316,8 @@ impl History {
         );
     }
 
-    /// One consumer pops two topics with a backlog in turns. No queue may starve.
+    /// Checks that no queue starves while one consumer pops alternately from two topics that both
+    /// have a backlog.
     pub(super) fn check_fairness(&mut self) {
         for topic in TOPICS {
             (0..MAX_QUEUES).for_each(|id| self.send_batch_to((topic, id), FAIR_POPS, 4));

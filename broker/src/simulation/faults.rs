@@ -1,7 +1,7 @@
-//! Faults, and the restarts that follow them.
+//! The faults that the simulation injects, and the restarts that follow them.
 //!
-//! The master restarts within the operation that has stopped it. All other faults last until a
-//! later operation ends them, so they can overlap.
+//! An operation that stops the master also restarts it. Every other fault lasts until a later
+//! operation ends it, so several such faults can overlap.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ enum AllowedLoss {
     Anything,
 }
 
-/// The master of another group. It records each message that an acting slave sends to it: topic,
-/// number, and whether it is a half message.
+/// A fake master of another broker group. It records each message that an acting slave sends to it,
+/// as the topic, the message number, and whether the message is a half message.
 #[derive(Default)]
 struct OtherMaster(Mutex<Vec<(Name, MessageNumber, bool)>>);
 
@@ -48,7 +48,8 @@ impl EscapeBridge for OtherMaster {
 }
 
 impl History {
-    /// Starts a new group. Its log begins with a snapshot, which is on all disks.
+    /// Starts a new broker group. Afterwards the log begins with a state snapshot, and every broker
+    /// has that snapshot on disk.
     pub(super) fn install(&mut self) {
         self.start_master(0, AllowedLoss::Anything, false);
         self.set_request_mode();
@@ -59,7 +60,8 @@ impl History {
 
     /// Ends the master's process, and returns the end position of its log.
     fn end_master(&mut self) -> u64 {
-        // A store thread would write the records for which no response waits, so do that here.
+        // In a real broker, a store thread writes the records that no response is waiting for. The
+        // simulation has no such thread, so write these records here.
         self.store().drive();
         let end = self.log_end();
         self.pending.clear();
@@ -85,12 +87,12 @@ impl History {
         }
     }
 
-    /// Lets the master recover its log and serve. Returns the range of the log that it has copied
-    /// from its slave; this range ends where the log ends.
+    /// Starts the master, and lets it recover its log and begin to serve. Returns the range of the
+    /// log that the master has copied from its slave. The range ends at the end of the log.
     fn recover_master(&mut self, asks_slave: bool) -> Range<u64> {
         if let Some(slave) = self.slave.as_mut().filter(|_| asks_slave) {
-            // A real start takes longer than the interval of this step, so the slave has run it by
-            // now.
+            // A real master takes longer to start than the interval of the slave's `StateLog` step.
+            // So a real slave would have run that step by now.
             slave.step(BackgroundStep::StateLog);
         }
         let environment = &self.environment;
@@ -117,8 +119,8 @@ impl History {
         copied
     }
 
-    /// Starts the master and checks its recovered state. `former_end` is where its log ended
-    /// before.
+    /// Starts the master and checks its recovered state. `former_end` is the position at which the
+    /// master's log ended before the fault.
     fn start_master(&mut self, former_end: u64, allowed: AllowedLoss, asks_slave: bool) {
         self.environment.time.advance(self.rng.i64(1..3_000));
         let copied = self.recover_master(asks_slave);
@@ -171,10 +173,12 @@ impl History {
         }
     }
 
-    /// Makes the model and the clients forget everything after `end`, because the log has lost it.
+    /// Makes the model and the clients forget everything after the log position `end`, because that
+    /// part of the log was lost.
     fn forget_after(&mut self, end: u64) {
         let lost = self.model.truncate(end);
-        // Positions and offsets will be used again, so handles could name other messages.
+        // The lost log positions and queue offsets will be reused. The handles that clients hold
+        // could then refer to other messages, so drop the handles.
         self.popped.clear();
         self.producers.prepared.clear();
         self.producers.decided.clear();
@@ -203,7 +207,8 @@ impl History {
         let mode = self.environment.mode;
         let end = self.end_master();
         self.master_volume.cut_power(self.rng.u64(..));
-        // A synchronous master does not serve before its slave answers.
+        // A synchronous master does not serve until its slave has answered, so the slave must be
+        // running.
         if mode.is_sync_pair() {
             self.start_slave();
         }
@@ -217,7 +222,8 @@ impl History {
         self.start_master(end, allowed, asks_slave);
     }
 
-    /// What the group may lose with the master's volume; `None` if the slave cannot replace it.
+    /// Returns how much of the log may be lost when the master loses its volume. Returns `None` if
+    /// there is no slave from which the master could restore its log.
     fn allowed_loss_of_volume(&self) -> Option<AllowedLoss> {
         let mode = self.environment.mode;
         let allowed = if mode.is_sync_pair() {
@@ -228,8 +234,9 @@ impl History {
         (mode.has_slave && self.slave_lacks_until.is_none()).then_some(allowed)
     }
 
-    /// Flushes the log that the master has copied. Otherwise a power cut could leave a log without
-    /// a snapshot. The state would then come from the JSON files, which the model does not track.
+    /// Flushes the log that the master has copied from its slave. Without the flush, a power cut
+    /// could leave a log that has no snapshot. The master would then load its state from the JSON
+    /// files, which the model does not track.
     fn sync_copied_log(&mut self) {
         self.step_master(BackgroundStep::Store(StoreBackgroundTaskKind::Flush));
     }
@@ -244,7 +251,8 @@ impl History {
         }
     }
 
-    /// Swaps the roles, as an administrator would. The former master starts later, as the slave.
+    /// Swaps the roles of master and slave, as an administrator would. The former master is started
+    /// later, as the slave.
     pub(super) fn promote_slave(&mut self) {
         if let Some(allowed) = self.allowed_loss_of_volume() {
             let end = self.end_master();
@@ -267,8 +275,8 @@ impl History {
         }
     }
 
-    /// Kills the master, and lets a fully caught-up slave send due messages to another group. After
-    /// its restart, the master must not deliver these messages again.
+    /// Kills the master, and lets a fully caught-up slave send due messages to another broker
+    /// group. When the master has restarted, it must not deliver these messages again.
     pub(super) fn let_slave_act(&mut self) {
         if !self.environment.link.is_flowing() {
             return;
@@ -298,7 +306,7 @@ impl History {
         }
 
         slave.services.master_only.stop();
-        // The previous step has woken the timer service.
+        // Stopping the master-only services has woken the timer service, so let that service run.
         slave.step(BackgroundStep::Timers);
         let now = self.environment.time.latest_ms();
         if self.one_in(3) {
@@ -306,7 +314,8 @@ impl History {
         }
         self.start_master(end, AllowedLoss::Nothing, true);
 
-        // Log the slave's deliveries now. Before these steps, another fault would cause duplicates.
+        // Let the master record in its log which messages the slave has delivered. If another fault
+        // happened before these steps, the messages would be delivered twice.
         for step in [
             BackgroundStep::Timers,
             BackgroundStep::Transactions,
@@ -331,8 +340,9 @@ impl History {
         self.catch_up();
     }
 
-    /// Lets a consumer commit an offset to a partitioned slave that has missed a reset or a
-    /// deletion. This stale commit must not reach the master, even if the master restarts first.
+    /// Lets a consumer commit an offset to a slave that is cut off from its master, and has
+    /// therefore missed an offset reset or a deletion. This stale commit must not reach the master,
+    /// even if the master restarts first.
     pub(super) fn commit_to_stale_slave(&mut self) {
         if !self.environment.link.is_flowing() {
             return;
@@ -420,8 +430,9 @@ impl History {
             );
         }
 
-        // The truncated part of the slave's log may have held the copies of messages whose original
-        // file the slave has already deleted.
+        // Messages from an old log file may have been copied to the end of the log, and the slave
+        // may have deleted that file since. If the slave's log was then truncated, the copies may
+        // be gone as well, and the slave lacks these messages.
         let min = slave.state.store.min_phy_offset();
         let lacks_files = after < before && min > self.store().min_phy_offset();
         if aligned.is_err() || lacks_files {
@@ -443,8 +454,8 @@ impl History {
         self.end_step(self.log_end());
     }
 
-    /// Changes the disk usage. At 87 % files are deleted before they expire, and at 93 % sends are
-    /// rejected, too.
+    /// Changes the simulated disk usage. At 87 %, the broker deletes log files before they expire.
+    /// At 93 %, it also rejects sends.
     pub(super) fn fill_disk(&mut self) {
         let percent = self.choose(&[87, 93, 93]);
         let on_master = self.slave.is_none() || !self.one_in(3);
@@ -479,8 +490,8 @@ impl History {
         self.clean(on_master);
     }
 
-    /// Runs retention. This takes two rounds: the compaction thread responds to the first one, and
-    /// then requests the second.
+    /// Runs retention. This takes two `Clean` steps: the compaction thread handles what the first
+    /// step asks of it, and then requests the second step.
     fn clean(&mut self, on_master: bool) {
         for step in [
             BackgroundStep::Store(StoreBackgroundTaskKind::Flush),

@@ -1,4 +1,5 @@
-//! One history: a seed determines the mode, the mix of operations, and their sequence.
+//! One simulated history of a broker group. A seed determines the mode, the mix of operations, and
+//! their sequence.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,8 +26,8 @@ const OPERATIONS_PER_HISTORY: usize = 120;
 /// Name, weight and function of an operation.
 type Operation = (&'static str, u32, fn(&mut History));
 
-/// The operations from which a history draws. Each history omits some of them and prefers others,
-/// which reaches states that an even mix would not.
+/// The operations from which a history draws. Each history omits some operations and prefers
+/// others. This way, the histories reach states that an even mix would not.
 const OPERATIONS: &[Operation] = &[
     ("send", 16, History::send_plain),
     ("send a batch", 4, History::send_batch),
@@ -98,7 +99,8 @@ pub(super) type ResponseHandler = Box<dyn FnOnce(&mut History, &RemotingCommand)
 /// A request whose response waits for the log.
 pub(super) struct PendingRequest {
     response: ResponseFuture,
-    /// The log position up to which a successful response guarantees that records are kept.
+    /// If the response reports success, the records up to this log position are guaranteed to be
+    /// kept.
     promised_end: u64,
     on_success: ResponseHandler,
 }
@@ -117,10 +119,10 @@ pub(super) struct History {
     pub(super) slave: Option<SimulatedBroker>,
     pub(super) master_volume: Volume,
     pub(super) slave_volume: Volume,
-    /// The slave cannot replace the master before its log has reached this position.
+    /// The slave cannot replace the master until the slave's log has reached this position.
     pub(super) slave_lacks_until: Option<u64>,
-    /// The events of the log tail that the master has lost, kept until the slave has truncated that
-    /// tail, too.
+    /// The events in the part of the log that the master has lost. They are kept until the slave
+    /// has also truncated that part of its log.
     pub(super) slave_fork: Option<Fork>,
     pub(super) backup: Volume,
     /// The end of the backup's log, if that log is a prefix of the master's.
@@ -253,15 +255,16 @@ impl History {
         self.store().appended_offset()
     }
 
-    /// Records in the model an event of the step that began when the log ended at `begin`.
+    /// Records an event in the model. `begin` is where the log ended before the step that caused
+    /// the event.
     pub(super) fn record(&mut self, begin: u64, event: Event) {
         let step = begin..self.log_end();
         self.note(format_args!("{event:?} in {step:?}"));
         self.model.record(event, step);
     }
 
-    /// Finishes a step on the master; must be called after each one. `begin` is where the log ended
-    /// before the step.
+    /// Finishes a step on the master. This must be called after every step. `begin` is where the
+    /// log ended before the step.
     pub(super) fn end_step(&mut self, begin: u64) {
         assert_eq!(self.store().poisoned(), None);
         self.model.expired_below = self.model.expired_below.max(self.store().min_phy_offset());
@@ -289,8 +292,8 @@ impl History {
         self.environment.complete(response).unwrap()
     }
 
-    /// Sends a request whose response may wait for later steps. If the request has appended to the
-    /// log, records the given events and returns true.
+    /// Sends a request whose response may have to wait for later steps. If handling the request has
+    /// appended anything to the log, records the given events and returns true.
     pub(super) fn submit(
         &mut self,
         request: RemotingCommand,
@@ -335,7 +338,8 @@ impl History {
         }
     }
 
-    /// Runs one background step on the master. Returns whether its thread has more work right away.
+    /// Runs one background step on the master. Returns whether the thread that normally runs this
+    /// step would have more work right away.
     pub(super) fn step_master(&mut self, step: BackgroundStep) -> bool {
         let begin = self.log_end();
         let min = self.store().min_phy_offset();

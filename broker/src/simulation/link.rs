@@ -15,10 +15,10 @@ use store::MessageStore;
 use super::process::{BROKER_NAME, SimulatedBroker};
 use crate::replication::ha::simulation::HaSteps;
 
-/// Returns the replication steps of `broker`, whose requests reach `peer`, or nobody if it is
-/// `None`.
+/// Returns the replication steps of `broker`. Its requests go to `peer`. If `peer` is `None`, the
+/// requests reach no broker.
 pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>) -> HaSteps {
-    // The name server lists only a peer that can be reached.
+    // The simulated name server lists the peer only if the peer is reachable.
     let address = peer.map(|peer| (1, peer.state.node.address()));
     let connection = peer.map(|peer| peer.connection.clone());
     let transport = move |request: RemotingCommand| {
@@ -42,7 +42,8 @@ pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>)
     )
 }
 
-/// Appends the bytes of another log up to this position, which may lie inside a record.
+/// Copies log bytes from the store `from` to the store `to`, up to the position `until`. That
+/// position may lie inside a record.
 pub(super) fn copy_log(from: &MessageStore, to: &MessageStore, until: u64) {
     while to.appended_offset() < until {
         let at = to.appended_offset();
@@ -59,12 +60,14 @@ struct ReplicationLink {
     master: Arc<BrokerState>,
     slave: Arc<BrokerState>,
     replica: Arc<SlaveReplica>,
-    /// Whether the link carries no data, while the master still considers its slave connected.
+    /// Whether the link is stalled: it carries no data, but the master still considers its slave
+    /// connected.
     is_stalled: bool,
 }
 
 impl ReplicationLink {
-    /// Reports the slave's position to the master, which releases the responses that waited for it.
+    /// Reports the slave's position to the master. The master then sends the responses that were
+    /// waiting for the slave to reach that position.
     fn report(&self) {
         let BrokerState {
             node,
@@ -83,7 +86,7 @@ impl ReplicationLink {
     }
 }
 
-/// The connection of the slave, while it has one.
+/// The slave's connection to its master, or `None` while the slave is disconnected.
 #[derive(Clone, Default)]
 pub(super) struct SharedLink(Arc<Mutex<Option<ReplicationLink>>>);
 
@@ -122,8 +125,8 @@ impl SharedLink {
         self.0.lock().as_ref().is_some_and(|link| !link.is_stalled)
     }
 
-    /// Copies at most this many bytes to the slave. The connection closes if the master has deleted
-    /// them.
+    /// Copies at most `bytes` bytes of the log to the slave. The connection closes if the master
+    /// has already deleted the bytes that the slave needs next.
     pub(super) fn transfer(&self, bytes: u64) {
         let guard = self.0.lock();
         let Some(link) = guard.as_ref().filter(|link| !link.is_stalled) else {

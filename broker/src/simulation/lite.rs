@@ -1,5 +1,6 @@
-//! The operations of consumers of lite topics. For the model, each lite topic is an ordered queue
-//! of each of these groups, and a subscription is a setting.
+//! The simulated operations of the consumers of lite topics. The simulation's model treats each
+//! lite topic as a queue that every lite consumer group consumes in order. It treats a subscription
+//! as a `Setting`.
 
 use broker_core::BrokerState;
 use broker_core::pop::PopQueueId;
@@ -23,8 +24,9 @@ use super::model::{
 use super::process::{BROKER_NAME, BackgroundStep, SUBSCRIPTION_TIMEOUT_MS};
 use super::producers::{ignore_response, number_of};
 
-/// The number of consecutive empty pops that is treated as a failure. One empty pop is not enough,
-/// because a pop times out after a second of real time.
+/// The number of consecutive empty pops after which the test fails, if a message is ready. One
+/// empty pop proves nothing, because a pop also returns empty when it times out after a second of
+/// real time.
 const EMPTY_POPS: usize = 3;
 
 pub(super) fn lite_topic_of(queue: Name) -> Name {
@@ -120,8 +122,8 @@ impl History {
         self.subscribe_to(subscriber, queue, start);
     }
 
-    /// Subscribes a client to a lite topic. `start` is the offset option of the request, together
-    /// with the offset that it should resolve to.
+    /// Subscribes a client to a lite topic. `start` holds the request's offset option, and the
+    /// offset to which the broker is expected to resolve that option.
     fn subscribe_to(
         &mut self,
         subscriber @ (group, client): (Name, Name),
@@ -143,7 +145,8 @@ impl History {
         self.change_subscriptions(subscriber, action, &[queue], option, events);
     }
 
-    /// Lets so much time pass without requests that the subscriptions of all clients expire.
+    /// Advances the time without sending requests, until the subscriptions of all clients have
+    /// expired.
     pub(super) fn expire_subscriptions(&mut self) {
         self.load_leases();
         self.environment.time.advance(SUBSCRIPTION_TIMEOUT_MS + 1);
@@ -156,7 +159,8 @@ impl History {
         self.check_state(&self.master().state);
     }
 
-    /// Ends one subscription, or sends a complete set that lacks it.
+    /// Ends one subscription of a client. The request either removes that subscription, or replaces
+    /// the client's whole set of subscriptions with a set that omits it.
     pub(super) fn unsubscribe(&mut self) {
         let subscriber @ (group, client) = self.choose_subscriber();
         let ended = self.choose(&LITE_QUEUES);
@@ -177,7 +181,8 @@ impl History {
         let group = self.choose(&LITE_GROUPS);
         let client = self.choose(&LITE_CLIENTS);
         let count = self.rng.i32(1..5);
-        // Only the lease step notifies waiting consumers of an expired lease.
+        // Waiting consumers learn of an expired lease only from the background step `Leases`. So a
+        // pop is required to find a ready message only if that step has just run.
         let must_find = self.rng.bool();
         if must_find {
             self.step_master(BackgroundStep::Leases);
@@ -265,7 +270,8 @@ impl History {
                 Event::Popped(group, number, pop_time + invisible_time),
             );
 
-            // Upstream's proxy does not know where the batch starts.
+            // Build the receipt handle as upstream's proxy does. The proxy does not know the
+            // batch's start offset, so the first field is 0.
             let handle =
                 format!("0 {pop_time} {invisible_time} 999 0 {BROKER_NAME} 0 {offset} ${name}");
             popped.push(PoppedMessage {
@@ -306,8 +312,9 @@ impl History {
             let new: ChangeInvisibleTimeResponseHeader = response.header().unwrap();
             message.handle.batch.pop_time = new.pop_time;
             message.handle.invisible_ms = new.invisible_time;
-            // Keep the new handle only if the response came at once and a record was appended. A
-            // delayed response may follow a reset, and without a record there is no lease.
+            // Keep the new handle only if the broker responded at once and appended a record. If
+            // the response was delayed, an offset reset may have happened in the meantime. If no
+            // record was appended, there is no lease.
             if history.log_end() > begin && history.now_ms() + new.invisible_time == until {
                 history.popped.push(message);
             }

@@ -1,5 +1,6 @@
-//! The expiry of lite topics. It takes two steps: one removes the queues, and the next one their
-//! offsets and leases. Any other operation can come between them.
+//! Simulates the expiry of lite topics. An expiry takes two steps. The first step removes the
+//! queues, and the second step removes the queues' offsets and leases. Any other operation can run
+//! between the two steps.
 
 use store::MessageStore;
 
@@ -7,12 +8,12 @@ use super::history::History;
 use super::model::{Event, LITE_GROUPS, LITE_QUEUES, Name};
 use super::process::BackgroundStep;
 
-/// `lite.topic.expiration` of the parent.
+/// The value of the attribute `lite.topic.expiration` of the parent topic.
 const EXPIRATION_MS: i64 = 60_000;
 
 impl History {
     /// Advances the time until the lite topics are due to expire, and runs the expiry. Sometimes
-    /// one of them receives another message just before.
+    /// one lite topic receives another message just before the expiry runs.
     pub(super) fn let_lite_topics_age(&mut self) {
         self.environment.time.advance(EXPIRATION_MS + 1);
         if self.one_in(3) {
@@ -48,8 +49,8 @@ impl History {
         self.end_step(begin);
     }
 
-    /// Runs the second step of an expiry, if one is pending. The rounds at the end of a history
-    /// start no new expiry.
+    /// Runs the second step of a lite topic expiry, if that step is pending. This never starts a
+    /// new expiry, so it suits the final rounds of a simulated history.
     pub(super) fn finish_expiry(&mut self) {
         let is_due = |store: &MessageStore, queue| {
             store.light_queue(queue).is_none() && store.cached_end_offset(queue, 0) > Some(0)
@@ -59,8 +60,8 @@ impl History {
         }
     }
 
-    /// Kills the master between the two steps of an expiry. Then kills the next master as well,
-    /// when it has logged only a few messages.
+    /// Kills the master between the two steps of a lite topic expiry. Then lets the next master log
+    /// a few messages at most, and kills that master too.
     pub(super) fn interrupt_expiry(&mut self) {
         self.load_leases();
         self.step_master(BackgroundStep::StateLog);
@@ -76,7 +77,8 @@ impl History {
         self.kill_master();
     }
 
-    /// Returns whether an expired queue has got a message since the log ended at `begin`.
+    /// Returns whether the expired `queue` has received a new message. If so, records an
+    /// `Event::Continued` for the step that began at the log position `begin`.
     pub(super) fn observe_continuation(&mut self, begin: u64, queue: Name) -> bool {
         let first = self.store().min_offset(queue, 0);
         let has_message = first < self.store().max_offset(queue, 0);

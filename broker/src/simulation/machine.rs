@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-/// Wall clock at the start of a history. Real files are younger, so none expires by itself.
+/// The simulated wall-clock time at the start of a history. The real modification times of files
+/// are later than this, so no file expires by itself.
 const EPOCH_MS: i64 = 1_000_000_000_000;
 
 /// The clocks of all machines.

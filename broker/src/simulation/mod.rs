@@ -1,9 +1,10 @@
 //! A deterministic simulation of a broker group, checked against a reference model.
 //!
-//! A simulated broker is the real state, request dispatcher, services and store, without sockets
-//! and without background threads. A seed chooses the mode, and then one operation after the other:
-//! a request, a step of background work, some bytes for the slave, or a fault. Then the faults end
-//! and everything must drain. The same seed always gives the same history.
+//! A simulated broker runs the real state, request dispatcher, services and store, but has no
+//! sockets and no background threads. A seed chooses the replication mode, and then a sequence of
+//! operations. An operation is a request, a step of background work, a transfer of some bytes to
+//! the slave, or a fault. At the end the faults stop, and all pending work must complete. The same
+//! seed always gives the same history.
 //!
 //! * [`machine`]: the time.
 //! * [`process`]: a running broker. [`link`]: replication between two of them.
@@ -39,7 +40,7 @@ use runtime::sync::Mutex;
 
 use self::history::History;
 
-/// The default seeds. `./test.sh system` runs the following ones, up to 2,000.
+/// The seeds that run by default. `./test.sh system` runs the seeds after this range, up to 2,000.
 const SEEDS: Range<u64> = 0..600;
 /// No further seeds are tried after this many have failed.
 const MAX_FAILURES: usize = 20;
@@ -89,8 +90,8 @@ fn every_history_keeps_the_promises_of_its_mode() {
     panic!("replay with SIMULATION_SEEDS={seed}..{next} cargo test -p broker --lib every_history");
 }
 
-/// Regression seeds outside the range that CI runs. Adding an operation changes their histories, so
-/// replace the seeds when you do.
+/// Runs regression seeds from outside the range that CI runs. Adding an operation to the simulation
+/// changes the history of every seed, so these seeds must then be replaced.
 #[test]
 fn regression_seeds_of_the_simulation_pass() {
     for (seed, fault) in [

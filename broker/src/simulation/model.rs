@@ -1,8 +1,9 @@
 //! The reference model: what clients may and must see.
 //!
-//! Each event is stored with the part of the log that its step has appended. If a fault loses the
-//! end of the log, the model is recomputed from the events of the remaining part. A step that is
-//! cut in the middle is *torn*. Only the effects of a torn step may be missing or repeated.
+//! Each event is stored with the range of the log that its simulation step has appended. If a fault
+//! loses the end of the log, the model is recomputed from the events of the remaining log. A step
+//! is *torn* if only a part of its records remains. Only the effects of a torn step may be missing
+//! or repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,11 +11,11 @@ use std::ops::Range;
 use broker_core::metadata::topic::TRANS_CHECK_MAX_TIME_TOPIC;
 
 pub(super) type Name = &'static str;
-/// The number of a message, with which its body begins.
+/// The number that identifies a message. The message's body begins with this number.
 pub(super) type MessageNumber = u32;
 pub(super) type QueueKey = (Name, i32);
 
-/// The topics that all groups consume, and that are deleted and changed.
+/// The topics that all groups consume. The simulation also deletes and changes them.
 pub(super) const TOPICS: [Name; 2] = ["A", "B"];
 pub(super) const MAX_QUEUES: i32 = 2;
 pub(super) const COMPACTED_TOPIC: Name = "C";
@@ -86,8 +87,8 @@ pub(super) fn key_of(number: MessageNumber) -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct QueueEntry {
     pub(super) number: MessageNumber,
-    /// The position of the message in the log. The range is empty for an offset that a lite topic
-    /// has skipped after its expiry.
+    /// The position of the message in the log. The range is empty if the entry stands for an offset
+    /// that a lite topic skipped after the topic had expired.
     pub(super) record: Range<u64>,
 }
 
@@ -102,7 +103,7 @@ pub(super) enum Event {
     Decided(Name, MessageNumber, Decision),
     Recalled(Name, MessageNumber),
     Arrived(QueueKey, QueueEntry),
-    /// An acting slave has sent a waiting message to another master.
+    /// A slave that acts for its master has sent a delayed message to another master.
     Escaped(Name, MessageNumber),
     /// The offset of [`PULL_GROUP`] has changed to this value, which may not be in the log yet.
     OffsetChanged(QueueKey, Option<i64>),
@@ -110,13 +111,13 @@ pub(super) enum Event {
     /// The group has the message on lease until this time.
     Popped(Name, MessageNumber, i64),
     Acknowledged(Name, MessageNumber),
-    /// The group has popped from this queue, which ends a reset.
+    /// The group has popped from this queue. This consumes a pending offset reset of the queue.
     Visited(Name, QueueKey),
     /// The master has restarted, and has lost the state that was only in its memory.
     Restarted,
     /// The group's offset in this queue was reset to this value.
     Reset(Name, QueueKey, i64),
-    /// The setting has this value now, or none.
+    /// The setting now has this value. `None` means that it is unset.
     Configured(Setting, Option<String>),
     TopicDeleted(Name),
     GroupDeleted(Name),
@@ -144,7 +145,7 @@ pub(super) enum Decision {
     Rollback,
 }
 
-/// How often a message must and may enter a topic.
+/// The minimum and maximum number of times that a message enters a topic.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Delivery {
     pub(super) least: u32,
@@ -158,8 +159,8 @@ pub(super) struct Delivery {
     /// Whether the broker has abandoned the transaction. As in upstream, a late commit still
     /// delivers the message.
     is_abandoned: bool,
-    /// The number of copies of the half message whose op message may be lost. For each of them, the
-    /// original half message may still be open, too.
+    /// The number of copies of the half message whose op message may have been lost. For each such
+    /// copy, the half message from which it was copied may still be open as well.
     torn_copy_count: u32,
     pub(super) is_decided: bool,
 }
@@ -187,10 +188,11 @@ pub(super) struct ReferenceState {
     /// Queues that have received no message since they expired. Replicas may disagree on their end
     /// offsets.
     expired: BTreeSet<Name>,
-    /// The offsets of [`PULL_GROUP`]: the last one that is in the log, and all later ones.
+    /// The consumer offsets of [`PULL_GROUP`] for each queue: the last offset that is in the log,
+    /// followed by all offsets that were committed after it.
     offsets: BTreeMap<QueueKey, Vec<Option<i64>>>,
-    /// The offset resets of pop consumer groups, each with whether a pop has consumed it. Until
-    /// that pop is in the log, a restart applies the reset again.
+    /// The offset resets of pop consumer groups. The flag says whether a pop has consumed the
+    /// reset. Until that pop is in the log, a restart applies the reset again.
     resets: BTreeMap<(Name, QueueKey), (i64, bool)>,
     /// The state of popped messages, by group and message.
     pops: BTreeMap<(Name, MessageNumber), PopStatus>,
@@ -208,8 +210,8 @@ impl ReferenceState {
         self.expired.contains(topic)
     }
 
-    /// Returns the consumer offsets that a replica may have for this queue. The master has the last
-    /// one.
+    /// Returns the consumer offsets that a replica may have for this queue. The last offset in the
+    /// list is the master's.
     pub(super) fn offsets(&self, queue: QueueKey) -> &[Option<i64>] {
         self.offsets.get(&queue).map_or(&[None], Vec::as_slice)
     }
@@ -224,8 +226,8 @@ impl ReferenceState {
         entries.rfind(|entry| key_of(entry.number) == key)
     }
 
-    /// Whether the group must still receive this message. That is not required once the message has
-    /// expired.
+    /// Whether the group must still receive this message. A message that has expired does not have
+    /// to be received.
     pub(super) fn must_pop(&self, group: Name, entry: &QueueEntry, expired_below: u64) -> bool {
         let status = self.pops.get(&(group, entry.number));
         let status = status.cloned().unwrap_or_default();
@@ -240,7 +242,7 @@ impl ReferenceState {
         status.is_some_and(|status| status.may_repeat)
     }
 
-    /// Panics unless the group may get this message again at this time, or a copy of it.
+    /// Panics unless the group may receive this message, or a copy of it, again at the time `now`.
     pub(super) fn check_redelivery(&self, group: Name, number: MessageNumber, now: i64) {
         let delivery = |topic| self.deliveries.get(&(topic, number));
         let Some(delivery) = TOPICS.into_iter().chain([LITE_PARENT]).find_map(delivery) else {
@@ -310,8 +312,8 @@ impl ReferenceState {
                 delivery.is_decided = !is_torn;
             }),
             Event::Escaped(topic, number) => self.update(topic, number, |delivery| {
-                // If the master has lost its record of the escape, it may also deliver the message
-                // itself.
+                // If the master has lost the record that the message was sent to another master, it
+                // may deliver the message a second time.
                 if is_torn {
                     delivery.least = 0;
                 } else {
@@ -496,7 +498,7 @@ struct LoggedEvent {
     is_torn: bool,
 }
 
-/// The events of a log that the master no longer continues.
+/// The events of an abandoned branch of the log, which the master no longer continues.
 pub(super) struct Fork(Vec<LoggedEvent>);
 
 #[derive(Default)]
@@ -524,8 +526,9 @@ impl Model {
         Fork(self.events.clone())
     }
 
-    /// Switches to the events of `fork`, for a log that ended at `common` and has then received the
-    /// fork's records after that position. [`Self::truncate`] must be called next.
+    /// Switches to the events of `fork`. Use this when the log was cut at the position `common`,
+    /// and has then received the fork's records after that position. [`Self::truncate`] must be
+    /// called next.
     pub(super) fn switch_to(&mut self, fork: Fork, common: u64) {
         self.truncate(common);
         let mut own = std::mem::replace(&mut self.events, fork.0);
@@ -539,8 +542,8 @@ impl Model {
         self.events.extend(own);
     }
 
-    /// Rewinds to the state of a log that ends at `end`. Returns the affected events, each with
-    /// whether a part of its step remains.
+    /// Rewinds to the state of a log that ends at `end`. Returns the affected events. The flag of
+    /// each event says whether a part of its step remains in the log.
     pub(super) fn truncate(&mut self, end: u64) -> Vec<(Event, bool)> {
         let mut lost = Vec::new();
         self.events.retain_mut(|logged| {

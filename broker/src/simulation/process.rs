@@ -34,11 +34,12 @@ use crate::{BrokerConfig, BrokerSettings, broker, state_log};
 pub(super) const BROKER_NAME: &str = "broker-a";
 pub(super) const SEGMENT_BYTES: u64 = 8 << 10;
 pub(super) const DELAY_LEVELS_MS: [i64; 3] = [1_000, 3_000, 8_000];
-/// The group's credentials, with which users are encrypted for the log.
+/// The broker group's credentials. They are used to encrypt users before these are written to the
+/// state log.
 const CREDENTIALS: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-group"}"#;
 
-/// The timeout of lite subscriptions. It is so long that only the operation that expires them
-/// reaches it.
+/// The timeout of lite subscriptions. It is so long that subscriptions expire only when a simulated
+/// operation expires them on purpose.
 pub(super) const SUBSCRIPTION_TIMEOUT_MS: i64 = 24 * 3_600_000;
 
 /// How a group is configured.
@@ -47,8 +48,8 @@ pub(super) struct Mode {
     pub(super) has_slave: bool,
     pub(super) master_role: BrokerRole,
     pub(super) flush: FlushDiskType,
-    /// Whether a master that has lost records flushes a new record before the next fault, as a busy
-    /// master does.
+    /// Whether a master that has lost records writes and flushes a new record before the next fault
+    /// occurs, as a busy master would.
     pub(super) writes_at_once: bool,
     pub(super) transaction_check_max: i32,
 }
@@ -59,7 +60,7 @@ impl Mode {
     }
 }
 
-/// The environment that all brokers of a history share.
+/// The environment that all brokers share during one simulation run (a "history").
 #[derive(Clone)]
 pub(super) struct Environment {
     pub(super) mode: Mode,
@@ -69,7 +70,7 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    /// Runs the future, and then all tasks that it has started.
+    /// Runs the future to completion, and then runs all tasks that the future has spawned.
     pub(super) fn complete<T>(&self, future: impl Future<Output = T>) -> T {
         let result = self.runtime.block_on(future);
         self.finish_tasks();
@@ -90,7 +91,8 @@ impl Environment {
     }
 }
 
-/// The clock of one broker. While the broker waits, this clock flushes and replicates the log.
+/// The clock of one broker. When the broker waits on this clock, the clock flushes and replicates
+/// the log in place of the background threads.
 struct SimulatedClock {
     time: Arc<SimulatedTime>,
     store: OnceLock<Weak<MessageStore>>,
@@ -110,8 +112,8 @@ impl Clock for SimulatedClock {
         0
     }
 
-    /// Flushes and then replicates the log, stopping as soon as `is_done` holds. If it still does
-    /// not hold, the wait has timed out.
+    /// Flushes and then replicates the log, stopping as soon as `is_done` returns true. If
+    /// `is_done` is still false after both steps, the wait has timed out.
     fn wait(&self, is_done: &dyn Fn() -> bool, _block: &mut dyn FnMut()) {
         if !is_done()
             && let Some(store) = self.store.get().and_then(Weak::upgrade)
@@ -124,7 +126,7 @@ impl Clock for SimulatedClock {
     }
 }
 
-/// A piece of the work of a broker's threads.
+/// One step of the work that a broker's background threads do in production.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackgroundStep {
     Store(StoreBackgroundTaskKind),
@@ -161,7 +163,7 @@ fn settings(mode: Mode, volume: &Volume, role: BrokerRole) -> BrokerSettings {
         broker_role: role,
         broker_id: i64::from(role == BrokerRole::Slave),
         flush_disk_type: mode.flush,
-        // Only a master with a name server asks for its slaves when it starts.
+        // A starting master looks for its slaves only if it has a name server address.
         namesrv_addr: if mode.has_slave { "127.0.0.1:9876" } else { "" }.to_owned(),
         store_path_root_dir: volume.root.to_string_lossy().into_owned(),
         auto_create_topic_enable: false,
@@ -213,7 +215,8 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
         "retention has not asked the broker"
     );
 
-    // Share one certificate, because generating it takes longer than the rest of a start.
+    // Share one certificate among all brokers, because generating a certificate takes longer than
+    // the rest of a broker's startup.
     static TLS: OnceLock<Arc<TlsContext>> = OnceLock::new();
     let access = (
         Arc::clone(TLS.get_or_init(|| settings.tls().unwrap())),
@@ -240,7 +243,8 @@ fn open_state(environment: &Environment, volume: &Volume, role: BrokerRole) -> A
 }
 
 impl SimulatedBroker {
-    /// Recovers the store. A master does not deliver before [`BackgroundStep::Supervisor`].
+    /// Starts a broker and recovers its store. A master delivers no messages until
+    /// [`BackgroundStep::Supervisor`] has run.
     pub(super) fn start(environment: &Environment, volume: &Volume, role: BrokerRole) -> Self {
         let state = open_state(environment, volume, role);
         let recovered_end = state.store.appended_offset();
@@ -264,7 +268,8 @@ impl SimulatedBroker {
         }
     }
 
-    /// Runs one background step. Returns whether its thread has more work right away.
+    /// Runs one background step. Returns whether the thread that the step simulates has more work
+    /// to do right away.
     pub(super) fn step(&mut self, step: BackgroundStep) -> bool {
         let state = &self.state;
         let services = &self.services;
@@ -298,7 +303,7 @@ impl SimulatedBroker {
         self.state.store.shutdown();
     }
 
-    /// Ends the process without another write.
+    /// Simulates killing the broker's process, so that nothing more is written.
     pub(super) fn kill(self) {
         let store = Arc::downgrade(&self.state.store);
         drop(self);

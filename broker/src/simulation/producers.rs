@@ -15,10 +15,11 @@ use super::model::{
 use super::process::{BackgroundStep, DELAY_LEVELS_MS};
 
 pub(super) const PRODUCER_GROUP: Name = "producers";
-/// The delay of timer messages that outlive their log files.
+/// A delay for timer messages that is so long that their log files are deleted before the messages
+/// are due.
 pub(super) const LONG_DELAY_MS: i64 = 2 * 3_600_000;
 
-/// The number at the beginning of a body.
+/// Returns the message number that is stored at the beginning of the record's body.
 pub(super) fn number_of(record: &MessageRecordView<'_>) -> MessageNumber {
     MessageNumber::from_be_bytes(*record.body.first_chunk().unwrap())
 }
@@ -42,7 +43,8 @@ fn queue_offset_of(response: &RemotingCommand) -> i64 {
     response.ext("queueOffset").unwrap().parse().unwrap()
 }
 
-/// Checks that the messages are at the offsets that their response names, in their order.
+/// Returns a handler that checks that the response reports `offset` as the position of the sent
+/// messages in `queue`.
 fn expect_in_queue(queue: QueueKey, offset: usize) -> ResponseHandler {
     Box::new(move |_, response| {
         assert_eq!(queue_offset_of(response), offset as i64, "in {queue:?}");
@@ -94,7 +96,8 @@ impl History {
         (topic, self.rng.i32(0..self.topics[topic]))
     }
 
-    /// Sends messages that enter `queue` and the given other topics without a delay.
+    /// Sends messages that are not delayed. They are expected to appear in `queue`, and also in
+    /// each topic of `others`.
     fn send_now(
         &mut self,
         request: RemotingCommand,
@@ -200,7 +203,8 @@ impl History {
         self.submit(request, [Event::Sent(topic, number, due)], keep_handle);
     }
 
-    /// Recalls a timer message. The handle is kept, so a message may be recalled twice.
+    /// Recalls a random timer message. Its recall handle stays in the list, so the same message may
+    /// be recalled twice.
     pub(super) fn recall(&mut self) {
         let Some((topic, number, handle)) = self.rng.choice(&self.producers.recallable) else {
             return;
@@ -261,7 +265,7 @@ impl History {
         }
     }
 
-    /// Sends all decisions again, however old they are.
+    /// Sends all earlier commit and rollback decisions again, however old they are.
     pub(super) fn repeat_decisions(&mut self) {
         for prepared in self.producers.decided.clone() {
             self.send_decision(&prepared);
@@ -269,7 +273,8 @@ impl History {
     }
 
     fn send_decision(&mut self, prepared: &PreparedMessage) {
-        // Load the half messages first, because the request would wait for that.
+        // Make the master load its half messages first. Otherwise the request would wait until they
+        // are loaded.
         if !self.master().state.half_messages.is_loaded() {
             self.step_master(BackgroundStep::Transactions);
         }

@@ -7,14 +7,15 @@ use super::checks::popping_groups;
 use super::history::History;
 use super::producers::LONG_DELAY_MS;
 
-/// The seed of a master without a slave.
+/// A seed whose history has a master without a slave.
 const SEED: u64 = 0;
-/// The number of messages to send; enough to draw every kind of delay and decision.
+/// The number of messages to send. It is large enough for the random choices to include every kind
+/// of delay and transaction decision.
 const MESSAGES: usize = 12;
 
 /// Checks that failed reads lose no message. Calls `read` while the messages from `send` are due
-/// but unreadable, at three points: before the queues are loaded, before the services have loaded
-/// their state, and afterwards.
+/// but unreadable. This is tested at three points: before the queues are loaded, before the
+/// services have loaded their state, and after both are loaded.
 fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
     for (are_queues_loaded, is_loaded) in [(false, false), (true, false), (true, true)] {
         let mut history = History::new(SEED);

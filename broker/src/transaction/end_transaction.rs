@@ -12,8 +12,8 @@ use crate::authorization::{AccessControlledRequest, AclResources, Authorized, pu
 use crate::request_error::RequestError;
 use crate::send::put::MessageAppender;
 
-/// How long a request waits until the table of half messages has been read. After that it fails,
-/// and the producer will be asked again.
+/// How long a request waits for the table of half messages to be loaded. After this time the
+/// request fails, and a later transaction check asks the producer again.
 const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct EndTransactionRequest {
@@ -40,9 +40,10 @@ impl AccessControlledRequest for EndTransactionRequest {
     }
 }
 
-/// Appends the decision if the half message is in memory, as it usually is. Returns what the
-/// response must wait for, and the caller must then write the log. Returns `None` if a disk read is
-/// needed: the caller must continue with [`end_from_disk`].
+/// Appends the commit or rollback if the half message is in memory, as it usually is. Returns the
+/// durability requirement that the response must wait for. The caller must then write the log.
+///
+/// Returns `None` if a disk read is needed. The caller must then continue with [`end_from_disk`].
 pub(crate) fn end_in_memory(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,
@@ -71,8 +72,8 @@ pub(crate) fn end_in_memory(
     }
 }
 
-/// Like [`end_in_memory`], for a half message that is on disk or unknown to the table of half
-/// messages. Blocks, and writes the log.
+/// Like [`end_in_memory`], but for a half message that is on disk or unknown to the table of half
+/// messages. This function blocks, and it writes the log itself.
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
@@ -91,8 +92,8 @@ pub(crate) fn end_from_disk(
     Ok(requirement)
 }
 
-/// Checks the request against the stored half message, and appends the decision. Returns `None` if
-/// that needs a disk read and the caller may not block.
+/// Checks the request against the stored half message, and appends the commit or rollback. Returns
+/// `None` if a disk read is needed but the caller must not block.
 fn end(
     appender: &MessageAppender<'_>,
     request: &Authorized<EndTransactionRequest>,

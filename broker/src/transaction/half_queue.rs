@@ -1,9 +1,9 @@
 //! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half
 //! queue, and moves to TRANS_CHECK_MAX_TIME_TOPIC.
 //!
-//! Each decision is appended together with the op message that finishes the half message. Except in
-//! DLedger mode, a power cut can end the log between the two. The half message is then still open:
-//! it is not lost, but its commit or its move may be repeated.
+//! Each decision is appended together with the op message that marks the half message as finished.
+//! Except in DLedger mode, a power cut can end the log between the decision and the op message. The
+//! half message is then still open. It is not lost, but its commit or its move may be repeated.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -170,8 +170,9 @@ impl MessageAppender<'_> {
 
     /// Chooses how durable a decision must be before the response: as durable as a normal message.
     ///
-    /// Where a send would respond with SLAVE_NOT_AVAILABLE, a decision waits for the missing slave
-    /// instead. For END_TRANSACTION, that code would mean that the broker is not the master.
+    /// In a situation where a send would fail with SLAVE_NOT_AVAILABLE, a decision waits for the
+    /// missing slave instead. In a response to END_TRANSACTION, that code would mean that the
+    /// broker is not the master.
     fn pending_decision(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingDecision {
         let is_referenced = true;
         let level = match self.broker.send_ack_level(
@@ -191,15 +192,16 @@ impl MessageAppender<'_> {
     }
 }
 
-/// Whether the topic was deleted after this half message was stored. A new topic with the same name
-/// may exist.
+/// Whether the half message's topic was deleted after the message was stored. This can be true even
+/// if a new topic with the same name exists.
 pub(super) fn is_of_deleted_topic(broker: &BrokerState, half: &HalfMessage<'_>) -> bool {
     broker
         .state_log
         .is_deleted(half.real_topic, half.record.physical_offset)
 }
 
-/// Appends the op messages that finish a half message, without a message for its topic.
+/// Discards a half message: appends the op messages that finish it, but delivers nothing to its
+/// topic.
 pub(super) fn discard(broker: &BrokerState, half: &HalfMessage<'_>) -> Result<(), PutError> {
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
     let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
@@ -215,13 +217,14 @@ fn count(counter: &AtomicU64) {
 /// Why an open half message is copied, which also decides where the copy goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HalfMessageMoveReason {
-    /// To the end of the half queue, because its producer is being asked. Holds the number of
-    /// checks, including this one.
+    /// The message is copied to the end of the half queue, because the broker is asking its
+    /// producer for the outcome. Holds the number of checks, including this one.
     Check(i32),
-    /// To the end of the half queue, without a check. This is needed if the message would soon be
-    /// deleted with the oldest log files, or if it keeps the committed offsets from advancing.
+    /// The message is copied to the end of the half queue, without a check. This is needed if the
+    /// message would soon be deleted with the oldest log files, or if it keeps the committed
+    /// offsets from advancing.
     Forward,
-    /// To TRANS_CHECK_MAX_TIME_TOPIC.
+    /// The broker gives up checking the message, and moves it to TRANS_CHECK_MAX_TIME_TOPIC.
     GiveUp,
 }
 
@@ -393,8 +396,8 @@ impl OpMessages {
         let mut bodies = SmallVec::new();
         bodies.push(half.offset.queue_offset.to_string());
         if half.offset.original_queue_offset != half.offset.queue_offset {
-            // Also finish the original message, so that a late response for it is recognized after
-            // a restart.
+            // This half message is a copy. Also finish the original, so that a late response for
+            // the original is recognized after a restart.
             bodies.push(half.offset.original_queue_offset.to_string());
         }
         Self {
@@ -403,8 +406,9 @@ impl OpMessages {
         }
     }
 
-    /// The op message for a half message that was copied. It marks only that message as moved, and
-    /// not its original, so that a late decision for the original still takes effect.
+    /// The op message for a half message that was copied. Only that half message is marked as
+    /// moved. Its original is not marked, so that a late decision for the original still takes
+    /// effect.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
         let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
         ops.bodies.truncate(1);

@@ -1,6 +1,6 @@
-//! Reads decisions about half messages from the op queue. An op message comes after its half
-//! message in the log, so it is retained at least as long as the half message. Everything here may
-//! read from disk.
+//! Reads the decisions about half messages from the op queue. An op message comes after its half
+//! message in the log, so the op message is retained at least as long as the half message. All
+//! functions in this module may read from disk.
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC};
@@ -15,8 +15,9 @@ use crate::request_error::RequestError;
 /// Number of queue entries that are read together.
 const UNITS: usize = 1_024;
 
-/// Iterates over the log positions of a topic's records, from offset `from` of its only queue. The
-/// caller must stop at the first error, because the iterator would repeat the failed read.
+/// Iterates over the log positions of the records in a topic's only queue, starting at queue offset
+/// `from`. The caller must stop at the first error, because the iterator would repeat the failed
+/// read.
 pub(super) fn positions<'a>(
     store: &'a MessageStore,
     topic: &'static str,

@@ -4,8 +4,8 @@
 //!
 //! The thread reads a half message from the log only when its producer may have to be asked.
 //!
-//! A slave that acts for its master sends all open half messages to other masters ([`escape`]),
-//! which then check them.
+//! A slave that acts for its master sends all open half messages to other masters ([`escape`]).
+//! Those masters then check the transactions.
 
 mod escape;
 mod rocksdb;
@@ -41,23 +41,24 @@ use crate::authorization::{Authorizer, Principal, publish_resource};
 
 /// The consumer group that commits the offsets of the half queue and the op queue.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// Interval at which the offsets are committed. After `kill -9`, the op messages of a few intervals
-/// are read again.
+/// The interval at which the offsets of the half queue and the op queue are committed. After
+/// `kill -9`, the op messages of the last few intervals are read again.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of half messages that are checked and copied in one batch.
 const BATCH_MESSAGES: usize = 64;
 /// The size at which a batch of half messages is full.
 const BATCH_BYTES: usize = 1 << 20;
-/// If this many half messages follow an open one, it is copied to the end of the queue, so that the
-/// committed offsets can move past it.
+/// If this many half messages follow an open half message, the open one is copied to the end of the
+/// queue. The committed offsets can then move past its old position.
 const MAX_FOLLOWING_MESSAGES: i64 = 200_000;
-/// Maximum number of half messages whose check immunity time is cached. Further ones are read from
-/// the log in every round.
+/// The maximum number of half messages whose check immunity time is cached. Any further half
+/// messages are read from the log in every round.
 const MAX_CACHED_IMMUNITIES: usize = 1 << 20;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Pause for each request that was sent. A Java producer answers them one after the other, and
-/// drops requests if more than 2,000 are waiting (`checkRequestHoldMax`).
+/// How long the thread pauses for each check request that it has sent. A Java producer answers
+/// check requests one after the other, and drops them if more than 2,000 are waiting
+/// (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
 /// A producer whose connection has this many unsent bytes is too busy to be asked. Another producer
 /// of its group is asked instead, or the check waits for the next round.
@@ -72,8 +73,8 @@ pub(crate) const ADVANCES_TO_PASS: usize = 3;
 /// Whether this part of the log may be deleted, because it has no half message that may be open.
 ///
 /// All half messages before the committed offset are finished or moved, and slaves know that offset
-/// too. If the part has a later half message, a master schedules copying the open ones to the end
-/// of the log.
+/// too. If this part of the log has a half message at or after that offset, a master arranges for
+/// the open half messages to be copied to the end of the log.
 pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
     let Ok(entries) =
@@ -93,12 +94,14 @@ pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     is_free
 }
 
-/// Asks producers for their decisions while this broker is the master.
+/// The service that asks producers to commit or roll back their open transactions. It works only
+/// while this broker is the master.
 pub(crate) struct TransactionCheckService {
     state: Arc<BrokerState>,
 }
 
-/// A half message that must not be checked before a time, in milliseconds since 1970.
+/// The time before which a half message must not be checked. `until_ms` is in milliseconds since
+/// 1970.
 #[derive(Clone, Copy)]
 struct TransactionCheckImmunity {
     until_ms: i64,
@@ -107,7 +110,7 @@ struct TransactionCheckImmunity {
 
 type CheckImmunityByHalfOffset = HashMap<i64, TransactionCheckImmunity>;
 
-/// What the thread keeps between two calls of [`TransactionCheckService::step`].
+/// The state that the check thread keeps between two calls of [`TransactionCheckService::step`].
 struct CheckWorkerState {
     immune_half_messages: CheckImmunityByHalfOffset,
     /// When producers were last asked, on the monotonic clock.
@@ -137,7 +140,7 @@ impl Service for TransactionCheckWorker {
         }
     }
 
-    /// Invalidates the table, because another broker is now responsible for the half messages.
+    /// Invalidates the table of half messages, because another broker is now responsible for them.
     fn finish(&mut self) {
         self.service.state.half_messages.invalidate();
     }
@@ -343,8 +346,8 @@ impl TransactionCheckService {
             return Ok(false);
         }
 
-        // Make sure that the deletion is in the log before the op message. The log may have
-        // rejected it so far.
+        // Make sure that the topic's deletion record is in the log before the op message. Earlier
+        // attempts to append that record may have been rejected.
         self.state.state_log.flush_metadata()?;
         let table = &self.state.half_messages;
         if let FinishHalfMessageOutcome::Finished(undo) = table.finish(half.offset, end) {
@@ -400,8 +403,8 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Reads an open half message. If the message is gone from the log, it is no longer open. If it
-    /// cannot be read now, it stays open for the next round.
+    /// Reads an open half message. If the message is gone from the log, it no longer counts as
+    /// open. If the read fails, the message stays open and is read again in the next round.
     fn read_open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
@@ -553,9 +556,10 @@ impl TransactionCheckService {
         }))
     }
 
-    /// Whether a half message that is not due must be copied to the end of the half queue, which is
-    /// at `end`. This is the case if too many messages follow it, or if it is in the older half of
-    /// a log of more than two files, which will soon be deleted.
+    /// Whether a half message must be copied to the end of the half queue although no check is due.
+    /// `end` is the end of that queue. A copy is needed if too many messages follow the half
+    /// message. It is also needed if the log is longer than two files and the message is in the
+    /// log's older half, because that half will soon be deleted.
     fn must_move_forward(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
         let store = &self.state.store;
         let oldest = store.min_phy_offset();
@@ -690,8 +694,8 @@ impl TransactionCheckService {
     /// Handles a half message that is too large to be copied. This happens if the properties have
     /// no space for the number of checks, or if `maxMessageSize` was lowered.
     ///
-    /// A message that is given up is simply dropped. Any other stays open where it is, and its
-    /// producer is asked in every round.
+    /// If the transaction is being abandoned, the message is simply dropped. Otherwise the message
+    /// stays open at its old position, and its producer is asked in every round.
     fn handle_oversized_message(
         &self,
         half: &HalfMessage<'_>,
@@ -842,14 +846,14 @@ impl TransactionCheckService {
     }
 }
 
-/// Half messages that are copied together.
+/// A batch of half messages that are copied to the end of the half queue together.
 #[derive(Default)]
 struct MoveBatch {
     records_with_reason: Vec<(Bytes, HalfMessageMoveReason)>,
     bytes: usize,
 }
 
-/// The position of the half message or copy that the producer is asked about.
+/// The position of the record that a producer is asked about: a half message, or a copy of one.
 struct HalfMessagePosition {
     queue_offset: i64,
     phy_offset: i64,
@@ -862,7 +866,7 @@ enum ProducerChannel {
     Grpc(Arc<dyn GrpcClientSession>),
 }
 
-/// The producer of a group that can be asked, if any.
+/// The result of looking for a producer in a producer group that can be asked about a transaction.
 enum ProducerAvailability {
     Ready(ProducerChannel),
     /// All connected producers of the group have too many unsent bytes.

@@ -1,8 +1,9 @@
 //! Measures the speed of appends: `cargo run --release -p store --example append -- [body bytes]
 //! [messages]`.
 //!
-//! One and two threads append and call `drive` after every batch, as a broker's connections do.
-//! Afterwards, the messages are read from memory, 32 at a time.
+//! The appends are measured with one thread and with two threads. Each thread calls `drive` after
+//! every batch, as a broker's connections do. Afterwards, the messages are read from memory, 32 at
+//! a time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -23,7 +23,8 @@ enum AllocationStrategy {
     Reserved,
     /// A new file that is filled with zeros before use, as with SYNC_FLUSH.
     Zeroed,
-    /// An old file full of records that is filled with zeros, synced and renamed.
+    /// An old file that is full of records is reused: it is overwritten with zeros, synced and
+    /// renamed.
     Recycled,
 }
 
@@ -44,7 +45,8 @@ fn fill(file: &File, len: u64, byte: u8) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Creates the file. Returns its path and the time it took.
+/// Creates a log file with the strategy `kind`. Returns the file's path and the time that the
+/// creation took.
 fn prepare(kind: AllocationStrategy, dir: &Path, len: u64) -> io::Result<(PathBuf, Duration)> {
     let old_path = dir.join("old");
     let new_path = dir.join("new");

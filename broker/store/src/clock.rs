@@ -13,8 +13,9 @@ pub trait Clock: Send + Sync + 'static {
     /// Milliseconds since the epoch, used as the records' store timestamp. For durations use
     /// [`Clock::monotonic`].
     fn now_ms(&self) -> i64;
-    /// Time since a moment before the process started. This clock cannot be set. Its return type
-    /// differs from that of [`Clock::now_ms`], so that the two cannot be confused.
+    /// Returns the time since an arbitrary moment before the process started. This clock cannot be
+    /// set. Its return type differs from that of [`Clock::now_ms`], so that the two cannot be
+    /// confused.
     fn monotonic(&self) -> Duration {
         SystemClock.monotonic()
     }
@@ -25,7 +26,8 @@ pub trait Clock: Send + Sync + 'static {
         u8::try_from(hour).unwrap_or(0)
     }
     /// Calls `block`, which sleeps until other threads have made `is_done` true or a timeout
-    /// expires. A simulation has no other threads, so its clock does their work here instead.
+    /// expires. A simulation has no other threads, so a simulated clock overrides this method and
+    /// does the work of those threads itself.
     fn wait(&self, _is_done: &dyn Fn() -> bool, block: &mut dyn FnMut()) {
         block();
     }
@@ -45,8 +47,9 @@ impl Clock for SystemClock {
     }
 }
 
-/// Measures the intervals of the store's threads, which sleep in real time whichever [`Clock`] the
-/// store has. In a store without threads, no decision depends on a stopwatch.
+/// Measures intervals in real time for the store's threads. These threads always sleep in real
+/// time, regardless of the store's [`Clock`]. In a store without threads, no decision depends on a
+/// stopwatch.
 #[derive(Clone, Copy)]
 pub(crate) struct Stopwatch(Duration);
 
@@ -65,7 +68,8 @@ impl Stopwatch {
 pub(crate) struct ClockStepDetector {
     /// Wall clock minus monotonic clock at the last comparison.
     wall_minus_monotonic_ms: Option<i64>,
-    /// The sum of the steps forward, minus the steps back that have undone them. Never negative.
+    /// The total of the wall clock's forward steps, minus the backward steps that have undone them.
+    /// It is never negative.
     net_forward_step_ms: i64,
 }
 

@@ -6,18 +6,19 @@ use std::time::Duration;
 /// When the log is synced to disk; upstream's `flushDiskType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushDiskType {
-    /// `SYNC_FLUSH`: as soon as possible, because sends wait for it.
+    /// `SYNC_FLUSH`: the log is synced as soon as possible, because sends wait for the sync.
     SyncFlush,
-    /// `ASYNC_FLUSH`: periodically, in the background.
+    /// `ASYNC_FLUSH`: the log is synced periodically, in the background.
     AsyncFlush,
 }
 
-/// Settings for the Raft log of a dledger group, in which every entry is a
+/// Settings for opening the Raft log of a dledger group. Each entry of that log is described by a
 /// [`RaftFrameHeader`](crate::RaftFrameHeader).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftLogOpenState {
-    /// The group has committed at least everything below this position. Queues show nothing past it
-    /// until [`MessageStore::advance_confirm`](crate::MessageStore::advance_confirm) is called.
+    /// The log position below which everything is known to be committed by the Raft group. Consume
+    /// queues expose no message past this position until
+    /// [`MessageStore::advance_confirm`](crate::MessageStore::advance_confirm) is called.
     pub committed_phy_offset: u64,
 }
 
@@ -44,19 +45,21 @@ pub struct StoreConfig {
     pub flush_least_pages: u32,
     /// `flushCommitLogThoroughInterval`. Default: 10 s.
     pub flush_thorough_interval: Duration,
-    /// With ASYNC_FLUSH, writing to disk starts early when this many bytes are waiting. Default: 16
-    /// MiB.
+    /// With ASYNC_FLUSH, a flush starts ahead of schedule when this many bytes are unflushed.
+    /// Default: 16 MiB.
     pub early_flush_threshold_bytes: u64,
     /// Appends fail with [`PutError::Busy`](crate::PutError::Busy) when more than this many bytes
     /// are written but not flushed. Default: 256 MiB.
     pub max_unflushed_bytes: u64,
-    /// Size of the buffer that keeps the end of the log in memory. Its memory is used only when
-    /// needed. Default: 32 MiB.
+    /// Size of the buffer that keeps the end of the log in memory. The buffer occupies memory only
+    /// when needed. Default: 32 MiB.
     pub tail_cache_bytes: usize,
-    /// The memory limit of the process in bytes, which includes the page cache of its files.
-    /// Default: none, which means that only the machine's memory limits the process.
+    /// The memory limit of the process, in bytes. The page cache of the process's files counts
+    /// towards this limit. Default: none, which means that only the machine's memory limits the
+    /// process.
     pub process_memory_limit_bytes: Option<u64>,
-    /// `maxMessageSize`: limit for the body. A record may be 64 KiB longer. Default: 4 MiB.
+    /// `maxMessageSize`: the maximum size of a message body. The whole record may be 64 KiB longer.
+    /// Default: 4 MiB.
     pub max_message_size: usize,
     /// `maxHashSlotNum`. Default: 5,000,000.
     pub max_hash_slot_num: u32,
@@ -66,7 +69,7 @@ pub struct StoreConfig {
     pub message_index_enable: bool,
     /// `fileReservedTime` in hours. Default: 72.
     pub file_reserved_hours: u64,
-    /// `deleteWhen`: hours of the day. Default: 4.
+    /// `deleteWhen`: the hours of the day in which expired files are deleted. Default: 4.
     pub delete_when: Vec<u8>,
     /// `diskMaxUsedSpaceRatio` in per cent. Default: 75.
     pub disk_max_used_space_ratio: u8,
@@ -90,25 +93,27 @@ pub struct StoreConfig {
     pub max_transfer_bytes_on_disk: usize,
     /// `maxTransferCountOnMessageInDisk`. Default: 8.
     pub max_transfer_count_on_disk: u32,
-    /// `accessMessageInMemoryMaxRatio`: how much of the log's newest part is assumed to be in
-    /// memory, in per cent of the usable memory. That is the smaller of the machine's memory and
-    /// [`Self::process_memory_limit_bytes`]. Default: 40.
+    /// `accessMessageInMemoryMaxRatio`: how much of the newest part of the log is assumed to be in
+    /// memory, in per cent of the usable memory. The usable memory is the smaller of the machine's
+    /// memory and [`Self::process_memory_limit_bytes`]. Default: 40.
     pub access_message_in_memory_max_ratio: u8,
     /// `dataReadAheadEnable`. Default: true.
     pub read_ahead: bool,
-    /// `offsetCheckInSlave` on a slave. If false, offsets outside the queue are not corrected.
-    /// Default: true.
+    /// Whether a read at an offset outside the queue returns a corrected offset at which to
+    /// continue. On a slave, this is `offsetCheckInSlave`. Default: true.
     pub corrects_out_of_range_offsets: bool,
-    /// `enableLmq` and `enableMultiDispatch`: records are also in the light queues that they name.
-    /// Default: false.
+    /// `enableLmq` and `enableMultiDispatch`: if true, a record is also added to each light queue
+    /// that is listed in its properties. Default: false.
     pub enable_lmq: bool,
-    /// `maxLmqConsumeQueueNum` with `enableLmqQuota`. Default: no limit.
+    /// The maximum number of light queues: `maxLmqConsumeQueueNum`, if `enableLmqQuota` is set.
+    /// Default: no limit.
     pub max_light_queues: usize,
-    /// `messageDelayLevel` in milliseconds, starting with level 1. Recovery calculates due times
-    /// from it.
+    /// `messageDelayLevel`: the delay of each level in milliseconds, starting with level 1.
+    /// Recovery uses these delays to calculate when delayed messages are due.
     pub delay_levels_ms: Vec<i64>,
-    /// If false, the store starts no threads, and its owner does their work by calling
-    /// [`MessageStore::step`](crate::MessageStore::step). Simulations use this. Default: true.
+    /// If false, the store starts no background threads. The store's owner must then do the
+    /// background work by calling [`MessageStore::step`](crate::MessageStore::step), as simulations
+    /// do. Default: true.
     pub spawns_background_threads: bool,
     /// If true, retention deletes nothing until
     /// [`MessageStore::set_deletion_guard`](crate::MessageStore::set_deletion_guard) is called.

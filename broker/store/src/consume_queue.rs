@@ -44,16 +44,16 @@ pub(crate) use unit::CqUnit;
 pub(crate) const UNIT: usize = 20;
 /// Queue flag: the queue refuses new records, because its topic is about to be deleted.
 pub(crate) const REFUSED: u8 = 1;
-/// Queue flag: appended records are compared with the newest records of the queue's keys
-/// ([`crate::store::compaction`]).
+/// Queue flag: the queue is being scanned for compaction, so each append must mark the keys that it
+/// supersedes ([`crate::store::compaction`]).
 pub(crate) const WATCHED: u8 = 2;
-/// Value of [`CqUnit::size`] in filler units, with which upstream fills a file up to its first real
-/// unit (`ConsumeQueue.fillPreBlank`).
+/// The value of [`CqUnit::size`] in a filler unit. Upstream uses filler units to pad a file up to
+/// its first real unit (`ConsumeQueue.fillPreBlank`).
 const FILLER_SIZE: i32 = i32::MAX;
-/// Largest gap in the offsets that is filled with filler units, so that the offsets before it stay
-/// readable. Such gaps come from missing log files.
+/// The largest gap in a queue's offsets that is padded with filler units. The padding keeps the
+/// offsets before the gap readable. Such gaps are caused by missing log files.
 const MAX_FILLER_GAP: i64 = 4 << 20;
-/// Number of files that are checked to find out the file size.
+/// The number of existing queue files that are sampled to determine the size of a queue file.
 const SIZE_SAMPLES: usize = 64;
 /// Size of the pages that the disk writes. A power cut can lose single pages.
 const PAGE: usize = 4096;
@@ -62,8 +62,9 @@ const PAGE: usize = 4096;
 const SYNCFS_THRESHOLD: usize = 64;
 
 enum LazyConsumeQueue {
-    /// The directory exists, but its files have not been read yet. If they turn out to have no
-    /// unit, the queue continues at [`end_if_empty`](LazyConsumeQueue::Listed::end_if_empty).
+    /// The queue's directory exists, but its files have not been read yet. If the files turn out to
+    /// contain no units, the queue's next offset is
+    /// [`end_if_empty`](LazyConsumeQueue::Listed::end_if_empty).
     Listed {
         end_if_empty: i64,
     },
@@ -92,11 +93,12 @@ pub(crate) struct ConsumeQueueStore {
     dirty_queues: Mutex<Vec<Arc<ConsumeQueue>>>,
     /// Number of units that are in memory but not in files.
     unwritten_units: AtomicUsize,
-    /// Units that point to this position or beyond are obsolete. They are removed when their queue
-    /// is loaded.
+    /// Units that point to this log position or beyond are obsolete. They are removed when their
+    /// queue is loaded.
     truncate_units_from_phy_offset: AtomicU64,
     /// For each queue that is not loaded yet, the range of offsets that its files had at the last
-    /// checkpoint. If the files turn out to have less, they are repaired from the log.
+    /// checkpoint. If the files turn out to lack part of that range, they are repaired from the
+    /// log.
     checkpointed_ranges: Mutex<CheckpointedRanges>,
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
@@ -280,7 +282,7 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// A unit of a loaded queue, if it is in memory.
+    /// Returns the unit at `offset`, if the queue is loaded and the unit is in memory.
     pub(crate) fn unit_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<CqUnit> {
         let slot = self.slot(topic, queue_id)?;
         let mut units = Vec::with_capacity(1);
@@ -298,8 +300,8 @@ impl ConsumeQueueStore {
             .cloned()
     }
 
-    /// Sets the offset at which a queue continues if its files turn out to have no unit. Returns
-    /// false and does nothing if the queue is loaded already or does not exist.
+    /// Sets the next offset that a queue will use if its files turn out to contain no units.
+    /// Returns false and does nothing if the queue is loaded already or does not exist.
     pub(crate) fn set_end_if_empty(&self, topic: &str, queue_id: i32, end: i64) -> bool {
         let slot = self.slot(topic, queue_id);
         match slot.as_ref().map(|slot| slot.write()).as_deref_mut() {
@@ -415,8 +417,8 @@ impl ConsumeQueueStore {
         Ok(queues)
     }
 
-    /// Calls [`LightQueueIndex::push`] for the light queue of this handle, unless the handle is
-    /// deleted.
+    /// Calls [`LightQueueIndex::push`] for the light queue `queue`. Does nothing if `queue` has
+    /// been deleted.
     pub(crate) fn push_light(&self, queue: &ConsumeQueue, offset: i64, unit: CqUnit, time: i64) {
         if !queue.is_deleted() {
             self.light_queue_index
@@ -538,16 +540,16 @@ impl ConsumeQueueStore {
             .fetch_add((offset - end_offset) as usize, Ordering::Relaxed);
     }
 
-    /// Makes local appends continue at the queue's maximum offset. Call it after adding units whose
-    /// offsets were assigned by a master or found by recovery.
+    /// Sets the offset of the next local append to the queue's maximum offset. Call this method
+    /// after adding units whose offsets were assigned by a master or found by recovery.
     pub(crate) fn sync_next_offset(&self, queue: &ConsumeQueue) {
         queue
             .next_append_offset
             .store(queue.max_offset(), Ordering::Relaxed);
     }
 
-    /// Reads one unit from memory or from its file, so it may read from disk. `None` if it is
-    /// missing or damaged.
+    /// Returns one unit of a queue, or `None` if the unit is missing or damaged. If the unit is not
+    /// in memory, it is read from disk.
     pub(crate) fn unit(
         &self,
         queue: &ConsumeQueue,
@@ -562,8 +564,8 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Finds the first unit at or after `offset` that is not a filler, and its offset. Fillers have
-    /// no position in the log.
+    /// Finds the first unit at or after `offset` that is not a filler, and returns it with its
+    /// offset. Filler units do not point to a position in the log.
     fn first_real_unit_from(
         &self,
         queue: &ConsumeQueue,
@@ -668,7 +670,7 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Makes the loaded queues of a topic refuse or accept records.
+    /// Sets whether the loaded queues of a topic refuse new records.
     pub(crate) fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
         if let Some(queues) = self.queues_by_topic.read().get(topic) {
             for slot in queues.values() {
@@ -679,7 +681,7 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Whether the queue has a record at or after `position`.
+    /// Whether the queue has a record at or after the log position `position`.
     pub(crate) fn has_record_from(
         &self,
         queue: &ConsumeQueue,
@@ -713,7 +715,8 @@ impl ConsumeQueueStore {
 
         remove_directory(&queue.dir)?;
         if let Some(topic_dir) = queue.dir.parent() {
-            // This fails while the topic has other queues.
+            // Also remove the topic's directory if it is now empty. Ignore the error that occurs
+            // while the topic has other queues.
             let _ = fs::remove_dir(topic_dir);
         }
         Ok(())
@@ -775,7 +778,8 @@ impl ConsumeQueueStore {
 
 /// Returns the name and path of each subdirectory that can belong to a topic or a queue.
 fn list_subdirectories(dir: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
-    // These directories belong to the file system or a desktop. No topic can have such a name.
+    // Directories with these names are created by the file system or by a desktop environment. No
+    // topic can have such a name.
     let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
 
     let mut subdirectories = Vec::new();

@@ -10,7 +10,7 @@ pub enum StoreError {
     Io {
         /// The operation as a verb, such as `read` or `write`.
         action: &'static str,
-        /// The file or directory that it was applied to.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
         /// The operating system's error.
         #[source]
@@ -77,8 +77,8 @@ impl StoreError {
         )
     }
 
-    /// Whether a file could not be opened for lack of descriptors. No data is lost then, even if
-    /// the file was opened to sync it, and the operation can be repeated.
+    /// Whether a file could not be opened for lack of file descriptors. The operation can then be
+    /// repeated. No data is lost, even if the file was being opened for a sync.
     pub(crate) fn is_descriptor_shortage(&self) -> bool {
         runtime::descriptors::is_shortage(self)
     }
@@ -106,8 +106,8 @@ pub struct ReadError(io::Error);
 /// At least one in this many failed reads is logged.
 const READ_ERRORS_PER_LOG_LINE: u64 = 1_024;
 
-/// Logs the failed reads of one store. Callers retry them, so it logs only the 1st, 2nd, 4th and so
-/// on, and then one in [`READ_ERRORS_PER_LOG_LINE`].
+/// Logs the failed reads of one store. Callers retry failed reads, so only the 1st, 2nd, 4th, 8th
+/// failure and so on are logged, and later one in [`READ_ERRORS_PER_LOG_LINE`].
 #[derive(Default)]
 pub(crate) struct ReadErrorLogger {
     failures: AtomicU64,
@@ -171,8 +171,8 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// Converts a failure to read a message that is being copied into [`PutError::Busy`], so that the
-/// append of the copy is retried later, as after flow control.
+/// Converts a read error into [`PutError::Busy`]. This is used when a message is read in order to
+/// append a copy of it. The append is then retried later, as after flow control.
 impl From<ReadError> for PutError {
     fn from(_: ReadError) -> Self {
         Self::Busy("a read from disk has failed")

@@ -1,6 +1,6 @@
 //! Fuzz targets that read files with random content. The readers must terminate, must not panic and
-//! must not return impossible results. The fuzzer in `tests/fuzz/` calls these functions without
-//! limit, and the tests below call them a limited number of times.
+//! must not return impossible results. The fuzzer in `tests/fuzz/` calls these functions
+//! indefinitely, and the tests below call them a limited number of times.
 
 mod light_queues;
 mod raft_logs;
@@ -97,7 +97,8 @@ fn encoded_record(offset: i64, position: u64, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Writes a log of 20 records of equal size, and returns their units.
+/// Writes a log of 20 records of equal size. Returns the log and the consume queue units of the
+/// records.
 fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
     let log = CommitLogSegments::open(dir.join("commitlog"), SEGMENT, Arc::new(RealDisk));
     let log = Arc::new(log.unwrap_or_else(|e| panic!("{e}")));
@@ -193,9 +194,9 @@ pub fn queue(bytes: &[u8]) {
     let _ = queues.expire(SEGMENT);
 }
 
-/// Writes `content` as up to three files of a queue. `shape` selects their start position. Its bit
-/// 0x80 replaces most of the content by valid `units`, and its bit 0x40 gives the files their full
-/// length.
+/// Writes `content` as up to three files of a queue. `shape` selects the start position of the
+/// files. If bit 0x80 of `shape` is set, most of the content is replaced by valid `units`. If bit
+/// 0x40 is set, the files get their full length.
 fn write_queue_files(
     dir: &Path,
     shape: u8,
@@ -323,11 +324,13 @@ pub fn index(bytes: &[u8]) {
     }
 }
 
-/// Reads the input as a table of queues, and as the files `checkpoint` (the first 40 bytes) and
-/// `offsets` (the rest). Values that could be read must survive being written and read again.
+/// Decodes the input in two ways: as a table of queues, and as the files `checkpoint` (the first 40
+/// bytes) and `offsets` (the rest). Every value that is decoded successfully must be unchanged
+/// after it is written and read again.
 pub fn checkpoint(bytes: &[u8]) {
     if let Some(table) = queue_table::decode(bytes) {
-        // The entry of a queue has at least 22 bytes.
+        // Each queue takes at least 22 bytes in the table, which bounds the number of decoded
+        // queues.
         assert!(table.queues.len() <= bytes.len() / 22);
     }
 
@@ -368,8 +371,8 @@ fn with_crc(content: &[u8]) -> Vec<u8> {
     [content, &crc32fast::hash(content).to_be_bytes()].concat()
 }
 
-/// Creates a temporary directory, in memory if possible, because a fuzzer creates thousands per
-/// second.
+/// Creates a temporary directory. An in-memory file system is used if possible, because a fuzzer
+/// creates thousands of directories per second.
 fn temp_dir() -> tempfile::TempDir {
     let shared = Path::new("/dev/shm");
     let result = if shared.is_dir() {
@@ -390,7 +393,7 @@ mod tests {
         prop::collection::vec(byte, 0..len)
     }
 
-    /// A field of 8 bytes that is small, or at a limit of its type.
+    /// Generates the 8 bytes of a big-endian `i64` that is either small or at a limit of its range.
     pub(super) fn field() -> impl Strategy<Value = [u8; 8]> {
         let limit = prop::sample::select(vec![i64::MIN, -1, i64::MAX - 1, i64::MAX]);
         prop_oneof![4 => 0..4i64, 2 => 0..300i64, 1 => limit].prop_map(i64::to_be_bytes)

@@ -85,7 +85,8 @@ impl IndexHeader {
         }
     }
 
-    /// Upstream `IndexFile.isTimeMatched`.
+    /// Whether the file's time range overlaps the range from `begin` to `end` (upstream
+    /// `IndexFile.isTimeMatched`).
     fn overlaps(&self, begin: i64, end: i64) -> bool {
         begin <= self.end_timestamp && end >= self.begin_timestamp
     }
@@ -258,8 +259,8 @@ impl IndexFile {
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Returns `number` if the file has an entry with that number. Otherwise returns 0, which ends
-    /// a chain.
+    /// Returns `number` if the file has an entry with that number. Otherwise returns 0, which marks
+    /// the end of a hash chain.
     fn checked_entry_number(&self, number: i32) -> i32 {
         if number > 0 && number < self.header.index_count {
             number
@@ -476,11 +477,11 @@ impl IndexFile {
 
     /// Repairs the file after an unclean shutdown, by rebuilding the hash chains from the entries.
     ///
-    /// Without `trusted_until`, this is only needed if a slot points to an entry that the header
-    /// does not count. With `trusted_until`, as after a power loss or a truncation, it is always
-    /// done, and only the entries of records below that position are kept.
+    /// Without `trusted_until`, the repair is needed only if a slot points to an entry that the
+    /// header does not count. `trusted_until` is given after a power loss or a truncation. The
+    /// repair then always runs, and keeps only the entries of records below that position.
     fn repair(&mut self, trusted_until: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
-        // Data of the last process may not be on disk yet.
+        // Data that the previous broker process wrote may not be on disk yet.
         self.needs_fsync = true;
 
         let mut slots = vec![0; self.layout.hash_slots as usize * 4];
@@ -988,7 +989,8 @@ impl IndexService {
         Ok(())
     }
 
-    /// Names of the files, oldest first, for the table of queues.
+    /// Returns the names of the index files as numbers, oldest first. They are saved in the table
+    /// of queues.
     pub(crate) fn names(&self) -> Vec<u64> {
         let mut names: Vec<u64> = self
             .files
@@ -1022,8 +1024,8 @@ impl IndexService {
             .any(|name| name > oldest || oldest_begin_phy_offset > log_min)
     }
 
-    /// Deletes all files before the index is rebuilt from the log, including unreadable ones that
-    /// `expected` names.
+    /// Deletes all index files, so that the index can be rebuilt from the log. This includes
+    /// unreadable files that are listed in `expected`.
     pub(crate) fn clear(&self, expected: &[u64]) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending_entries.lock().clear();

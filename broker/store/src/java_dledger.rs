@@ -4,9 +4,10 @@
 //! An entry of the DLedger library has a header of the same size as a [`RaftFrameHeader`], and one
 //! record as its body. So only headers and padding change, and every message keeps its position.
 //!
-//! The result is a copy; the Java store is only read. The copy contains the marker file
-//! [`CONVERTING`] from before its first byte is written until all of it is durable. No broker
-//! starts on a directory with this marker, and the next conversion starts over.
+//! The conversion writes a copy, and only reads the Java store. The marker file [`CONVERTING`] is
+//! created in the target directory before anything is copied, and removed once the whole copy is
+//! durable. No broker starts on a directory with this marker. A conversion that finds the marker
+//! starts over.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,12 +28,13 @@ use crate::recovery::format_check::{
 };
 use crate::store::{StoreDirLock, lock};
 
-/// Number of newest files in which the end of the log is searched, as in
+/// The end of the log is searched for in this many of the newest files, as in
 /// `DLedgerMmapFileStore.recover`.
 const RECOVERED_FILES: usize = 3;
 /// Size of reads and writes of the log.
 const LOG_BUFFER: usize = 1 << 20;
-/// Files other than the log are copied in parts of this size. Parts with only zeros stay holes.
+/// Files other than the log are copied in blocks of this size. A block that contains only zeros is
+/// skipped, which leaves a hole in the copy.
 const COPY_BUFFER: usize = 64 << 10;
 /// Names that the target directory may contain and still be considered empty.
 const IGNORED_IN_TARGET: [&str; 2] = ["lock", "lost+found"];
@@ -66,8 +68,8 @@ fn member_dir(root: &Path, member: &str) -> PathBuf {
     root.join(format!("dledger-{member}"))
 }
 
-/// The store of a stopped member of a Java DLedger group. It is locked, so no broker can start on
-/// it while this value exists.
+/// The store of a stopped member of a Java DLedger group. This value holds the store's lock, so no
+/// broker can start on the store while the value exists.
 pub struct JavaDLedgerStore {
     paths: JavaDLedgerPaths,
     /// The files of the log, with the position of their first byte.
@@ -128,15 +130,16 @@ impl JavaDLedgerStore {
         let mut is_torn = false;
         self.read_entries(first_file, |frame, body| {
             before_last = last.replace(*frame);
-            // No checksum covers the properties, which a crash may have left unwritten.
+            // No checksum covers a record's properties, so a crash may have left them unwritten
+            // without notice. Treat a record that ends with a zero byte as torn.
             is_torn = record::StoredRecord::parse(body, false).is_some_and(|r| r.ends_with_zero());
             Ok(())
         })?;
         Ok(if is_torn { before_last } else { last })
     }
 
-    /// The last entry, with term and index counted from 1; zeros if the log is empty. In any
-    /// majority of the group, the member whose last entry has the highest (term, index) has every
+    /// Returns the term and index of the last entry, both counted from 1, or zeros if the log is
+    /// empty. Among any majority of the group, the member with the highest (term, index) has every
     /// acknowledged message.
     pub fn last_entry(&self) -> RaftEntryId {
         self.last_entry_header
@@ -146,8 +149,8 @@ impl JavaDLedgerStore {
             })
     }
 
-    /// Describes the messages of this store that a conversion would lose. Each sentence names a
-    /// remedy.
+    /// Describes the messages of this store that a conversion would lose. Each returned description
+    /// also names a remedy.
     ///
     /// # Errors
     ///
@@ -257,9 +260,9 @@ impl JavaDLedgerStore {
         Ok(())
     }
 
-    /// Whether our followers would append `next` directly after `last`, with padding between them
-    /// only if `next` does not fit into the file. The Java broker starts a new file under the same
-    /// condition.
+    /// Whether `next` begins where our Raft followers would place it after `last`. That is directly
+    /// after `last`, or at the start of the next file if `next` does not fit into the current one.
+    /// The Java broker starts a new file under the same condition.
     fn follows(&self, last: &RaftFrameHeader, next: &RaftFrameHeader) -> bool {
         let rest = self.file_size - last.end() % self.file_size;
         let fits = u64::from(next.frame_len) + END_FILE_MIN_BLANK <= rest;
@@ -477,9 +480,9 @@ fn list_leftovers(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
     Ok(paths)
 }
 
-/// Reads the entry at `position` of the log from a file that ends at `end`, and leaves its record
-/// in `body`. Returns our header for it, or `None` for padding and for anything else that is not a
-/// complete entry.
+/// Reads the DLedger entry at the log position `position`, and stores the entry's record in `body`.
+/// The file being read ends at `end`. Returns the entry's header in our format, or `None` for
+/// padding and for anything else that is not a complete entry.
 fn read_entry(
     file: &mut impl io::Read,
     position: u64,

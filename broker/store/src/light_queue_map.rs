@@ -1,4 +1,5 @@
-//! A map keyed by the names of light queues that stays small with millions of entries.
+//! A map whose keys are the names of light queues. It uses little memory even with millions of
+//! entries.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -7,17 +8,17 @@ use hashbrown::HashTable;
 
 use crate::commit_log::lmq::{LITE_QUEUE_PREFIX, split_lite_queue};
 
-/// The arena of names is compacted when the removed names take more than this many bytes, and more
-/// than the remaining names.
+/// The arena of names is compacted when removed names take up more than this many bytes, and also
+/// more space than the remaining names.
 const MIN_GARBAGE_BYTES: usize = 4096;
 /// Number of bits of [`LightQueueMapEntry::packed_name_start_and_len`] that hold the length.
 const LENGTH_BITS: u32 = 16;
 
 /// A map from full names of light queues to values, grouped by parent topic.
 ///
-/// An entry needs memory for its value, its name without the parent, and 17 to 29 more bytes. It
-/// has no allocation of its own. Light queues that do not belong to a lite topic have the parent
-/// `""`. A name must be shorter than 64 KiB, and not empty.
+/// An entry needs memory for its value, for its name without the parent, and for 17 to 29 bytes of
+/// overhead. An entry has no allocation of its own. Light queues that do not belong to a lite topic
+/// have the parent `""`. A name must be shorter than 64 KiB, and not empty.
 #[derive(Debug, Default)]
 pub struct LightQueueMap<V> {
     queues_by_parent_topic: BTreeMap<Box<str>, ParentTable<V>>,
@@ -30,8 +31,8 @@ struct ParentTable<V> {
     /// All names, one after the other.
     name_arena: String,
     unused_arena_bytes: usize,
-    /// The index in [`Self::slots`] and the hash of each name. Storing the hash lets the table grow
-    /// without reading the names.
+    /// For each name: its index in [`Self::slots`], and its hash. Storing the hash lets the table
+    /// grow without reading the names.
     slot_by_name_hash: HashTable<(u32, u32)>,
     hasher: foldhash::fast::RandomState,
 }
@@ -122,7 +123,7 @@ impl<V: Default> ParentTable<V> {
     }
 }
 
-/// The parent of a light queue, and its name below the parent.
+/// Splits the name of a light queue into its parent topic and its name within that parent.
 pub(crate) fn split(queue: &str) -> (&str, &str) {
     split_lite_queue(queue).unwrap_or(("", queue))
 }
@@ -156,7 +157,8 @@ impl<V: Default> LightQueueMap<V> {
         Some(&mut table.slots[slot].value)
     }
 
-    /// The value of a queue, which is added if it is missing.
+    /// Returns the value of a queue. If the queue is missing, first inserts it with the default
+    /// value.
     pub fn get_or_default(&mut self, queue: &str) -> &mut V {
         let (parent, name) = split(queue);
         if !self.queues_by_parent_topic.contains_key(parent) {
@@ -192,9 +194,12 @@ impl<V: Default> LightQueueMap<V> {
         self.queues_by_parent_topic.keys().map(|parent| &**parent)
     }
 
-    /// Calls `visit` with the full name and value of at most `limit` queues of a parent. Start with
-    /// the cursor 0. Returns the next cursor, or `None` at the end. The map may change between two
-    /// calls: a queue that stays in the map throughout is visited exactly once.
+    /// Visits one page of at most `limit` queues of a parent, and calls `visit` with the full name
+    /// and the value of each. Pass the cursor 0 for the first page. Returns the cursor of the next
+    /// page, or `None` at the end.
+    ///
+    /// The map may change between two calls. A queue that stays in the map throughout is visited
+    /// exactly once.
     pub fn visit_page(
         &self,
         parent: &str,

@@ -1,9 +1,10 @@
 //! Access to the log for backups: reads the log of a store that a broker may be using, and
 //! truncates the log of a restored store.
 //!
-//! The log of a dledger group is backed up only as far as this member knows it to be committed, so
-//! no later leader can replace that part. The file `offsets` gives this position, because only
-//! committed entries enter the queues.
+//! The log of a dledger group is backed up only up to the position that this member knows to be
+//! committed, so no later leader can replace the backed-up part. The file `offsets` gives this
+//! position, because it records how far the consume queues reach, and only committed entries enter
+//! them.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,8 +29,8 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Name prefix of the directories that contain the log of a dledger group's member.
 const MEMBER_DIR_PREFIX: &str = "dledger-";
-/// Name of a marker file in the directory of a dledger log. It says that the log was restored, and
-/// that no member has started on it yet.
+/// The name of a marker file in the directory of a dledger log. The file means that the log was
+/// restored, and that no member has started with this log yet.
 pub const RESTORED: &str = "restored";
 /// The term of all entries of a restored log. Terms of the new group are higher.
 const RESTORED_TERM: u64 = 1;
@@ -47,8 +48,9 @@ pub struct ReadOnlyCommitLog {
 pub struct DurableCommitLogRange {
     /// Size of each file, or 0 if there is none yet.
     pub segment_size: u64,
-    /// The positions from the first file after the last gap up to the end of what is synced to disk
-    /// and, in a dledger group, committed. Nothing in this range can be replaced by other messages.
+    /// The log positions that can be copied. The range begins at the first file after the last gap
+    /// in the log. It ends where the log is synced to disk and, in a dledger group, committed.
+    /// Nothing in this range can later be replaced by other messages.
     pub range: Range<u64>,
 }
 
@@ -210,9 +212,9 @@ impl ReadOnlyCommitLog {
         )))
     }
 
-    /// Whether a broker in another process, ours or Apache's, has locked the store. Do not call it
-    /// in a broker's process: it opens and closes the lock file, which releases that process's own
-    /// lock (fcntl(2)).
+    /// Whether a broker in another process, ours or Apache's, has locked the store. Do not call
+    /// this in a broker's own process. This function opens and closes the lock file, and closing it
+    /// releases the lock that the calling process holds (fcntl(2)).
     ///
     /// # Errors
     ///
@@ -260,8 +262,8 @@ impl ReadOnlyCommitLog {
     }
 
     /// Returns the physical offset and the bytes of the log's last record, which may be incomplete.
-    /// No broker may be using the log, and it must not be a dledger log. Apache's broker may have
-    /// written it.
+    /// The log must not be in use by a broker, and must not be a dledger log. A log that Apache's
+    /// broker has written is supported.
     ///
     /// # Errors
     ///
@@ -322,7 +324,8 @@ impl ReadOnlyCommitLog {
 /// The bytes of a record up to and including its physical offset.
 type RecordHead = [u8; record::PHY_OFFSET_AT + 8];
 
-/// The size of the record with this head, if it belongs at this position of the log.
+/// Returns the size of the record that starts with `head`, or `None` if `head` is not the start of
+/// a record that belongs at `position` in the log.
 fn record_size(head: &RecordHead, position: u64) -> Option<usize> {
     let record::PeekResult::Record { size } = record::peek(head) else {
         return None;
@@ -430,18 +433,18 @@ fn sync_segments(log: &CommitLogSegments) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Makes the restored log of a dledger group the beginning of a new group. The log ends at `end`,
-/// and no broker uses it. Removes what was stored after `until_ms`, and an incomplete entry at the
-/// end. Returns the new end.
+/// Prepares the restored log of a dledger group, so that a new group can start from it. The log
+/// must end at `end`, and must not be in use by a broker. Removes what was stored after `until_ms`,
+/// and an incomplete entry at the end. Returns the new end of the log.
 ///
-/// - Only messages have a timestamp. So a change of topics, groups or users is kept if a later
-///   message is kept, or if it ends at or before `known_end`, a position that the log had reached
-///   by `until_ms`. Without `until_ms`, all changes are kept.
+/// - Only messages have a timestamp; changes of topics, groups or users do not. Such a change is
+///   kept if a later message is kept, or if the change ends at or before `known_end`. That is a
+///   position which the log had reached by `until_ms`. Without `until_ms`, all changes are kept.
 /// - All entries get the same term, which is lower than every term of the new group. So two members
-///   agree about an entry of the old group wherever their backups end, and never mistake it for an
-///   entry of the new group.
-/// - Changes of the old group's members become empty entries. The new group has the members of its
-///   own configuration.
+///   agree about the old group's entries even if their backups end at different positions. They
+///   also never mistake an old entry for an entry of the new group.
+/// - Membership changes of the old group become empty entries. The new group takes its members from
+///   its own configuration.
 ///
 /// # Errors
 ///
@@ -606,8 +609,7 @@ pub fn normalize_dledger_log(bytes: &mut [u8]) {
     }
 
     // The range may begin with the tail of a header, which cannot be recognized. So zero the bytes
-    // that could be such a tail: those before the first complete header, up to one byte less than a
-    // header.
+    // before the first complete header, but no more than `FRAME_HEADER - 1` of them.
     bytes[..leading_unknown_len].fill(0);
 }
 
@@ -620,7 +622,8 @@ mod tests {
         Clock, FlushDiskType, MessageStore, PutMessage, RaftLogOpenState, StoreConfig, TagsCode,
     };
 
-    /// A Raft log with several terms and a change of members, whose bodies consist of `filler`.
+    /// Builds a Raft log with several terms and a membership change. The bodies of the entries
+    /// consist of the byte `filler`.
     fn raft_log(filler: u8, change: fn(RaftFrameHeader) -> RaftFrameHeader) -> Vec<u8> {
         let entries = [
             (1, RaftFrameHeader::EMPTY, 0),
@@ -790,7 +793,8 @@ mod tests {
             };
             let end = end.unwrap();
 
-            // The next message may begin after padding.
+            // The log may be cut a little after the last kept message, because padding may precede
+            // the next message.
             assert!(end >= ends[until as usize] && end < ends[until as usize] + 300);
             let mut config = config.clone();
             config.root = dir.path().join("copy");

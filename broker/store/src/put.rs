@@ -1,4 +1,4 @@
-//! Types for appending messages, and for the events that follow.
+//! Types for appending messages, and for the events that follow an append.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,14 +17,15 @@ pub enum TagsCode {
     DelayMs(i64),
 }
 
-/// How much of the *reserve* an append may use: the disk space above `diskSpaceWarningLevelRatio`.
+/// How much of the disk *reserve* an append may use. The reserve is the disk space above
+/// `diskSpaceWarningLevelRatio`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendPriority {
     /// New messages, which may not use the reserve.
     Producer,
-    /// Records that follow from accepted messages, such as retries, dead letters, commits and
-    /// delayed messages that are due. They may use half of the reserve: there can be many of them,
-    /// and they must leave room for essential records.
+    /// Records that result from accepted messages, such as retries, dead letters, commits and
+    /// delayed messages that are due. These records may use only half of the reserve, because there
+    /// can be many of them and they must leave room for essential records.
     FollowUp,
     /// Records that consumers or retention wait for: leases, copies that move messages out of the
     /// oldest segment, and the log replicated from a master. They may use nearly all of the
@@ -39,7 +40,8 @@ pub struct PutMessage<'a> {
     pub queue: &'a Arc<ConsumeQueue>,
     /// Application-defined value that the broker does not interpret.
     pub flag: i32,
-    /// The store sets the bits 0x10 and 0x20, which say whether the two hosts are IPv6 addresses.
+    /// The message's system flags. The store itself sets the bits 0x10 and 0x20, which say whether
+    /// `born_host` and `store_host` are IPv6 addresses.
     pub sys_flag: i32,
     /// Creation time by the producer's clock, in milliseconds since the epoch.
     pub born_timestamp: i64,
@@ -49,7 +51,8 @@ pub struct PutMessage<'a> {
     pub store_host: SocketAddr,
     /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
-    /// Log position of the half message that this record concludes; otherwise 0.
+    /// If this record commits or rolls back a transaction, the log position of the half message.
+    /// Otherwise 0.
     pub prepared_transaction_offset: i64,
     /// The payload as the producer sent it.
     pub body: &'a [u8],
@@ -69,7 +72,8 @@ pub struct PutMessage<'a> {
 pub struct AppendedRecord {
     /// Byte position of the record in the commit log.
     pub phy_offset: u64,
-    /// 0 for half messages and rollbacks of transactions, which are in no queue.
+    /// The message's offset in its queue. It is 0 for half messages and rollbacks of transactions,
+    /// which are in no queue.
     pub queue_offset: i64,
     /// Length of the whole record in bytes.
     pub size: u32,

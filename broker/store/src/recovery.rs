@@ -1,14 +1,15 @@
 //! Recovery at start: finds the end of the log, and makes queues and index match it.
 //!
-//! The log is the source of truth; everything else can be rebuilt from it. The scan starts at the
-//! *saved offsets* (the file `offsets`, see [`CrashRecoveryCheckpoint`]), if they match upstream's
-//! checkpoint. After a reboot of the machine only their synced part is used. Without valid offsets,
-//! the start follows upstream's rules (`CommitLog.recoverNormally` and `recoverAbnormally`). If the
-//! offsets describe [another log](identity), everything is rebuilt.
+//! The log is the source of truth; everything else can be rebuilt from it. Recovery scans the log
+//! from the *saved offsets* (the file `offsets`, see [`CrashRecoveryCheckpoint`]), if they match
+//! upstream's checkpoint file. After a reboot of the machine, only the offsets that describe synced
+//! data are used. Without valid offsets, upstream's rules determine where the scan starts
+//! (`CommitLog.recoverNormally` and `recoverAbnormally`). If the offsets describe [another
+//! log](identity), everything is rebuilt.
 //!
-//! The log ends at the first position without a valid record, unless the log is known to be longer:
-//! then the invalid bytes are damage, and the scan skips them. Everything after the end is
-//! overwritten with zeros.
+//! The log normally ends at the first position without a valid record. If the log is known to be
+//! longer, the invalid bytes are treated as damage, and the scan skips them. Everything after the
+//! end of the log is overwritten with zeros.
 
 pub(crate) mod checkpoint;
 pub(crate) mod flush_mark;
@@ -58,11 +59,12 @@ pub(crate) struct StoreRecoveryResult {
     pub(crate) dispatch_synced_phy_offset: u64,
     /// See [`CrashRecoveryCheckpoint::queue_manifest_end_phy_offset`].
     pub(crate) queue_manifest_end_phy_offset: u64,
-    /// The saved offsets were valid, and nothing below them was lost.
+    /// Whether the saved offsets were valid, and no data before these offsets was lost.
     pub(crate) was_recovery_checkpoint_valid: bool,
     /// Queues were rebuilt, completely or in part, so the checkpoint's timestamp for them is stale.
     pub(crate) queues_rebuilt: bool,
-    /// The log is not the one that the store had before, or records that were on disk are gone.
+    /// Whether the store now has a different log than before, or has lost records that were already
+    /// on disk.
     pub(crate) was_log_replaced: bool,
 }
 
@@ -176,8 +178,8 @@ pub(crate) fn to_dispatched_message(
     }))
 }
 
-/// Returns a copy of `message`, the record's entry for its own queue, for each light queue that
-/// contains the record or that the record removes.
+/// `message` is the record's entry for its own queue. Returns a copy of that entry for each light
+/// queue that contains the record, or that the record removes.
 pub(crate) fn light_queue_messages(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -252,7 +254,8 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
     Ok(log.min_offset())
 }
 
-/// Whether the saved offsets match the log. The last record that they name must exist completely.
+/// Whether the saved offsets match the log. They include the position of the last dispatched
+/// record, and the log must contain that record completely.
 fn offsets_are_valid(
     log: &CommitLogSegments,
     offsets: &CrashRecoveryCheckpoint,
@@ -265,7 +268,8 @@ fn offsets_are_valid(
     let last_record = offsets.last_record_phy_offset;
     let names_record = last_record != u64::MAX;
     if !names_record || last_record < log.min_offset() {
-        // No record identifies the log, so the scan must start where it cannot split a record.
+        // There is no record whose fingerprint could identify the log. Accept the offsets only if a
+        // scan from `dispatched_end` cannot start in the middle of a record.
         return Ok(dispatched_end == log.min_offset()
             || (names_record && is_valid_scan_start(log, dispatched_end)?));
     }
@@ -275,8 +279,8 @@ fn offsets_are_valid(
         && is_valid_scan_start(log, last_record)?)
 }
 
-/// Whether the log contains the part that the saved offsets report as synced, as far as a
-/// fingerprint can show that.
+/// Whether the log contains the part that the saved offsets report as synced. This is checked only
+/// by comparing a fingerprint.
 fn has_synced_part(
     log: &CommitLogSegments,
     offsets: &CrashRecoveryCheckpoint,
@@ -523,8 +527,8 @@ impl Recovery<'_> {
         })
     }
 
-    /// Indexes the records before the queues' start, because the index may lag far behind the
-    /// queues. Where this scan ends says nothing about the end of the log.
+    /// Adds the records before `plan.queue_start` to the index, which may lag far behind the
+    /// consume queues. This scan is not used to find the end of the log.
     fn catch_up_index(&self, plan: &ReplayPlan, log_start: u64) -> Result<(), StoreError> {
         if plan.index_start >= plan.queue_start {
             return Ok(());
@@ -544,7 +548,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Adds a record to the index, unless the index already has a later one.
+    /// Adds a record to the index, unless the index already contains a later record.
     fn index_record(
         &self,
         plan: &ReplayPlan,
@@ -666,7 +670,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Reads the last record that the saved offsets name, if it is still in the log.
+    /// Reads the record at the position that the saved offsets give for the last record, if that
+    /// position is still in the log.
     fn saved_last_record(
         &self,
         inputs: &StoreRecoveryInputs,
@@ -774,9 +779,10 @@ impl Recovery<'_> {
     }
 }
 
-/// Extends `expected_ranges`, which come from the table of queues and date from the last sync, by
-/// the records in `unsynced_range`. These records were dispatched after that sync and are not
-/// replayed, so the loss of their units would otherwise go unnoticed.
+/// Extends `expected_ranges` to cover the records in `unsynced_range`. The ranges come from the
+/// table of queues, which describes the state at the last sync. The records were dispatched after
+/// that sync, and recovery does not replay them. Without this step, the loss of their consume queue
+/// units would go unnoticed.
 fn expect_unsynced_units(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
@@ -785,7 +791,8 @@ fn expect_unsynced_units(
 ) -> Result<(), StoreError> {
     let from = unsynced_range.start.max(log.min_offset());
     scan(log, from, unsynced_range.end, |_, record, _| {
-        // Light queues have no directory, and neither has a topic that was deleted during a send.
+        // Skip queues that have no directory. These are light queues, and the queues of a topic
+        // that was deleted during a send.
         if record::enters_queue(record.sys_flag) && queues.contains(record.topic, record.queue_id) {
             let queue = (record.topic.to_owned(), record.queue_id);
             expected_ranges.entry(queue).or_default().max_offset =
@@ -868,8 +875,8 @@ fn dispatch_to_index(
     Ok(())
 }
 
-/// Adds a record to its queue, unless that is a light queue, and writes the queues if many units
-/// are in memory.
+/// Adds a record to its consume queue, unless that queue is a light queue. If many units have
+/// accumulated in memory, also writes the queues to disk.
 fn dispatch_to_queues(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -887,8 +894,8 @@ fn dispatch_to_queues(
     Ok(())
 }
 
-/// Ignores the error if the disk is full, because the data stays in memory. So a broker with a full
-/// disk can start, serve consumers and vote in a dledger group.
+/// Turns a disk-full error into `Ok`, because the data that could not be written stays in memory.
+/// This lets a broker with a full disk start, serve consumers and vote in a dledger group.
 pub(crate) fn ignore_disk_full(result: Result<(), StoreError>) -> Result<(), StoreError> {
     match result {
         Err(error) if error.is_disk_full() => {

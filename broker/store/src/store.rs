@@ -1,11 +1,11 @@
 //! The store combines the log, its queues and the index.
 //!
-//! [`MessageStore::append`] assigns offsets to a batch and copies it into the *ring*, the in-memory
-//! [`CommitLogTailCache`], under a short lock. [`MessageStore::drive`] writes the ring's new
-//! content to the log, for all threads at once; if another thread is already writing, it returns
-//! immediately. After writing, the messages are *dispatched*, that is, added to queues and index,
-//! and only then are the listeners called. So a producer that has its response can also find its
-//! message.
+//! [`MessageStore::append`] takes a short lock, assigns offsets to a batch, and copies the batch
+//! into the *ring*, which is the in-memory [`CommitLogTailCache`]. [`MessageStore::drive`] writes
+//! the ring's new content to the log on behalf of all threads. If another thread is already
+//! writing, `drive` returns immediately. After the messages are written, they are *dispatched*,
+//! that is, added to the queues and the index. Only then are the listeners called. So once a
+//! producer has received its response, its message can be looked up.
 //!
 //! Background threads sync the files and delete old ones. [`CommitLogWatermarks`] shows how far
 //! each step has come.
@@ -52,16 +52,17 @@
 //! keeps the watermarks from moving back.
 //!
 //! [`reput_from_offset`] changes between `u64::MAX` and a position only under the append lock.
-//! While the field holds a position, the writer advances that position, and a truncation or a new
-//! start of the log resets it.
+//! While the field holds a position, the writer advances that position. Truncating the log or
+//! giving it a new start resets the position.
 //!
 //! ## Zero fill
 //!
-//! With SYNC_FLUSH, `store-prepare` writes zeros ahead of the writer, and must never overwrite
-//! records. The writer publishes [`ongoing_write_end_phy_offset`]. The preparing thread takes
-//! [`zero_fill_lock`] and publishes [`zero_fill_start_phy_offset`]. Each side then executes a
-//! `SeqCst` fence and loads the other side's position, so at least one of them sees an overlap.
-//! In that case the preparing thread gives up, or the writer waits for [`zero_fill_lock`].
+//! With SYNC_FLUSH, the thread `store-prepare` writes zeros ahead of the writer, and must never
+//! overwrite records. The writer publishes [`ongoing_write_end_phy_offset`]. The preparing thread
+//! takes [`zero_fill_lock`] and publishes [`zero_fill_start_phy_offset`]. Each side then executes a
+//! `SeqCst` fence and loads the other side's position. So if the two ranges overlap, at least one
+//! side notices. If the preparing thread notices, it gives up. If the writer notices, it waits for
+//! [`zero_fill_lock`].
 //!
 //! ## Callbacks
 //!
@@ -163,31 +164,33 @@ use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 use crate::sync::combining_lock::CombiningLock;
 use crate::sync::signal::{CoalescingWakeupFlag, WakeSignal};
 
-/// Interval in which [`MessageStore::wait_flushed`] asks for a sync.
+/// The interval at which [`MessageStore::wait_flushed`] repeats its request for a sync of the log.
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum number of units and index entries that may wait in memory. While more are waiting,
-/// appends are rejected.
+/// The maximum number of consume queue units and index entries that may wait in memory to be
+/// written. While more are waiting, appends are rejected.
 const MAX_UNDISPATCHED: usize = 4 << 20;
-/// Number of waiting index entries that wakes the dispatch thread before its interval ends.
+/// When this many index entries are pending, the dispatch thread is woken before its interval ends.
 const INDEX_WAKE: usize = 16 << 10;
-/// Number of unwritten queue units that wakes the dispatch thread.
+/// When this many consume queue units are unwritten, the dispatch thread is woken.
 const UNITS_WAKE: usize = 64 << 10;
 /// The recovery offsets (the file `offsets`) are saved at this interval.
 const OFFSETS_INTERVAL: Duration = Duration::from_secs(1);
 /// Queues and index are synced after this many bytes of the log have been dispatched.
 const OFFSETS_BYTES: u64 = 64 << 20;
-/// Longest time between two syncs of queues and index while they change.
+/// The longest time between two syncs of the queues and the index, as long as they keep changing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// How far ahead of the written position disk space is prepared.
+/// Disk space for the log is preallocated up to this many bytes ahead of the written position.
 const PREPARE_AHEAD: u64 = 64 << 20;
 /// How much disk space is prepared in one step.
 const PREPARE_STEP: u64 = 16 << 20;
-/// Zeros are never written closer than this to the written position.
+/// The zero fill that prepares disk space stays at least this many bytes ahead of the log's written
+/// position.
 const PREPARE_MARGIN: u64 = 4 << 20;
-/// If the clock is set back by at most this much, records keep the last timestamp until the clock
-/// has caught up.
+/// If the clock is set back by at most this much, new records get the timestamp of the previous
+/// record until the clock has caught up.
 const MAX_CLOCK_STEP_BACK_MS: i64 = 60_000;
-/// After this many rounds, a caller of `drive` passes the work to a thread of the store.
+/// The maximum number of write rounds in one call of `drive`. Any remaining work is handed to a
+/// background thread of the store.
 const MAX_ROUNDS: usize = 16;
 /// Maximum number of slices in one call of `pwritev`.
 const MAX_SLICES: usize = 64;
@@ -195,14 +198,17 @@ const MAX_SLICES: usize = 64;
 /// When written records become visible to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfirmMode {
-    /// As soon as they are written. For brokers with fixed roles.
+    /// Records become visible as soon as they are written. Used by brokers with fixed roles.
     Written,
-    /// When `advance_confirm` is called. For dledger groups and controller mode.
+    /// Records become visible when `advance_confirm` is called. Used by dledger groups and in
+    /// controller mode.
     External,
 }
 
-/// How far the log has come, as positions in the log. Always `appended >= written >= flushed` and
-/// `written >= confirm`. With ASYNC_FLUSH, `confirm` can be greater than `flushed`.
+/// The log positions up to which records are appended, written, flushed and confirmed.
+///
+/// `appended >= written >= flushed` and `written >= confirm` always hold. With ASYNC_FLUSH,
+/// `confirm` can be greater than `flushed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitLogWatermarks {
     /// Records below this position have offsets and are in memory.
@@ -213,29 +219,31 @@ pub struct CommitLogWatermarks {
     pub flushed: u64,
     /// Records below this position are visible to consumers.
     pub confirm: u64,
-    /// The store has failed, and the positions will not rise any more. Requests that wait for them
-    /// must get an error.
+    /// Whether the store has failed. In that case the watermarks will never rise again, so requests
+    /// that wait for a watermark must get an error.
     pub has_store_failed: bool,
 }
 
 /// How the last process that used this store ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastShutdown {
-    /// It was shut down, or the store is new. No data is lost.
+    /// The store was shut down cleanly, or is new. No data is lost.
     Clean,
     /// The process died but the machine kept running. No data is lost.
     Killed,
-    /// The machine went down, or this cannot be excluded. Data that was not synced may be lost.
+    /// The machine went down, or may have gone down. Data that was not synced may be lost.
     PowerLost,
 }
 
-/// Which end of a run of equal timestamps a search by time returns.
+/// Selects whether a search by time returns the first or the last of several messages with the same
+/// timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BoundaryType {
-    /// First offset whose store timestamp is not before the given time, or the maximum offset.
+    /// The first offset whose store timestamp is at or after the given time. If there is none, the
+    /// queue's maximum offset.
     #[default]
     Lower,
-    /// Last offset whose store timestamp is not after the given time.
+    /// The last offset whose store timestamp is at or before the given time.
     Upper,
 }
 
@@ -279,7 +287,7 @@ pub struct StoreStats {
     pub unflushed_bytes: u64,
     /// Number of consume queues, without light queues.
     pub consume_queue_count: usize,
-    /// Size of the memory buffer for the end of the log.
+    /// The size of the tail cache, which keeps the end of the log in memory.
     pub tail_cache_bytes: usize,
     /// When the store was opened, in milliseconds since the epoch.
     pub boot_timestamp: i64,
@@ -303,12 +311,14 @@ pub(crate) struct CommitLogAppendState {
     segment_end_phy_offset: u64,
     messages_to_dispatch: Vec<DispatchedMessage>,
     last_store_timestamp: i64,
-    /// Whether `append` is allowed only while the *gate* is open, that is, while `leader_term` is
-    /// set. This is the case in a group that elects its master.
+    /// Whether `append` is allowed only while this broker is the leader, that is, while
+    /// `leader_term` is set. The *gate* is then said to be open. This field is true in a group that
+    /// elects its master.
     accepts_appends_only_as_leader: bool,
-    /// The master's term or epoch while the gate is open.
+    /// The term or epoch in which this broker is master. `None` while the *gate*, which allows a
+    /// leader to append, is closed.
     leader_term: Option<u64>,
-    /// Buffer for building a frame before it is copied into the ring.
+    /// A buffer in which a Raft frame is built before it is copied into the tail cache.
     raft_frame_buffer: Vec<u8>,
 }
 
@@ -344,9 +354,9 @@ pub(crate) struct StoreDirLock {
 }
 
 impl StoreDirLock {
-    /// Also locks the directory of the log, which the configuration of another store may name by
-    /// mistake. The lock is on the directory itself, because Apache's broker accepts no other files
-    /// in it.
+    /// Locks the log's directory in addition to the store's root, because another store may be
+    /// configured with the same log directory by mistake. The lock is taken on the directory
+    /// itself, because Apache's broker would not accept a lock file in that directory.
     fn lock_log_dir(&mut self, log_dir: &std::path::Path) -> Result<(), StoreError> {
         std::fs::create_dir_all(log_dir).map_err(|e| StoreError::io("create", log_dir, e))?;
         let directory = File::open(log_dir).map_err(|e| StoreError::io("open", log_dir, e))?;
@@ -364,7 +374,8 @@ impl StoreDirLock {
 
 /// The commit log with its consume queues and index; upstream's `DefaultMessageStore`.
 ///
-/// The header of this type's module describes the locks, and who may change which field.
+/// The documentation of this type's module describes the locks, and which thread may change which
+/// field.
 pub struct MessageStore {
     pub(crate) config: StoreConfig,
     pub(crate) dynamic_config: DynamicStoreConfig,
@@ -373,7 +384,8 @@ pub struct MessageStore {
     pub(crate) log: Arc<CommitLogSegments>,
     /// The position of each Raft entry; `None` unless this is a Raft log.
     pub(crate) raft_frame_index: Option<RaftFramePositionIndex>,
-    /// Only in a Raft log: notifies the Raft implementation of entries that `append` creates.
+    /// The hook that tells the Raft implementation about each entry that `append` creates. Set only
+    /// if the log is a Raft log.
     frame_append_hook: OnceLock<Arc<dyn RaftFrameAppendHook>>,
     pub(crate) queues: ConsumeQueueStore,
     pub(crate) index: Option<IndexService>,
@@ -390,12 +402,14 @@ pub struct MessageStore {
     is_confirm_set_by_replication: AtomicBool,
     /// With [`ConfirmMode::External`], the position up to which written records may become visible.
     requested_confirm_offset: AtomicU64,
-    /// In a plain log, the position up to which the last dispatch was allowed to go. If this
-    /// position lies inside a record, the confirm offset has stayed below it, at a record boundary.
+    /// The log position that was the upper limit of the last dispatch. Used only if the log is not
+    /// a Raft log. If the limit lies inside a record, the confirm offset has stopped below the
+    /// limit, at a record boundary.
     last_dispatch_limit_phy_offset: AtomicU64,
-    /// While the log is filled by replication (with raw bytes or received frames), records from
-    /// this position on are read back from the log to add them to queues and index. Otherwise
-    /// `u64::MAX`, because `append` hands its records to the writer directly.
+    /// The position from which records must be read back from the log and added to the queues and
+    /// the index. This is needed while replication fills the log with raw bytes or received frames.
+    /// At other times the value is `u64::MAX`, because `append` hands its records to the writer
+    /// directly.
     reput_from_offset: AtomicU64,
     /// Store timestamp of the last record below [`written_offset`](field@Self::written_offset).
     last_written_store_timestamp: AtomicI64,
@@ -412,13 +426,13 @@ pub struct MessageStore {
     flush_done: (Mutex<()>, Condvar),
     /// Keeps the log from being truncated while it is synced.
     flush_lock: Mutex<()>,
-    /// Keeps segments from being created or deleted in the background while the log gets a new
-    /// start.
+    /// Held while the log is reset to a new start position, so that background threads create or
+    /// delete no segment meanwhile.
     commit_log_reset_lock: ReentrantMutex<()>,
     flush_state_file: CommitLogFlushStateFile,
-    /// Up to this position, the log was written by an earlier process on the same boot. Unsynced
-    /// data below this position must be written again before it is synced
-    /// ([`crate::recovery::flush_mark`]).
+    /// Up to this position, the log was written by an earlier process since the machine last
+    /// booted. Unsynced data below this position must be written again before it is synced.
+    /// [`crate::recovery::flush_mark`] explains why.
     previous_run_end_phy_offset: AtomicU64,
     arrival_listeners: RwLock<Vec<MessageArrivalListener>>,
     watermark_listeners: RwLock<Vec<WatermarkListener>>,
@@ -427,24 +441,25 @@ pub struct MessageStore {
     has_fatal_error: AtomicBool,
     /// Why writes are paused. Meaningful only while [`Self::are_writes_paused`] is set.
     pub(crate) pause_reason: Mutex<NotWritableReason>,
-    /// Set if the disk is fuller than the limit, or if a write lacked disk space or a file
-    /// descriptor. After a failed write, only a successful write ends the pause.
+    /// Set if the disk usage exceeds its limit, or if a write failed for lack of disk space or file
+    /// descriptors. If a failed write caused the pause, only a successful write ends the pause.
     pub(crate) are_writes_paused: AtomicBool,
     descriptor_shortage_logger: ReadErrorLogger,
     disk_usage_error_logger: ReadErrorLogger,
-    /// A round of the writer lacked disk space or a file descriptor. The cleanup thread retries the
-    /// write when it next wakes.
+    /// Set if a write to the log was postponed for lack of disk space or file descriptors. The
+    /// cleanup thread retries the write when it next wakes.
     pub(crate) is_write_postponed: AtomicBool,
     /// Only segments that end before this position may be deleted. In a Raft log, the position is
-    /// the end of an entry that can no longer be truncated. In a plain log, it is `u64::MAX`.
+    /// the end of an entry that can no longer be truncated. In any other log, the value is
+    /// `u64::MAX`.
     pub(crate) deletable_below_phy_offset: AtomicU64,
     closed: AtomicBool,
     pub(crate) is_manual_cleanup_requested: AtomicBool,
     since_last_cleanup: Mutex<Option<Stopwatch>>,
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
-    /// Where the log ended when this broker began to accept messages as a master, and the monotonic
-    /// time of that moment. Deleting a topic also updates this field, see
-    /// [`Self::record_topic_deletion`].
+    /// The end position of the log and the monotonic time at this broker's last promotion, that is,
+    /// when it began to accept messages as a master. The deletion of a topic is treated like a
+    /// promotion; see [`Self::record_topic_deletion`].
     pub(crate) last_promotion: Mutex<Option<(u64, Duration)>>,
     lost_tail: crate::recovery::lost_tail::LostTailMarker,
     since_last_flush: Mutex<Stopwatch>,
@@ -474,8 +489,8 @@ struct CheckpointWriter {
 }
 
 impl MessageStore {
-    /// Opens a store: locks its directory, refuses unsupported kinds, recovers the content and
-    /// starts the background threads.
+    /// Opens a store: locks its directory, refuses kinds of stores that are not supported, recovers
+    /// the content and starts the background threads.
     ///
     /// # Errors
     ///
@@ -487,7 +502,7 @@ impl MessageStore {
         Self::open_with_disk(config, clock, Arc::new(RealDisk))
     }
 
-    /// Like [`MessageStore::open`], with other file operations for tests.
+    /// Like [`MessageStore::open`], but lets tests replace the file operations.
     ///
     /// # Errors
     ///
@@ -719,9 +734,9 @@ impl MessageStore {
         )
     }
 
-    /// Starts a background thread that calls `round` whenever its signal is raised or `interval`
-    /// has passed. The thread holds the store only during a round, so a store that is dropped
-    /// without `shutdown` stops as if the process had been killed.
+    /// Starts a background thread that calls `round` whenever `signal` is raised or `interval` has
+    /// passed. Between rounds, the thread holds only a weak reference to the store. So a store that
+    /// is dropped without `shutdown` stops as if the process had been killed.
     fn spawn_thread(
         self: &Arc<Self>,
         name: &str,
@@ -750,7 +765,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// The settings from the time of opening, without later dynamic changes.
+    /// Returns the settings that the store was opened with. They do not reflect later dynamic
+    /// changes.
     pub fn config(&self) -> &StoreConfig {
         &self.config
     }
@@ -774,8 +790,8 @@ impl MessageStore {
         self.queues.get(topic, queue_id)
     }
 
-    /// Like [`MessageStore::try_find_queue`], but a failed load gives `None`. Only for statistics,
-    /// and for queues that are known to be loaded.
+    /// Like [`MessageStore::try_find_queue`], but returns `None` if the queue cannot be loaded. Use
+    /// this only for statistics, or for queues that are known to be loaded.
     pub fn find_queue(&self, topic: &str, queue_id: i32) -> Option<Arc<ConsumeQueue>> {
         self.try_find_queue(topic, queue_id).ok().flatten()
     }
@@ -894,8 +910,8 @@ impl MessageStore {
 
     /// A snapshot of the log's positions that preserves their order.
     pub fn watermarks(&self) -> CommitLogWatermarks {
-        // Read the lowest position first. The positions only rise, so the result has the documented
-        // order.
+        // Read the lowest position first. The positions only rise, so a position that is read later
+        // cannot be lower, and the result has the order that `CommitLogWatermarks` documents.
         let confirm = self.confirm_offset();
         let flushed = self.flushed_offset();
         let written = self.written_offset();
@@ -909,15 +925,16 @@ impl MessageStore {
         }
     }
 
-    /// Checks the order of [`CommitLogWatermarks`] in debug builds. The log must not be truncated
-    /// during the call, because that moves the positions back.
+    /// In debug builds, checks that the watermarks have the order that [`CommitLogWatermarks`]
+    /// documents. The log must not be truncated during the call, because truncation moves the
+    /// watermarks back.
     fn debug_check(&self) {
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
     }
 
-    /// Panics if the order of [`CommitLogWatermarks`] is wrong.
+    /// Panics if the watermarks do not have the order that [`CommitLogWatermarks`] documents.
     pub fn check_invariants(&self) {
         let watermarks = self.watermarks();
         assert!(watermarks.appended >= watermarks.written, "{watermarks:?}");
@@ -925,7 +942,8 @@ impl MessageStore {
         assert!(watermarks.written >= watermarks.confirm, "{watermarks:?}");
     }
 
-    /// Chooses what advances the confirm offset from its current position.
+    /// Sets whether the confirm offset follows the written offset or is advanced by
+    /// `advance_confirm`. In both modes, the confirm offset continues from its current position.
     pub fn set_confirm(&self, mode: ConfirmMode) {
         self.requested_confirm_offset
             .store(self.confirm_offset(), Ordering::Release);
@@ -933,28 +951,28 @@ impl MessageStore {
             .store(mode == ConfirmMode::External, Ordering::Release);
     }
 
-    /// Makes records that end at or below `offset` visible as soon as they are written. A lower
-    /// value than before has no effect.
+    /// Makes records that end at or below `offset` visible as soon as they are written. The call
+    /// has no effect if `offset` is lower than in an earlier call.
     pub fn advance_confirm(&self, offset: u64) {
         self.requested_confirm_offset
             .fetch_max(offset, Ordering::AcqRel);
         self.drive();
     }
 
-    /// Adds a listener that is called whenever a watermark rises or the store fails. It can be
-    /// called by any thread and must return quickly.
+    /// Adds a listener that is called whenever a watermark rises or the store fails. The listener
+    /// may run on any thread and must return quickly.
     pub fn on_watermark(&self, listener: WatermarkListener) {
         self.watermark_listeners.write().push(listener);
     }
 
-    /// Adds a listener that is called with each batch of records that became visible, before the
-    /// watermark listeners.
+    /// Adds a listener that is called with each batch of records that has become visible to
+    /// consumers. These listeners run before the watermark listeners.
     pub fn on_arrival(&self, listener: MessageArrivalListener) {
         self.arrival_listeners.write().push(listener);
     }
 
-    /// Sets the function that decides whether a file of the log may be deleted. It can only be set
-    /// once. A file that it rejects is kept even if the disk is full.
+    /// Sets the guard that decides whether a file of the log may be deleted. The guard can be set
+    /// only once. If the guard refuses a deletion, the file is kept even if the disk is full.
     pub fn set_deletion_guard(&self, guard: LogDeletionGuard) {
         let _ = self.segment_deletion_predicate.set(guard);
     }
@@ -974,8 +992,8 @@ impl MessageStore {
             if self.flushed_offset() >= position || self.has_fatal_error.load(Ordering::Acquire) {
                 return true;
             }
-            // Repeat the request each time: a sync covers only what is written, and another thread
-            // may still be writing.
+            // Request a sync again on each iteration. A sync covers only what is already written,
+            // and another thread may still be writing the data that we wait for.
             self.flush_requested.request(&self.signals.flush);
             false
         };
@@ -1018,13 +1036,14 @@ impl MessageStore {
         condvar.notify_all();
     }
 
-    /// Refuses writes until [`Self::check_disk`] finds that the cause is gone.
+    /// Refuses writes until [`Self::check_disk`] finds that `reason` no longer applies.
     fn pause_writes(&self, reason: NotWritableReason) {
         *self.pause_reason.lock() = reason;
         self.are_writes_paused.store(true, Ordering::Release);
     }
 
-    /// Why the store failed. It accepts no writes until the broker is restarted.
+    /// Returns why the store has failed, or `None` if it has not. A failed store accepts no writes
+    /// until the broker is restarted.
     pub fn poisoned(&self) -> Option<String> {
         self.fatal_error_reason.lock().clone()
     }
@@ -1049,13 +1068,13 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Calls `read`, and retries it after a pause for as long as it fails because a queue's file
-    /// cannot be opened for lack of file descriptors. The store counts such shortages itself, so
-    /// the error of `read` need not show that cause.
+    /// Calls `read`. If `read` fails because no file descriptor was free to open a queue's file,
+    /// pauses and retries. The store detects such shortages with a counter of its own, so the error
+    /// from `read` need not show the cause.
     ///
     /// # Errors
     ///
-    /// The error of the first failed attempt during which no descriptor was lacking.
+    /// Returns the error from `read` if an attempt fails while there is no descriptor shortage.
     pub fn read_despite_descriptor_shortage<T, E>(
         &self,
         mut read: impl FnMut() -> Result<T, E>,
@@ -1075,14 +1094,14 @@ impl MessageStore {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Makes the existing queues of a topic reject or accept appends. Blocking a topic that is
-    /// being deleted ensures that it gets no further record. If the topic is created again, its new
-    /// queues accept records.
+    /// Blocks or unblocks appends to the existing queues of a topic. A topic is blocked while it is
+    /// being deleted, so that it gets no further record. If the topic is created again, its new
+    /// queues are not blocked.
     pub fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
         self.queues.set_topic_blocked(topic, is_blocked);
     }
 
-    /// Deletes the queues of a topic, and those of its lite topics. Its records stay in the log
+    /// Deletes the queues of a topic and of its lite topics. The topic's records stay in the log
     /// until retention deletes them.
     ///
     /// # Errors
@@ -1097,9 +1116,10 @@ impl MessageStore {
         self.queues.delete_topic(topic)
     }
 
-    /// Like [`Self::set_queue_end`], but avoids reading the queue's files, which would slow down
-    /// every start. Files that were not read since the start are assumed to be correct; `end` takes
-    /// effect only if they turn out to have no unit when they are loaded.
+    /// Like [`Self::set_queue_end`], but avoids reading the queue's files, because reading them
+    /// would slow down every start. If the queue has not been loaded since the start, its files are
+    /// assumed to be correct. In that case, `end` takes effect only if the queue turns out to be
+    /// empty when it is loaded.
     ///
     /// # Errors
     ///
@@ -1185,9 +1205,9 @@ impl MessageStore {
         result
     }
 
-    /// Saves offsets that expect no queues, and removes the table of queues. Call this before
-    /// removing queue files. Otherwise, after a crash before the offsets are next saved, recovery
-    /// would take the removed files for lost.
+    /// Saves a recovery checkpoint with a queue count of 0, and removes the table of queues. Call
+    /// this before removing queue files. Otherwise, if the process crashed before the next
+    /// checkpoint, recovery would treat the removed files as lost.
     fn expect_no_queues(&self, checkpoint: &mut CheckpointWriter) -> Result<(), StoreError> {
         checkpoint.recovery_checkpoint.queue_count = 0;
         checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
@@ -1256,8 +1276,8 @@ impl MessageStore {
         *self.store_dir_lock.lock() = None;
     }
 
-    /// Syncs queues and index and saves the offsets. If the whole log is written, marks the stop as
-    /// clean.
+    /// Syncs the queues and the index, and saves the recovery offsets. If the whole log has been
+    /// written, also marks the shutdown as clean.
     fn record_clean_shutdown(&self) {
         if let Err(error) = self.save_offsets(true) {
             tracing::error!(
@@ -1270,8 +1290,8 @@ impl MessageStore {
 
         if self.written_offset() == self.appended_offset() {
             self.flush_state_file.record_sync(self.flushed_offset());
-            // The file `abort` marks an unclean stop. Once it is gone, a Java broker, too, trusts
-            // all files of the store.
+            // The file `abort` marks an unclean stop. Once this file is removed, the next broker
+            // trusts all files of the store, even if it is Apache's Java broker.
             if let Err(error) = fs::remove_file(abort_file(&self.config)) {
                 tracing::warn!(%error, "the abort file could not be removed");
             }
@@ -1299,7 +1319,7 @@ impl MessageStore {
 }
 
 impl Drop for MessageStore {
-    /// Without a previous `shutdown`, the files stay as after `kill -9`.
+    /// If `shutdown` was not called, dropping the store leaves its files as `kill -9` would.
     fn drop(&mut self) {
         self.stop_threads();
     }
@@ -1321,8 +1341,8 @@ fn abort_text(boot: Option<[u8; 16]>) -> String {
 }
 
 /// Creates the file `abort` and syncs it before any message is accepted, so that a later power cut
-/// does not look like a clean stop. If the disk is full, the file stays empty. The next start then
-/// assumes a power loss.
+/// does not look like a clean stop. If the disk is full, the file stays empty, and an empty file
+/// makes the next start assume a power loss.
 fn create_abort_file(
     config: &StoreConfig,
     boot: Option<[u8; 16]>,
@@ -1337,7 +1357,8 @@ fn create_abort_file(
     disk.sync_data(&File::open(&config.root)?)
 }
 
-/// Whether the file `abort` shows that the previous process started since the machine last booted.
+/// Whether the file `abort` shows that the store's previous process was started after the machine's
+/// last boot.
 fn began_in_this_boot(config: &StoreConfig) -> bool {
     let text = fs::read_to_string(abort_file(config)).unwrap_or_default();
     text.lines()

@@ -1,6 +1,6 @@
-//! Synchronization types that the ring, the combining lock and the signals use.
-//! `tests/interleavings` compiles these files with types of the loom library instead, which tries
-//! all possible orders of the threads' steps.
+//! The synchronization types that are used by the store's ring buffer, combining lock and signals.
+//! `tests/interleavings` compiles those three modules with the types of the loom library instead.
+//! Loom tries all possible interleavings of the threads.
 
 pub(crate) mod combining_lock;
 pub(crate) mod signal;
@@ -13,12 +13,12 @@ pub(crate) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering,
 
 pub(crate) use runtime::sync::{Condvar, Mutex, MutexGuard, RwLock};
 
-/// Size of a chunk of the ring. Small, so that memory is used only when needed, but large enough
-/// that most batches fit into one chunk.
+/// The size of one chunk of the ring buffer, in bytes. It is small, so that memory is used only
+/// when needed, but large enough that most batches fit into one chunk.
 pub(crate) const CHUNK: usize = 1 << 20;
 
-/// A buffer that threads can read and write at the same time. Its owner must ensure that they never
-/// use the same bytes.
+/// A buffer that several threads can read and write at the same time. The owner of the buffer must
+/// ensure that the threads never use the same bytes at the same time.
 pub(crate) struct UnsafeSharedBuffer(Box<[UnsafeCell<u8>]>);
 
 // SAFETY: the type only returns a raw pointer. Whoever uses the pointer must ensure that no byte is
@@ -33,12 +33,12 @@ impl UnsafeSharedBuffer {
         Self(unsafe { Box::from_raw(zeroed as *mut [UnsafeCell<u8>]) })
     }
 
-    /// Call this before reading a range. Loom's version checks that nobody writes it at the same
-    /// time.
+    /// Call this before reading a range of the buffer. It does nothing here, but the loom version
+    /// checks that no other thread writes the range at the same time.
     pub(crate) fn reads(&self, _range: Range<usize>) {}
 
-    /// Call this before writing a range. Loom's version checks that nobody else uses it at the same
-    /// time.
+    /// Call this before writing a range of the buffer. It does nothing here, but the loom version
+    /// checks that no other thread uses the range at the same time.
     pub(crate) fn writes(&self, _range: Range<usize>) {}
 
     pub(crate) fn as_ptr(&self) -> *mut u8 {

@@ -1,14 +1,14 @@
-//! The index of timer messages: messages that wait for a delivery time of their own, and their
-//! positions in the log.
+//! The index of timer messages. A timer message waits for its own delivery time, and the index maps
+//! that time to the message's position in the log.
 //!
 //! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of
 //! about 17 minutes, with one entry (a *unit*) of 32 bytes for each message. Only the file of the
 //! current period is in memory, so the number of waiting messages is limited by the disk alone, and
 //! a start does not read the log.
 //!
-//! Units are only ever appended to a file, and duplicates are ignored: after a crash or a
-//! promotion, the records after the last [`TimerDeliveryProgress`] are added again. This module
-//! never reads a clock.
+//! Units are only ever appended to a file. After a crash or a promotion, the records after the last
+//! [`TimerDeliveryProgress`] are added again, so duplicate units are ignored. This module never
+//! reads a clock.
 //!
 //! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
 //! see [`upstream`].
@@ -38,21 +38,25 @@ use crate::fs::disk::read_full_at;
 
 /// Messages wait in queue 0 of this topic (upstream `TimerMessageStore.TIMER_TOPIC`).
 pub const TIMER_TOPIC: &str = "rmq_sys_wheel_timer";
-/// Property with the time of the message's slot, in ms.
+/// The property that holds the time of the timer slot in which the message is due, in ms.
 pub const TIMER_OUT_MS: &str = "TIMER_OUT_MS";
-/// Property of a record that recalls a message: `<topic>+<UNIQ_KEY>`.
+/// The property of a record that recalls a message. Its value identifies that message:
+/// `<topic>+<UNIQ_KEY>`.
 pub const TIMER_DEL_UNIQKEY: &str = "TIMER_DEL_UNIQKEY";
-/// Property of a copy within the timer topic: how often the message was copied.
+/// The property that counts how often a message was copied within the timer topic. Only copies have
+/// it.
 pub const TIMER_ROLL_TIMES: &str = "TIMER_ROLL_TIMES";
-/// Property of a copy that our broker made: the position of the copied record.
+/// The property that holds the log position of the record from which a copy was made. Only our
+/// broker sets it.
 pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
-/// Length of a file's period in ms.
+/// The length of the time period that one index file covers, in ms.
 const PERIOD_MS: i64 = 1 << 20;
-/// Size of a unit in bytes. Its fields and their sizes are: due time (8), position in the log (8),
-/// size of the record (4), Java hash of the real topic (4), kind (4), CRC of the rest (4).
+/// The size of a unit (an index entry) in bytes. Its fields and their sizes are: due time (8),
+/// position in the log (8), size of the record (4), Java hash of the real topic (4), kind (4), CRC
+/// of the rest (4).
 const UNIT: usize = 32;
-/// Maximum number of units that are read at once.
+/// The maximum number of units (index entries) that are read from a file at once.
 const READ_UNITS: usize = 8 << 10;
 
 /// The meaning of a record of the timer topic.
@@ -97,7 +101,7 @@ impl TimerRecordKind {
 /// An entry of the index for a record of the timer topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimerIndexEntry {
-    /// `TIMER_OUT_MS`.
+    /// The time at which the message is due, from its property `TIMER_OUT_MS`.
     pub due_ms: i64,
     /// Byte position of the record in the commit log.
     pub phy_offset: u64,
@@ -185,10 +189,10 @@ fn period_start_of(due_ms: i64) -> i64 {
     due_ms.max(0) / PERIOD_MS * PERIOD_MS
 }
 
-/// A unit in memory, without its time. One million units need 16 MB.
+/// An index entry in memory, without its due time. One million of these need 16 MB.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct CompactTimerIndexEntry {
-    /// The kind is in the two highest bits, the position in the log in the others.
+    /// The record's kind in the two highest bits, and its log position in the remaining bits.
     kind_and_phy_offset: u64,
     size: u32,
     topic_hash: i32,
@@ -225,11 +229,11 @@ struct TimerIndexPeriodFile {
     /// Whether the file must be synced.
     needs_fsync: bool,
     pending_count_by_topic_hash: HashMap<i32, i64>,
-    /// The unit of the file with the highest position.
+    /// Of this file's entries, the one with the highest log position.
     newest: Option<TimerIndexEntry>,
     /// A cache for detecting duplicates while records are added again after a crash or a promotion.
-    /// It holds a log position, and those of the file's units from that position on whose records
-    /// have not been added again yet.
+    /// It holds a log position and a set of entries. The set has this file's entries from that
+    /// position on, except those whose records have already been added again.
     unrepeated_entries: Option<(u64, HashSet<TimerIndexEntry>)>,
 }
 
@@ -247,24 +251,25 @@ impl TimerIndexPeriodFile {
     }
 }
 
-/// The index of waiting timer messages by their due time. The header of its module describes the
-/// files.
+/// The index of waiting timer messages by their due time. The module documentation describes the
+/// index files.
 pub struct TimerIndex {
     dir: PathBuf,
     /// The files by the start of their period.
     files_by_period_start_ms: BTreeMap<i64, TimerIndexPeriodFile>,
-    /// The units of the current period by time.
+    /// The entries of the current period, by due time.
     loaded_entries_by_due_ms: BTreeMap<i64, Vec<CompactTimerIndexEntry>>,
-    /// Files of periods that begin before this time are in `loaded_entries_by_due_ms`.
+    /// If a period begins before this time, its file has been loaded into
+    /// `loaded_entries_by_due_ms`.
     loaded_until_ms: i64,
     /// Messages that are due before this time were delivered before the index was opened.
     delivered_until_ms: i64,
-    /// The unit with the highest position, even if its file is deleted.
+    /// The entry with the highest log position. It is kept even after its index file is deleted.
     last_appended_entry: Option<TimerIndexEntry>,
 }
 
-/// Stores `unit` in `newest` if its record comes later in the log. Units of the kind `Replaced` are
-/// ignored, because they have the position of another record.
+/// Stores `unit` in `newest` if the record of `unit` comes later in the log. A unit of the kind
+/// `Replaced` is ignored, because the position in such a unit is that of another record.
 fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
     let is_newer = newest.is_none_or(|newest| newest.phy_offset < unit.phy_offset);
     if is_newer && unit.kind != TimerRecordKind::Replaced {
@@ -327,8 +332,8 @@ impl TimerIndex {
         Ok(index)
     }
 
-    /// The unit with the highest position. If the log still has this unit's record, it also has the
-    /// records of all other units.
+    /// The entry with the highest log position. If the log still reaches this entry's record, the
+    /// log also reaches the records of all other entries.
     pub fn newest(&self) -> Option<TimerIndexEntry> {
         self.last_appended_entry
     }
@@ -396,8 +401,8 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Adds the units that the index does not have yet. They survive `kill -9` at once, and a power
-    /// cut after [`Self::sync`].
+    /// Adds those of `units` that the index does not have yet. The added units survive `kill -9`
+    /// immediately. They survive a power cut only after [`Self::sync`].
     ///
     /// # Errors
     ///
@@ -573,9 +578,9 @@ impl TimerIndex {
             .min()
     }
 
-    /// Removes the units with the earliest due time, unless that time is after `until`. Returns
-    /// that time and its units, in the order of the log and without duplicates or replaced units.
-    /// Returns `None` if nothing is due by `until`.
+    /// Takes the units with the earliest due time out of the index, and returns them with that
+    /// time. Returns `None` if nothing is due by `until`. The units are in the order of the log,
+    /// and include no duplicates and no replaced units.
     ///
     /// # Errors
     ///
@@ -645,8 +650,8 @@ impl TimerIndex {
         Ok(true)
     }
 
-    /// Removes units that are due before `until` from memory, because another broker delivered
-    /// them.
+    /// Removes the units that are due before `until` from memory, because another broker has
+    /// delivered their messages.
     ///
     /// # Errors
     ///
@@ -712,8 +717,8 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// The units that are due at or after `from_ms` and whose records exist only in `log_range`,
-    /// that is, were not copied to a later part of the log.
+    /// Returns the units that are due at or after `from_ms` and whose records exist only in
+    /// `log_range`. A record that was copied to a later part of the log is left out.
     ///
     /// # Errors
     ///
@@ -739,9 +744,9 @@ fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
     // A unit of the kind `Replaced` is sorted directly after the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
 
-    // Keep only the last unit of each record, and drop it if it marks the record as replaced. A
-    // plain `dedup` would not do: the units of one record can differ in their kind, because
-    // Apache's timer log has no kind `Rolled`.
+    // Keep only the last unit of each record, and drop that unit too if it marks the record as
+    // replaced. A plain `dedup` would not be enough, because two units of one record can differ in
+    // their kind. That happens because Apache's timer log has no kind `Rolled`.
     let record_key = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
     units
         .chunk_by(|a, b| record_key(a) == record_key(b))

@@ -109,7 +109,8 @@ fn queues_index_and_checkpoint_are_written_after_the_shortage() {
     };
 
     for message in [plain, with_key, in_light_queue] {
-        // With the files of the queue open already, the shortage hits later steps.
+        // If the queue's files are already open, the descriptor shortage hits a later step, so test
+        // both cases.
         for is_queue_written in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let store = open_without_threads(directory.path());

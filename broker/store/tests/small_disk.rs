@@ -24,7 +24,7 @@ use store::{FlushDiskType, MessageStore, NotWritableReason, PutError, StoreConfi
 
 const DISK: u64 = 12 << 20;
 const BODY: usize = 4_000;
-/// Every message of a [`TestProducer`] is in this queue, too.
+/// A lite queue that also gets every message that a [`TestProducer`] sends.
 const LITE_QUEUE: &str = "%LMQ%$t$a";
 
 struct SmallDisk(tempfile::TempDir);
@@ -52,7 +52,7 @@ impl SmallDisk {
         self.0.path()
     }
 
-    /// Creates another file that fills the disk and leaves only `bytes` free.
+    /// Creates a ballast file that fills the disk until only `bytes` are free.
     fn leave(&self, bytes: u64) -> std::path::PathBuf {
         let stat = rustix::fs::statvfs(self.path()).unwrap();
         let path = self.path().join("ballast");
@@ -77,8 +77,8 @@ fn config(root: &Path) -> StoreConfig {
     config
 }
 
-/// The messages that were sent, in order. A message counts as acknowledged if it was written before
-/// `drive` returned.
+/// A producer that records the messages that it has sent, in order. A message counts as
+/// acknowledged if it was written before `drive` returned.
 struct TestProducer {
     acknowledged: Vec<Vec<u8>>,
     /// Messages that were appended while the disk was full. The producer has no response for them
@@ -87,7 +87,7 @@ struct TestProducer {
 }
 
 impl TestProducer {
-    /// Appends until the store refuses, and returns its reason.
+    /// Appends messages until the store refuses one, and returns the reason for the refusal.
     fn until_refused(&mut self, store: &MessageStore) -> NotWritableReason {
         loop {
             let n = self.acknowledged.len() + self.waiting.len();
@@ -166,9 +166,9 @@ fn a_real_full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
 
             check_lite_queue(&store, known);
             if round >= 2 {
-                // Kill the store while the disk is full. Waiting messages may be lost, but only
-                // from the end. The store must open although the disk is still full, because a
-                // member of a dledger group must be able to vote.
+                // Kill the store while the disk is full. Messages that still wait to be written may
+                // be lost, but only the last ones. The store must open again although the disk is
+                // still full, because a member of a dledger group must be able to vote.
                 crash(store);
                 if round == 3 {
                     // Force a rebuild of the light queue index, for which there is no space.
@@ -240,7 +240,7 @@ fn above_its_disk_ratios_a_store_deletes_the_oldest_files_and_rejects_writes() {
         waiting: Vec::new(),
     };
 
-    // The reason is either the configured limit, which is checked regularly, or a failed write.
+    // Either the periodic check of the configured disk limit or a failed write causes the refusal.
     let reason = sender.until_refused(&store);
     assert!(matches!(reason, NotWritableReason::DiskFull(_)), "{reason}");
     let ratio = || store.stats().commit_log_disk_ratio;
@@ -296,8 +296,8 @@ fn above_its_disk_ratios_a_store_deletes_the_oldest_files_and_rejects_writes() {
     assert!(store.min_offset("t", 0) > min);
 }
 
-/// Members of a group save their term and vote in a `DoubleBufferedFile`, and retention uses one to
-/// save which entries it deletes.
+/// A `DoubleBufferedFile` must be writable on a full disk. Members of a group save their term and
+/// vote in such a file, and retention saves in one which entries it deletes.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn a_double_buffered_file_is_saved_on_a_full_disk() {
@@ -330,8 +330,8 @@ fn a_double_buffered_file_is_saved_on_a_full_disk() {
     );
 }
 
-/// An ext4 file system in a sparse file, on a disk that has less space than the file system's size.
-/// When the space is used up, writes to ext4 fail as on a broken device.
+/// An ext4 file system in a sparse file. The underlying disk is smaller than the file system. When
+/// the disk's space is used up, writes to ext4 fail as they would on a broken device.
 struct ThinProvisionedDisk {
     image: std::path::PathBuf,
     at: tempfile::TempDir,

@@ -1,4 +1,4 @@
-//! A disk whose reported usage the test sets.
+//! A test disk. The test sets how full the disk claims to be.
 
 use std::fs::File;
 use std::io::{self, IoSlice};

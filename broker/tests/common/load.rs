@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 pub(crate) const TOPIC: &str = "LoadTest";
 pub(crate) const QUEUES: i32 = 4;
-/// The timeout of a call of the background load, after which it tries another member. No test may
-/// depend on a response within this time.
+/// The timeout of each request of the background load. After a timeout, the sender tries another
+/// member. A test must not rely on a response arriving within this time.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(4);
 /// Pause of a sender after a failed call.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -25,7 +25,8 @@ const BATCH: i32 = 32;
 
 /// Queue id and queue offset.
 pub(crate) type QueuePosition = (i32, i64);
-/// The bodies of acknowledged messages, each with the queue and offset from its response.
+/// The bodies of acknowledged messages. Each body maps to the queue and offset that the broker
+/// returned in the send response.
 pub(crate) type AcknowledgedMessages = BTreeMap<String, QueuePosition>;
 /// The bodies that were read from a broker, by queue position.
 pub(crate) type FoundMessages = BTreeMap<QueuePosition, String>;
@@ -61,8 +62,8 @@ struct LoadState {
     stop: AtomicBool,
 }
 
-/// Senders that run until they are stopped, each with one request in flight. They use any broker
-/// that accepts their messages.
+/// A set of senders that run until they are stopped. Each sender has one request in flight, and
+/// sends to any broker that accepts its messages.
 pub(crate) struct LoadGenerator {
     seen: Arc<LoadState>,
     senders: Vec<JoinHandle<()>>,
@@ -92,7 +93,8 @@ impl LoadGenerator {
         self.seen.acknowledged.lock().unwrap().clone()
     }
 
-    /// The longest time without an acknowledgement for one sender since the last call.
+    /// Returns the longest time that any sender has gone without an acknowledgement, since this
+    /// method was last called.
     pub(crate) fn longest_gap(&self) -> Duration {
         Duration::from_millis(self.seen.longest_gap_ms.swap(0, Ordering::Relaxed))
     }
@@ -163,7 +165,8 @@ pub(crate) async fn read_all(address: &str) -> FoundMessages {
     found
 }
 
-/// Checks that every acknowledged message is at the queue position from its response.
+/// Checks that every acknowledged message was found at the queue position that its send response
+/// reported.
 pub(crate) fn check(who: &str, acknowledged: &AcknowledgedMessages, found: &FoundMessages) {
     let missing: Vec<_> = acknowledged
         .iter()

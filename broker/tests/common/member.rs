@@ -27,7 +27,8 @@ pub(crate) struct TestMember {
     /// Ports of other members, and the proxies through which a simulated member reaches them.
     pub(crate) proxies: Vec<(SocketAddr, SocketAddr)>,
     process: Option<MemberProcess>,
-    /// Set if the member runs in this process, where the test can make its disk fail.
+    /// The member's broker, if it runs in the test's process. There, the test can make the broker's
+    /// disk fail.
     pub(crate) here: Option<Arc<Broker>>,
     is_frozen: AtomicBool,
 }
@@ -47,7 +48,7 @@ impl TestMember {
         }
     }
 
-    /// Starts a process, which is simulated if the test is.
+    /// Starts the member's process. In a simulated test, the process is simulated too.
     pub(crate) fn start(&mut self) {
         *self.is_frozen.get_mut() = false;
         self.kill();
@@ -68,7 +69,8 @@ impl TestMember {
     }
 
     pub(crate) fn prepare_start(&self) -> BrokerSettings {
-        // A simulated process that was killed still has its lock on the old file.
+        // Remove the lock file, because a simulated process that was killed still holds its lock on
+        // that file.
         let _ = fs::remove_file(self.store.join("lock"));
         let mut config = BrokerConfig::default();
         let text = fs::read(&self.conf).unwrap();
@@ -80,7 +82,7 @@ impl TestMember {
         self.process.is_some() || self.here.is_some()
     }
 
-    /// Whether it was sent SIGSTOP, and would answer no request.
+    /// Whether the member's process was stopped with SIGSTOP, and so answers no request.
     pub(crate) fn is_frozen(&self) -> bool {
         self.is_frozen.load(Ordering::Relaxed)
     }

@@ -1,5 +1,5 @@
-//! Helpers for tests with brokers in processes of their own: the processes, and senders whose
-//! acknowledgements are checked.
+//! Helpers for tests that run brokers in separate processes. They manage those processes, and
+//! provide senders whose acknowledged messages are checked.
 
 pub(crate) mod load;
 pub(crate) mod process;

@@ -6,7 +6,7 @@ use protocol::request_code;
 use crate::common::load::{QUEUES, TOPIC, read_all};
 use crate::ordered_producer::numbered;
 
-/// Limits the topic to this many messages in a second.
+/// Sets a quota on the test topic, which limits it to this many messages per second.
 pub(crate) async fn set_quota(master: &RecordingClient, messages_per_second: u32) {
     let queues = QUEUES.to_string();
     let attributes = format!("+quota.messagesInPerSecond={messages_per_second}");

@@ -1,4 +1,4 @@
-//! A producer that keeps one address, and fails the test if one of its sends fails.
+//! A producer that always sends to the same address, and fails the test if one of its sends fails.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(crate) fn numbered(number: usize) -> RemotingCommand {
     message(&number.to_string()).with_ext("queueId", "0")
 }
 
-/// Sends messages with the numbers from 1 on over one connection.
+/// Sends numbered messages over one connection. The numbers start at 1.
 pub(crate) struct OrderedProducer {
     count: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
@@ -51,7 +51,8 @@ impl OrderedProducer {
         .await;
     }
 
-    /// Stops, and checks that this master has each message once and in its order, from number 0 on.
+    /// Stops the producer. Then checks that the broker at `master` has every message exactly once
+    /// and in order, starting with number 0.
     pub(crate) async fn check(self, master: &str) {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap();
@@ -72,7 +73,8 @@ async fn produce(address: String, count: Arc<AtomicUsize>, stop: Arc<AtomicBool>
     let mut open = VecDeque::new();
     for number in 1.. {
         if !stop.load(Ordering::Relaxed) {
-            // The request is sent when its future is first polled.
+            // Poll the future once, because the request is not sent until its future is first
+            // polled.
             let mut response = Box::pin(maybe_done(connection.invoke(numbered(number), TIMEOUT)));
             response.as_mut().now_or_never();
             open.push_back((number, response));

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-/// Lines of the log that a failed test prints.
+/// The number of lines of the broker's log that are printed when a test fails.
 const LOG_LINES: usize = 60;
 
 /// The process of a broker. It is killed when the test ends. If the test fails, the end of the
@@ -19,8 +19,8 @@ impl BrokerProcess {
         Self::start_with(Command::new(env!("CARGO_BIN_EXE_mqbroker")), conf)
     }
 
-    /// Like [`Self::start`], with a wrapper command that executes `mqbroker` and passes its
-    /// arguments on.
+    /// Like [`Self::start`], but runs a wrapper `command`. The wrapper must execute `mqbroker` with
+    /// the arguments that the wrapper receives.
     pub(crate) fn start_with(mut command: Command, conf: &Path) -> Self {
         let mut child = command
             .arg("-c")

@@ -1,4 +1,4 @@
-//! Backups of members of a running group, and new groups that begin with them.
+//! Tests that back up members of a running dledger group, and start new groups from those backups.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -21,8 +21,8 @@ fn now_ms() -> i64 {
     i64::try_from(now.unwrap().as_millis()).unwrap()
 }
 
-/// Backs up a member until the backup has all messages that were acknowledged before the call.
-/// Returns these messages.
+/// Backs up a member repeatedly, until the backup has all messages that were acknowledged before
+/// this call. Returns those messages.
 async fn back_up(
     cluster: &DLedgerCluster,
     load: &LoadGenerator,
@@ -42,7 +42,8 @@ async fn back_up(
     acknowledged
 }
 
-/// Returns how many members and how many voters the member `at` knows.
+/// Returns the number of members and the number of voters in the group, as reported by the member
+/// with index `at`.
 async fn members(cluster: &DLedgerCluster, at: usize) -> (usize, usize) {
     let status = cluster.status(at).await.unwrap();
     let voters = status.members.iter().filter(|member| member.voter);
@@ -62,8 +63,8 @@ async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
     old.all_sure().await;
     load.acknowledged(50).await;
 
-    // A consumer group that is deleted with its offsets and then recreated appears twice in the
-    // log.
+    // Create a consumer group, delete it with its offsets, and create it again. The log then
+    // contains both the old and the new version of the group.
     let leader = old.leader(|_| true).await;
     let address = old.nodes[leader].address.clone();
     let group = SubscriptionGroupConfig::new(GROUP);
@@ -81,7 +82,7 @@ async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
     }
     let topic = TopicConfig::new("Later", 3, 6);
     old.admin.create_topic(&address, &topic).await.unwrap();
-    // The log says that the group has two members.
+    // Remove one member, so that the backed-up log describes a dledger group of two members.
     let follower = (leader + 1) % 3;
     let gone = old.nodes[3 - leader - follower].name.clone();
     old.admin
@@ -123,7 +124,8 @@ async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
     assert!(last.saved_phy_offsets.end >= end, "{last:?} without {end}");
     old.end().await;
 
-    // One member gets the later backup, one the earlier one, and one begins empty.
+    // Of the three new members, one is restored from the earlier backup, one is restored from the
+    // later backup, and one starts empty.
     let mut new = DLedgerCluster::prepare(&at("new"), 3, "SYNC_FLUSH", more).await;
     for (node, from) in [(0, "first"), (1, "second")] {
         let from = BackupRepository::open(at(from).to_str().unwrap()).unwrap();
@@ -134,7 +136,7 @@ async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
             .await
             .unwrap();
     }
-    // Two of three members are a majority, but they must wait for the one with the longest log.
+    // Members 0 and 2 are a majority, but they must wait for member 1, which has the longest log.
     for at in [0, 2] {
         new.nodes[at].start();
     }
@@ -168,8 +170,8 @@ async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
         .await;
     }
 
-    // Restore this member again, from a later backup of the old group. The new group has different
-    // messages at the positions that this backup adds.
+    // Restore one member again, from a later backup of the old group. That backup extends the old
+    // log to positions at which the new group has stored different messages.
     let again = (leader + 1) % 3;
     let node = &mut new.nodes[again];
     node.kill();

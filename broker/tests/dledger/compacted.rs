@@ -1,5 +1,5 @@
-//! Compacted topics and light queues on all members, across the deletion of old files and a change
-//! of leader.
+//! Tests that all members of a dledger group keep compacted topics and light queues when old log
+//! files are deleted and when the leader changes.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Consumers during a change of the leader: retries and delayed messages still arrive, and
-//! consumers of a follower continue.
+//! Tests consumers during a change of the leader. Retried and delayed messages must still arrive,
+//! and consumers that read from a follower must be able to continue.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +98,7 @@ async fn a_consumer_on_a_follower_continues_when_the_leader_dies() {
     let mut found = FoundMessages::new();
     let mut next: BTreeMap<i32, i64> = (0..QUEUES).map(|queue| (queue, 0)).collect();
 
-    // Reads all messages that are currently there, one after the other.
+    // Reads the messages that have arrived since the last call, one queue after another.
     let mut read_on = async || {
         for (queue, offset) in &mut next {
             while let Ok((messages, _)) = admin.pull(&from, TOPIC, *queue, *offset, 32).await

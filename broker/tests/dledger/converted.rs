@@ -1,10 +1,13 @@
 //! Groups that begin with the converted store of a DLedger group of Apache RocketMQ.
 //!
-//! Three Java brokers wrote each fixture, into log files of 64 KiB. The first leader stored
-//! messages and batches, then a batch of 120 that its followers did not get, and was killed. The
-//! second leader stored more messages and batches, offsets and delayed messages, and then one
-//! message without a follower. It was stopped, or killed (5.3.3). `acknowledged.txt` lists topic,
-//! queue, offset, message id and key of each acknowledged message, except for the delayed ones.
+//! Each fixture was written by three Java brokers, with log files of 64 KiB. The first leader
+//! stored messages and batches. It then stored a batch of 120 that its followers did not get, and
+//! was killed. The second leader stored more messages and batches, offsets and delayed messages. It
+//! then stored one message while it had no follower, and was stopped (or killed, in the 5.3.3
+//! fixture).
+//!
+//! `acknowledged.txt` lists the topic, queue, offset, message id and key of each acknowledged
+//! message, except for the delayed ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +25,8 @@ const FILE_SIZE: i64 = 64 << 10;
 const SIZES: &str = "mappedFileSizeCommitLog=65536\nmaxHashSlotNum=500\nmaxIndexNum=2000\n";
 
 struct JavaGroup {
-    /// The first leader, the follower and the second leader: the order of their last entries.
+    /// The stores of the members, sorted by their last log entries: the first leader, the follower,
+    /// and the second leader.
     members: Vec<JavaDLedgerPaths>,
     acknowledged: String,
 }
@@ -36,7 +40,8 @@ impl JavaGroup {
         lzma_rs::xz_decompress(&mut &compressed[..], &mut archive).unwrap();
         let mut archive = tar::Archive::new(&archive[..]);
 
-        // Retention would delete old files.
+        // Give the files the current time. With their original modification times, retention would
+        // delete them.
         archive.set_preserve_mtime(false);
         archive.unpack(to).unwrap();
         let dir = to.join(name);
@@ -93,7 +98,8 @@ async fn read_queue(
     }
 }
 
-/// Waits until this member has the topics and the group. The first leader appends them to the log.
+/// Waits until the member `at` has the fixture's topics and consumer group. The first leader of the
+/// converted group appends them to the log.
 async fn has_metadata(cluster: &DLedgerCluster, at: usize) {
     let admin = &cluster.admin;
     let address = &cluster.nodes[at].address;
@@ -111,7 +117,7 @@ async fn has_metadata(cluster: &DLedgerCluster, at: usize) {
     .await;
 }
 
-/// Checks on one member the messages from `log_start` on, and the consumer offsets.
+/// Checks that the member `at` has the consumer offsets, and all messages from `log_start` on.
 async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start: i64) {
     let admin = &cluster.admin;
     let address = &cluster.nodes[at].address;
@@ -128,6 +134,7 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
     }
 
     for ((topic, queue), expected) in expected {
+        // Check the index only with the last key of `Orders`. Older keys may be missing, because
         // Apache 4.9.7 deleted its index when it was started after a kill.
         let last = expected.last_key_value().filter(|_| topic == "Orders");
         let last = last.map(|(_, (key, _))| key);
@@ -170,7 +177,8 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
     }
 }
 
-/// Converts the store for one member and lets the others replicate it. Then that member is lost.
+/// Converts the Java store for one member, and lets the other members replicate that store. Then
+/// checks that the group survives the loss of the converted member.
 async fn take_over(version: &str, deleted_files: i64, delayed: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let java = JavaGroup::unpack(version, dir.path());
@@ -210,7 +218,8 @@ async fn take_over(version: &str, deleted_files: i64, delayed: &[&str]) {
     cluster.check([leader], &load.stop().await).await;
     check(&cluster, leader, &java, log_start).await;
     assert_eq!(later(&cluster, leader).await, delayed);
-    // This queue has messages only in the first file.
+    // The queue of `Early` has messages only in the first log file. Its end offset must be kept
+    // even if that file was deleted.
     let address = &cluster.nodes[leader].address;
     let end = cluster.admin.max_offset(address, "Early", 0).await;
     assert_eq!(end.unwrap(), 3);

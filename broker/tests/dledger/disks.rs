@@ -16,7 +16,8 @@ use crate::group::DLedgerCluster;
 
 const EIO: i32 = 5;
 pub(crate) const ENOSPC: i32 = 28;
-/// Longer than a new leader waits before it transfers the leadership to the preferred member.
+/// A duration that exceeds the time for which a new leader waits before it transfers the leadership
+/// to the preferred member.
 const AFTER_OFFERS: Duration = Duration::from_millis(2500);
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -33,7 +34,7 @@ pub(crate) struct DiskFaults {
     pub(crate) sync: DiskFault,
 }
 
-/// A disk that the test can make fail and repair.
+/// A disk that the test can break and repair.
 #[derive(Default)]
 pub(crate) struct FaultyDisk {
     faults: Mutex<DiskFaults>,
@@ -46,7 +47,8 @@ impl FaultyDisk {
         self.changed.notify_all();
     }
 
-    /// Returns when the operation is allowed, or fails.
+    /// Applies the injected fault to one operation: blocks while the disk hangs, and returns an
+    /// error if the disk fails.
     fn passes(&self, fault: impl Fn(&DiskFaults) -> DiskFault) -> io::Result<()> {
         let mut faults = self.faults.lock();
         while fault(&faults) == DiskFault::Hangs {
@@ -71,7 +73,8 @@ impl Disk for FaultyDisk {
     }
 }
 
-/// Starts three members. The first has the disk that can fail, and is leader or follower.
+/// Starts three members. The first member has the faulty disk, and is either the leader or a
+/// follower.
 async fn group(
     dir: &std::path::Path,
     leads: bool,
@@ -91,7 +94,8 @@ async fn group(
     (cluster, disk, sick)
 }
 
-/// The disk fails while messages are sent. The others continue, and a restart repairs the member.
+/// One member's disk fails while messages are sent. The other members must continue, and a restart
+/// must repair the failed member.
 async fn check_disk_failure(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, disk, sick) = group(dir.path(), leads).await;
@@ -121,8 +125,9 @@ async fn check_disk_failure(leads: bool, faults: DiskFaults) {
     cluster.end().await;
 }
 
-/// Blocks the disk of one member for a while. The others must continue, and the member must not
-/// become leader meanwhile. Afterwards it takes part again.
+/// Blocks the disk of one member for a while. The other members must continue, and the blocked
+/// member must not become leader meanwhile. Once its disk works again, that member rejoins the
+/// group.
 async fn check_temporary_disk_outage(leads: bool, faults: DiskFaults) {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, disk, sick) = group(dir.path(), leads).await;
@@ -234,7 +239,8 @@ async fn a_leader_whose_raft_thread_hangs_stops_being_master_and_is_replaced() {
     cluster.known_as_master(0).await;
     disk.set(write(DiskFault::Hangs));
 
-    // The Raft thread writes this membership entry itself, before any other thread could.
+    // Add a member. The Raft thread writes this membership entry to disk itself, before any other
+    // thread could, so it is the Raft thread that hangs.
     let address = &cluster.nodes[0].address;
     let asked = cluster
         .admin

@@ -72,7 +72,8 @@ async fn planned_leader_changes_fail_no_send_and_keep_the_order_and_a_master_in_
         }
     });
 
-    // Move the leadership away from the producer's member, then between the two others, and back.
+    // Move the leadership three times: from the member that the producer uses to a second member,
+    // then to the third, and then back to the first.
     for next in [first + 1, first + 2, first].map(|at| at % 3) {
         producer.go_on(Duration::ZERO).await;
         eventually("the transfer", async || {
@@ -173,7 +174,8 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     cluster.end().await;
 }
 
-/// The refusal comes after an election timeout, in which the request waits for a later term.
+/// A member that receives a forwarded request in the same term holds the request for an election
+/// timeout, in case a later term begins. Then it refuses the request.
 #[apply(simulated_test!)]
 async fn a_forwarded_request_is_not_forwarded_again_in_the_same_term() {
     let dir = tempfile::tempdir().unwrap();
@@ -283,8 +285,9 @@ async fn queue_locks_survive_master_changes_and_only_consumers_without_locks_reb
     cluster.end().await;
 }
 
-/// While a member is down, the operator points its Service at another member. A connection that is
-/// opened meanwhile stays with that other member, even after the first one has become master.
+/// While a member is down, the operator points that member's Service at another member. A
+/// connection that is opened meanwhile stays with the other member, even after the original member
+/// has returned and become master.
 #[apply(simulated_test!)]
 async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
     let dir = tempfile::tempdir().unwrap();
@@ -319,7 +322,7 @@ async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
         served(connection, leave.clone()).await;
     }
 
-    // These requests keep the follower's link to the master open.
+    // The requests that `is_listed` sends keep the follower's link to the master open.
     eventually("the master to forget it", async || !is_listed().await).await;
     cluster.end().await;
 }
@@ -372,7 +375,7 @@ async fn forwarded_oneway_sends_apply_backpressure_to_their_producer() {
     set_quota(&client(&cluster, leader), 5).await;
     let follower = &cluster.nodes[(leader + 1) % 3].address;
 
-    // Send twice as many bytes as may wait at the master.
+    // Send twice as many bytes as the master is willing to queue for its quota.
     let producer = RemotingClient::default();
     send_oneway(&producer, follower, 80, 100 << 10).await;
 

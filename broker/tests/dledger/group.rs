@@ -33,7 +33,7 @@ impl DLedgerCluster {
         self
     }
 
-    /// Creates the files of members that do not run yet.
+    /// Creates the files of all members, but does not start the members.
     pub(crate) async fn prepare(dir: &Path, members: usize, flush: &str, more: &str) -> Self {
         Self::prepare_with(GroupTimeouts::Long, dir, members, flush, more).await
     }
@@ -91,7 +91,8 @@ impl DLedgerCluster {
             .ok()
     }
 
-    /// Waits for a member that reports itself as leader and fulfils `also`.
+    /// Waits for a member that reports itself as leader and whose status satisfies the predicate
+    /// `also`. Returns that member's index.
     pub(crate) async fn leader(&self, also: impl Fn(&DLedgerStatus) -> bool) -> usize {
         eventually("such a leader", async || {
             let mut last = Vec::new();
@@ -117,8 +118,9 @@ impl DLedgerCluster {
         .await
     }
 
-    /// Waits until every member reports that it may vote and acknowledge. The leader's report could
-    /// be older than a restart.
+    /// Waits until every member is *sure*, that is, allowed to vote and to acknowledge entries.
+    /// Each member is asked directly, because the leader's report about a member could date from
+    /// before that member's restart.
     pub(crate) async fn all_sure(&self) {
         for at in 0..self.nodes.len() {
             eventually("everybody's word counts", async || {
@@ -143,14 +145,14 @@ impl DLedgerCluster {
         .await;
     }
 
-    /// Starts senders that use any member that accepts messages.
+    /// Starts a load generator, which sends to whichever member accepts messages.
     pub(crate) fn load(&self) -> LoadGenerator {
         let addresses: Vec<String> = self.nodes.iter().map(|n| n.address.clone()).collect();
         LoadGenerator::start(&addresses, SENDERS)
     }
 
-    /// Waits until all committed messages are visible on this member. A follower learns the commit
-    /// index with the next heartbeat.
+    /// Waits until all committed messages are visible on the member `at`. The wait is needed
+    /// because a follower learns the commit index only with the next heartbeat.
     pub(crate) async fn shows_all(&self, at: usize) {
         let address = &self.nodes[at].address;
         let leader = self.leader(|_| true).await;

@@ -1,10 +1,12 @@
 //! Records what senders and readers observed, with times, and checks that one log can explain all
 //! of it.
 //!
-//! The guarantees (docs/dledger.md): each attempt to send is in the log at most once, and not at
-//! all if it was refused. The order of messages fits the times of the sends. A member that
-//! acknowledged a message shows it from then on, until it restarts. Every message that was shown is
-//! committed and keeps its offset.
+//! The checked guarantees are those of docs/dledger.md:
+//!
+//! - Each send attempt is in the log at most once, and not at all if it was refused.
+//! - The order of the messages is consistent with the times of the sends.
+//! - Once a member has acknowledged a message, it shows that message to readers until it restarts.
+//! - Every message that a reader has seen is committed and keeps its offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -23,19 +25,21 @@ use crate::common::load::{
     CALL_LIMIT, FoundMessages, QUEUES, QueuePosition, TOPIC, message, place,
 };
 
-/// The number of senders that use any member that accepts messages. In addition, each member has a
-/// sender that uses only this member.
+/// The number of roaming senders, which send to whichever member accepts messages. In addition,
+/// each member has one sender that sends only to that member.
 const ROAMING: usize = 3;
-/// Pause between two attempts of a refused sender, and between two reads.
+/// The pause before a sender retries a refused send. Readers pause for the same time between two
+/// reads.
 const PAUSE: Duration = Duration::from_millis(5);
-/// A reader begins its pull up to this many messages before the end.
+/// A reader begins its pull up to this many messages before the end of the queue.
 const LOOK_BACK: i64 = 64;
 const BATCH: i32 = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendOutcome {
     Acknowledged(QueuePosition),
-    /// Refused with the code of a member that does not lead. The message must not be in the log.
+    /// The member refused the send with the response code that says that it is not the leader. The
+    /// message must not be in the log.
     Refused,
     Unknown,
 }
@@ -44,8 +48,9 @@ enum SendOutcome {
 struct RecordedSend {
     body: String,
     to: usize,
-    /// The member's session when the send began. It is `None` unless the member has stored the
-    /// message itself, in that same session.
+    /// The member's session number when the send began. Each restart of a member begins a new
+    /// session. This is `None` if the member forwarded the send, or if its session ended during the
+    /// send.
     life: Option<u64>,
     began: Instant,
     ended: Instant,
@@ -56,7 +61,8 @@ struct RecordedSend {
 enum ReadOutcome {
     /// The end of the queue, as reported by the member.
     End(i64),
-    /// The result of a pull from an offset that exists.
+    /// The result of a pull that began at an existing offset: that offset, and the message bodies
+    /// by offset.
     From(i64, BTreeMap<i64, String>),
 }
 
@@ -73,7 +79,8 @@ struct RecordedRead {
 struct RecordedHistory {
     sends: Mutex<Vec<RecordedSend>>,
     reads: Mutex<Vec<RecordedRead>>,
-    /// The number of each member's current session.
+    /// The current session number of each member. The number increases each time the member is
+    /// killed.
     lives: Vec<AtomicU64>,
     acknowledged: AtomicU64,
     /// The member that accepts messages, as far as the roaming senders know.
@@ -120,8 +127,8 @@ impl HistoryRecorder {
         eventually("enough acknowledgements", async || count() >= target).await;
     }
 
-    /// Notes that this member was killed and will be restarted. For a moment it may show fewer
-    /// messages.
+    /// Records that this member was killed and will be restarted. Just after the restart, the
+    /// member may show readers fewer messages than before.
     pub(crate) fn died(&self, member: usize) {
         self.recorded.lives[member].fetch_add(1, Ordering::SeqCst);
     }
@@ -135,7 +142,8 @@ impl HistoryRecorder {
         sends.iter().filter(by).count()
     }
 
-    /// Stops everything and checks the records against the messages in the log.
+    /// Stops all senders and readers, and checks their recorded observations against the messages
+    /// in the log.
     pub(crate) async fn check(self, read_at_the_end: impl AsyncFnOnce() -> FoundMessages) {
         self.recorded.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -184,8 +192,8 @@ async fn send_on(
             Err(_) => SendOutcome::Unknown,
         };
 
-        // Detect a forwarded send: its message becomes visible on the forwarding member only a
-        // moment after the response.
+        // Detect whether the member forwarded the send. A forwarded message becomes visible on the
+        // forwarding member only shortly after the response, so the visibility check must skip it.
         let stored_by = |r: &protocol::RemotingCommand| MessageId::parse(r.ext("msgId")?);
         let id = response.as_ref().ok().and_then(stored_by);
         let is_forwarded = id.is_some_and(|id| id.host.to_string() != members[to]);
@@ -291,8 +299,8 @@ fn check_places(
     }
 }
 
-/// Checks that a message that was sent after another one was acknowledged has a later offset than
-/// that one.
+/// Checks the order of the messages in each queue. If message B was sent after message A was
+/// acknowledged, B must have a higher offset than A.
 fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) {
     let mut placed: Vec<(QueuePosition, &RecordedSend)> = sends
         .iter()
@@ -321,8 +329,8 @@ fn check_order(sends: &[RecordedSend], of_body: &BTreeMap<&str, QueuePosition>) 
     }
 }
 
-/// Checks that every message that was ever shown is there at the end, and that no member showed
-/// fewer messages than before.
+/// Checks that every message that a reader has seen is in the final log. Also checks that the queue
+/// end reported by a member never decreased while that member kept running.
 fn check_shown(reads: &[RecordedRead], found: &FoundMessages) {
     let mut ends: BTreeMap<(usize, u64, i32), i64> = BTreeMap::new();
     for read in reads {
@@ -344,7 +352,7 @@ fn check_shown(reads: &[RecordedRead], found: &FoundMessages) {
     }
 }
 
-/// Checks that a member shows each message that it acknowledged.
+/// Checks that once a member has acknowledged a message, it shows that message to readers.
 fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
     // For each member, session and queue: times of acknowledgements, and the highest acknowledged
     // offset at that time.

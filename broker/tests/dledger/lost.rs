@@ -1,4 +1,4 @@
-//! Members that may have lost messages that they had acknowledged.
+//! Tests dledger members that may have lost messages after acknowledging them.
 
 use std::fs;
 
@@ -21,7 +21,8 @@ async fn a_power_cut_under_async_flush_is_detected_after_a_switch_to_sync_flush(
 
     for node in &mut cluster.nodes {
         node.kill();
-        // Simulates a restart of the machine before the store has written its own files.
+        // Change the boot id in the state file. This simulates a reboot of the machine before the
+        // store has written its own files.
         let state = node.store.join(format!("dledger-{}/state", node.name));
         let mut bytes = DoubleBufferedFile::read(&state).unwrap().unwrap();
         bytes[BOOT_ID] ^= 1;
@@ -30,8 +31,8 @@ async fn a_power_cut_under_async_flush_is_detected_after_a_switch_to_sync_flush(
         fs::write(&node.conf, conf.replace("ASYNC_FLUSH", "SYNC_FLUSH")).unwrap();
     }
 
-    // Two of the three might both lack messages of the third, so they must not elect one of
-    // themselves.
+    // Start only two of the three members. Both might lack messages that the third member has, so
+    // they must not elect a leader.
     cluster.nodes[0].start();
     cluster.nodes[1].start();
     for at in [0, 1] {
@@ -86,7 +87,8 @@ async fn a_member_without_its_log_starts_only_while_another_member_has_one() {
     cluster.end().await;
 }
 
-/// The member runs on a copy of the log for a while, and then gets its old volume back.
+/// A follower loses its log directory, and runs for a while on a new copy of the log. Then it gets
+/// its old, outdated directory back.
 #[apply(simulated_test!)]
 async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries() {
     let dir = tempfile::tempdir().unwrap();
@@ -106,7 +108,7 @@ async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries()
     load.acknowledged(20).await;
     let acknowledged = load.stop().await;
     cluster.all_level().await;
-    // Long enough for the store to save its checkpoint.
+    // Wait long enough for the store to save its checkpoint.
     tokio::time::sleep(std::time::Duration::from_mins(1)).await;
 
     for node in &mut cluster.nodes {

@@ -1,5 +1,5 @@
-//! Dledger groups whose members are processes of their own, simulated in most tests. Whichever
-//! member fails, all acknowledged messages must survive.
+//! Tests of DLedger groups in which each member is a separate process. In most tests, the processes
+//! are simulated. Whichever member fails, all acknowledged messages must survive.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -1,4 +1,4 @@
-//! Members that are added and removed.
+//! Tests that add members to a dledger group and remove members from it.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::group::DLedgerCluster;
 #[apply(simulated_test!)]
 async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
     let dir = tempfile::tempdir().unwrap();
-    // The fourth member has files like the other three, but does not belong to the group yet.
+    // Prepare the files for four members. The fourth member does not belong to the group yet.
     let mut cluster = DLedgerCluster::prepare(dir.path(), 4, "ASYNC_FLUSH", "").await;
     let text = fs::read_to_string(&cluster.nodes[0].conf).unwrap();
     let peers = text
@@ -54,7 +54,7 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
         .await;
     cluster.nodes[leaves].kill();
 
-    // Without the new member there would be no majority now.
+    // Kill another original member. The group then has a majority only if the new member counts.
     let other = (0..3).find(|at| *at != leader && *at != leaves).unwrap();
     cluster.nodes[other].kill();
     load.acknowledged(50).await;

@@ -1,5 +1,5 @@
-//! Topics, groups and users: every later leader knows all acknowledged changes, and all members
-//! have the same metadata.
+//! Tests the replication of topics, consumer groups and users. Every later leader must know all
+//! acknowledged changes, and all members must have the same metadata.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,14 +18,15 @@ use crate::common::load::{AcknowledgedMessages, TOPIC, message, place};
 use crate::group::{DLedgerCluster, SENDERS};
 use crate::member::TestMember;
 
-/// Number of different names in the changes.
+/// The number of different resource names that the random changes use.
 const NAMES: u64 = 6;
 /// The group's credentials, without which users are not replicated.
 const CREDENTIALS: &str =
     r#"innerClientAuthenticationCredentials={"accessKey":"brokers","secretKey":"of-the-brokers"}"#;
 const PASSWORD: &str = "password-of-a-user";
 
-/// A metadata change. A number in it is the value that the changed row must have afterwards.
+/// A change of metadata. If a variant contains a number, that number is the value that the changed
+/// row must have afterwards.
 #[derive(Clone, Debug)]
 enum MetadataOperation {
     Topic(String, i32),
@@ -118,8 +119,8 @@ async fn rows(admin: &AdminClient, address: &str) -> Option<MetadataRows> {
     )
 }
 
-/// The possible values of each row: the last acknowledged one, and those of later changes whose
-/// outcome is unknown.
+/// The values that each row may have: the last acknowledged value, and the values of later changes
+/// whose outcome is unknown.
 #[derive(Default)]
 struct InMemoryMetadata(BTreeMap<String, Vec<Option<i32>>>);
 
@@ -165,7 +166,8 @@ impl DLedgerCluster {
         leader
     }
 
-    /// Makes a change on the current leader, which may change at any time on a busy machine.
+    /// Applies a metadata change on the current leader. On a busy machine, another member may
+    /// become the leader at any time.
     async fn change(&self, change: &MetadataOperation) {
         eventually("the group makes a change", async || {
             let leader = self.leader(|_| true).await;
@@ -175,7 +177,7 @@ impl DLedgerCluster {
         .await;
     }
 
-    /// Waits until all running members have the same metadata as this one.
+    /// Waits until all running members have the same metadata as the member `as_this`.
     async fn all_alike(&self, as_this: usize) -> MetadataRows {
         let mut rows_there = None;
         eventually("all members have the same tables", async || {
@@ -208,7 +210,7 @@ async fn leaders_die_at_once(flush: &str) {
             known.note(&change, done.is_ok());
         }
 
-        // Sends one more change, and kills the leader before the response.
+        // Send one more change, and kill the leader before it responds.
         let last = MetadataOperation::some(&mut random);
         let client = harness::admin_client("");
         let asked = runtime::task::spawn({
@@ -364,7 +366,7 @@ async fn an_unreplicated_change_has_an_unknown_outcome_and_is_rolled_back_everyw
     }
 
     assert!(in_doubt > 0, "the leader was gone before it was asked");
-    // The others continue without this leader.
+    // Pause the leader, so that the other members continue without it.
     cluster.nodes[leader].signal(Signal::STOP);
     for at in &others {
         cluster.nodes[*at].start();
@@ -386,7 +388,7 @@ async fn an_unreplicated_change_has_an_unknown_outcome_and_is_rolled_back_everyw
     let now = cluster.taking().await;
     assert_eq!(cluster.all_alike(now).await, before);
 
-    // The former leader has kept the queues, and they accept messages again.
+    // The former leader has kept the topic's queues, and these queues accept messages again.
     let send = to_queue("0", "topic-left", "next");
     cluster
         .admin
@@ -531,8 +533,8 @@ async fn a_lagging_or_empty_member_learns_all_metadata_after_its_log_entries_hav
     cluster.all_sure().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
 
-    // The metadata that this member learned from the log must be complete, so that it can replace
-    // the leader.
+    // The member that has lost its volume must have learned the complete metadata from the log, so
+    // that it can replace the leader.
     cluster.nodes[leader].kill();
     let next = cluster.taking().await;
     assert_eq!(
@@ -910,7 +912,8 @@ async fn lost_or_stale_config_files_do_not_change_the_metadata() {
     cluster.end().await;
 }
 
-/// The directory was used by a broker in another mode before.
+/// Before its first start as a dledger member, the store directory was used by a broker in another
+/// mode.
 #[apply(simulated_test!)]
 async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_group() {
     let dir = tempfile::tempdir().unwrap();
@@ -962,7 +965,7 @@ async fn followers_apply_a_change_of_users_at_once_and_no_log_has_the_password()
     let cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", CREDENTIALS).await;
     cluster.all_sure().await;
 
-    // The followers learn that they have caught up.
+    // Give the followers time to learn that they have caught up.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for round in 0..3 {
         let name = format!("user-{round}");

@@ -1,5 +1,5 @@
-//! A dledger group with a name server of 4.x, which stores one address for each broker id, and
-//! removes whichever broker has the id in an unregistration.
+//! Tests a dledger group with a 4.x name server. Such a name server stores one address for each
+//! broker id. On an unregistration, it removes whichever broker currently has that id.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,6 +1,6 @@
-//! Members with a faulty network. There is a proxy for each pair of members and each direction, so
-//! every link can be cut, held, slowed down or torn separately. Meanwhile senders and readers
-//! record what they observe.
+//! Tests of dledger groups on a faulty network. There is a proxy for each pair of members and each
+//! direction, so every link can be cut, held, slowed down or torn separately. During the faults,
+//! senders and readers record what they observe.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,8 @@ use crate::history::HistoryRecorder;
 
 const MEMBERS: usize = 3;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
-/// Several election timeouts: a member that would disturb the others has done so by then.
+/// A wait of several election timeouts. If a member is going to disturb the others, it does so
+/// within this time.
 const A_WHILE: Duration = Duration::from_secs(5);
 
 /// The proxies, by sender and receiver.
@@ -52,7 +53,7 @@ impl ProxyNetwork {
         self.0[&(from, to)].set(Direction::ToServer, faults);
     }
 
-    /// Drops everything from one member to the other; connections stay open.
+    /// Drops all data that member `from` sends to member `to`. The connections stay open.
     fn cut(&self, from: usize, to: usize) {
         self.0[&(from, to)].partition();
     }
@@ -68,7 +69,7 @@ impl ProxyNetwork {
         }
     }
 
-    /// Removes the faults. Held data now arrives.
+    /// Removes all network faults. Data that the proxies have held back is now delivered.
     fn heal(&self) {
         for proxy in self.0.values() {
             proxy.heal();
@@ -122,7 +123,8 @@ impl PartitionFixture {
         status.is_some_and(|s| s.state == DLedgerState::Leader)
     }
 
-    /// Waits until another member leads, and the old leader knows that.
+    /// Waits until a member other than `old` is the leader, and `old` has stepped down. Returns the
+    /// new leader.
     async fn another_than(&self, old: usize) -> usize {
         let begun = Instant::now();
         let mut new = old;
@@ -151,7 +153,8 @@ impl PartitionFixture {
         }
     }
 
-    /// Waits until the leader has contact with all members and they have nearly everything.
+    /// Waits until the leader has contact with all members, and every member has nearly caught up
+    /// with the leader's log.
     async fn whole(&self) {
         self.cluster
             .leader(|s| {
@@ -203,7 +206,7 @@ impl PartitionFixture {
     }
 }
 
-/// The bytes of the log up to this position.
+/// Reads the bytes of the log in `directory`, up to the position `end`.
 fn log(directory: &Path, end: u64) -> Vec<u8> {
     let mut segments: Vec<_> = fs::read_dir(directory)
         .unwrap()
@@ -285,7 +288,8 @@ async fn a_fully_or_partly_partitioned_follower_does_not_disrupt_the_group() {
 
 #[apply(simulated_test!)]
 async fn a_slow_follower_link_does_not_slow_the_group_and_torn_links_do_not_stop_it() {
-    /// The rate of the slow link, at which all messages would take half a minute.
+    /// The rate of the slow link. At this rate, copying all messages of the test would take half a
+    /// minute.
     const BYTES_PER_SECOND: u64 = 2 * 1024;
     const MESSAGES: u64 = 500;
 

@@ -24,7 +24,8 @@ fn pop(poll: &str) -> RemotingCommand {
         .with_ext("initMode", "0")
 }
 
-/// Builds a request with this code about the only message of the pop response `popped`.
+/// Builds a request with this `code`. The request refers to the only message in the pop response
+/// `popped`.
 fn change(code: i32, popped: &RemotingCommand, offset: &str) -> RemotingCommand {
     let time = popped.ext("popTime").unwrap();
     let handle = format!("{offset} {time} 600000 0 0 broker-d 0 {offset}");

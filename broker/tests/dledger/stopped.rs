@@ -12,7 +12,7 @@ use crate::group::DLedgerCluster;
 /// The number of sends that wait in the sockets of the paused leader.
 const WAITING: usize = 4;
 
-/// Waits until one of these members itself reports that it leads.
+/// Waits until one of `members` reports that it is the leader, and returns that member.
 async fn led_by_one_of(cluster: &DLedgerCluster, members: &[usize]) -> usize {
     let mut leader = None;
     eventually("one of the others leads", async || {
@@ -59,7 +59,8 @@ async fn sends_buffered_at_a_paused_leader_are_not_acknowledged_by_it() {
     load.acknowledged(100).await;
     cluster.nodes[old].signal(Signal::CONT);
 
-    // The former leader may forward the sends that it reads after it has learned of the new leader.
+    // The former leader may read some of the waiting sends only after it has learned of the new
+    // leader. It may forward those sends to the new leader.
     let mut forwarded = Vec::new();
     for response in late {
         let response = response.await.unwrap().ok();
@@ -98,8 +99,8 @@ async fn sends_buffered_at_a_paused_leader_are_not_acknowledged_by_it() {
 #[apply(simulated_test!)]
 async fn a_stopping_preferred_leader_is_not_made_leader_again_while_it_drains() {
     let dir = tempfile::tempdir().unwrap();
-    // The drain time is longer than a new leader waits before it transfers the leadership to the
-    // preferred member.
+    // A new leader waits for some time before it transfers the leadership to the preferred member.
+    // Make the drain time longer than that wait.
     let more = "preferredLeaderId=n0\nshutdownDrainMs=3000\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     let load = cluster.load();
@@ -108,7 +109,8 @@ async fn a_stopping_preferred_leader_is_not_made_leader_again_while_it_drains() 
         .await;
     load.acknowledged(100).await;
 
-    // Stop the load, because the member would keep running for as long as it has sends to forward.
+    // Stop the load first, because a member that is asked to stop keeps running as long as it has
+    // sends to forward.
     let mut acknowledged = load.stop().await;
     let connected = RemotingClient::default();
     let response = connected.invoke(&cluster.nodes[0].address, message("kept open"), TIMEOUT);
@@ -131,7 +133,7 @@ async fn a_stopping_preferred_leader_is_not_made_leader_again_while_it_drains() 
     cluster.nodes[0].start();
     cluster.leader(|s| s.self_id == "n0").await;
 
-    // The new senders use the bodies of the first ones again.
+    // The second load sends the same message bodies as the first load, so a body can occur twice.
     acknowledged.extend(load.stop().await);
     cluster.all_level().await;
     cluster.check(0..3, &acknowledged).await;

@@ -1,5 +1,5 @@
-//! Transactions during a change of the leader. The new leader must ask for open half messages, and
-//! a repeated commit must have no effect.
+//! Transactions during a change of the leader. The new leader must ask the producers about open
+//! half messages, and a repeated commit must have no effect.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The master fails under load.
+//! Tests in which the master fails under load.
 
 use std::fs;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::common::load::{AcknowledgedMessages, LoadGenerator, read_all};
 use crate::filling_disk::FillingDisk;
 use crate::group::{ASYNC, FailoverGroup, GROUP, PREFERRED, REQUIRED};
 
-/// Messages between two faults; together they fill several log files.
+/// The number of messages that are sent between two faults. The messages of a whole test fill
+/// several log files.
 const MESSAGES: u64 = 150;
 
 /// Makes the master fail in each possible way. `before` is called with the master before each
@@ -94,7 +95,8 @@ async fn an_asynchronous_pair_loses_no_message_that_consumers_could_read() {
 #[apply(simulated_test!)]
 async fn a_master_whose_disk_is_full_hands_over() {
     let dir = tempfile::tempdir().unwrap();
-    // By default a full disk deletes the oldest messages, which the last check reads.
+    // By default, the broker deletes its oldest messages when the disk is full. Disable that,
+    // because the last check of this test reads those messages.
     let config = format!("{PREFERRED}cleanFileForciblyEnable=false\ncleanResourceInterval=100\n");
     let mut group = FailoverGroup::prepare(dir.path(), 2, &config).await;
     let disks = [(); 2].map(|()| Arc::new(FillingDisk::default()));
@@ -103,7 +105,7 @@ async fn a_master_whose_disk_is_full_hands_over() {
     }
     let load = group.load();
 
-    // Several log files, so that retention has a choice.
+    // Fill several log files, so that there are old files that retention could delete.
     load.acknowledged(6 * MESSAGES).await;
     let full = group.settled().await;
     disks[full].fill(91);
@@ -120,7 +122,8 @@ async fn a_master_whose_disk_is_full_hands_over() {
     group.end().await;
 }
 
-/// The group has started again with empty logs. Then one member gets its old log back.
+/// A broker group starts again with empty logs. Then one member's log is replaced by the log from
+/// before the restart.
 #[apply(simulated_test!)]
 async fn the_epochs_of_another_log_do_not_truncate_a_log_that_is_put_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -143,7 +146,7 @@ async fn the_epochs_of_another_log_do_not_truncate_a_log_that_is_put_back() {
 
     let mut group = run_group("new", 1).await;
     let slave = 1 - group.settled().await;
-    // Long enough for the store to save its checkpoint.
+    // Wait long enough for the store to save its checkpoint.
     tokio::time::sleep(std::time::Duration::from_mins(1)).await;
     group.members[slave].kill();
     let slave_log = log_dir(&group, slave);

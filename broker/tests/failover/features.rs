@@ -1,4 +1,5 @@
-//! Transactions, delayed messages and pops keep working while the master fails in every way.
+//! Tests that transactions, delayed messages and pops keep working through every kind of master
+//! failure.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,13 +21,14 @@ const CONSUMERS: &str = "poppers";
 const INVISIBLE_MS: &str = "2000";
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Clients that switch to the next member after a failure.
+/// The clients of a test application. After a failure, they switch to the next member of the broker
+/// group.
 struct Application {
     client: RemotingClient,
     addresses: Vec<String>,
     current: AtomicUsize,
     is_stopping: AtomicBool,
-    /// Bodies that must arrive.
+    /// The bodies of the messages that must be delivered.
     promised: Mutex<BTreeSet<String>>,
     /// Queue offsets that a pop has returned.
     popped: Mutex<BTreeSet<i64>>,
@@ -121,8 +123,8 @@ impl Application {
             let offsets: Vec<_> = offsets.iter().flat_map(|list| list.split(',')).collect();
             for offset in &offsets {
                 let is_new = self.popped.lock().insert(offset.parse().unwrap());
-                // A legitimate redelivery comes from the retry topic, so no offset of this queue
-                // may repeat.
+                // A legitimate redelivery comes from the retry topic, not from this queue. So no
+                // pop may return the same offset of this queue twice.
                 assert!(is_new, "a new master has forgotten the lease of {offset}");
             }
 

@@ -1,4 +1,5 @@
-//! Clients that keep the address of a former master. `tests/dledger` has the other cases.
+//! Tests of clients that still use the address of a former master. More such tests are in
+//! `tests/dledger`.
 
 use std::time::Duration;
 

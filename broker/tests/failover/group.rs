@@ -32,7 +32,8 @@ impl FailoverGroup {
         group
     }
 
-    /// Creates the files of members that do not run yet. Member `k` has the id `k + 1`.
+    /// Creates the files of a group's members, without starting the members. Member `k` has the id
+    /// `k + 1`.
     pub(crate) async fn prepare(dir: &Path, members: usize, more: &str) -> Self {
         let ports = free_ports(members + 1);
         let controller = format!("127.0.0.1:{}", ports[members]);
@@ -85,8 +86,8 @@ impl FailoverGroup {
         self.admin.failover_status(address).await.unwrap()
     }
 
-    /// Waits until one of these members serves as master, exactly these members are in sync, and
-    /// the others follow the master.
+    /// Waits until one of `members` serves as master, the rest of them follow that master, and the
+    /// in-sync set is exactly `members`.
     pub(crate) async fn in_sync(&self, members: &[usize]) -> (usize, BrokerGroupState) {
         eventually("a master with these members in sync", async || {
             let mut all = Vec::new();

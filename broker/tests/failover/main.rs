@@ -1,4 +1,5 @@
-//! Groups in controller mode whose members are processes of their own, simulated in most tests.
+//! Tests of broker groups in controller mode. Each member runs as a separate process, and most
+//! tests simulate these processes.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

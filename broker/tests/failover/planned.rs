@@ -1,4 +1,4 @@
-//! Planned changes of an asynchronous pair whose slave is behind.
+//! Planned master changes in an asynchronous master-slave pair whose slave is behind.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::common::load::{AcknowledgedMessages, TOPIC, check, message, place, read_all};
 use crate::group::{ASYNC, FailoverGroup, GROUP};
 
-/// The minimum time for which a test watches a master that must keep running. It is several times
-/// the master's `shutdownDrainMs`.
+/// The minimum time for which a test watches a master to confirm that the master keeps running.
+/// This time is several times the master's `shutdownDrainMs`.
 const WATCH_TIME: Duration = Duration::from_millis(1_500);
 
 async fn until_has_topic(group: &FailoverGroup, at: usize) {
@@ -70,7 +70,8 @@ impl ProxiedPair {
         acknowledged
     }
 
-    /// Waits until the controller has removed the slave from the in-sync set, or has elected it.
+    /// Waits until the controller has either removed the slave from the in-sync set or elected the
+    /// slave as master.
     async fn until_decided(&self, master: usize) {
         eventually("the controller's decision", async || {
             let groups = self.group.admin.controller_groups().await.unwrap();
@@ -81,8 +82,8 @@ impl ProxiedPair {
         .await;
     }
 
-    /// Checks that a master that was asked to stop keeps running, even when its slave has lost its
-    /// connection.
+    /// Checks that a master keeps running after it was asked to stop, even when its slave has lost
+    /// the connection to it.
     async fn assert_stays(&mut self, master: usize) {
         for is_connected in [true, false] {
             if !is_connected {
@@ -97,7 +98,8 @@ impl ProxiedPair {
         }
     }
 
-    /// Sends until the master has handled its SIGTERM, and records what it acknowledged before.
+    /// Sends messages until the master has handled its SIGTERM and refuses them. Records the
+    /// messages that the master acknowledged until then.
     async fn until_refuses_sends(&self, master: usize, acknowledged: &mut AcknowledgedMessages) {
         let client = self.group.client(master);
         eventually("it refuses sends", async || {
@@ -202,7 +204,7 @@ async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_
     let master = group.settled().await;
     let slave = 1 - master;
 
-    // An empty log is never trusted.
+    // Send a first message, because a member with an empty log is never trusted.
     let sent = group.client(master).send(message("first")).await;
     assert!(sent.is_success());
     until_has_topic(&group, slave).await;

@@ -43,7 +43,8 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     client
         .produce(TOPIC, 2, "timer", "TIMER_DELAY_SEC\u{1}2\u{2}")
         .await;
-    // The response to this request means that the slave has this topic, and so all earlier changes.
+    // The master responds only once the slave has the new topic. The slave then has all earlier
+    // changes too.
     client.create_topic("last", 1).await;
     group.members[first].kill();
 
@@ -57,7 +58,7 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     group.start_all();
     assert_eq!(group.settled().await, second, "there is no change back");
 
-    // A planned change hands over an offset that was committed just before it.
+    // An offset that is committed just before a planned change of master must reach the new master.
     let fields = offset_fields("1");
     client.ok(code::UPDATE_CONSUMER_OFFSET, &fields).await;
     group.admin.promote(GROUP, None, false).await.unwrap();
@@ -106,7 +107,8 @@ async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     group.members[new].kill();
     group.in_sync(&[old]).await;
     client.produce(TOPIC, 0, "given up", "").await;
-    // The former master must get these queues back.
+    // Delete the topic while the other member is down. This deletion will be lost in the failover,
+    // so the former master must get the topic's queues back.
     let deletion = request(code::DELETE_TOPIC_IN_BROKER, &[("topic", TOPIC)]);
     assert!(client.send(deletion).await.is_success());
     group.members[old].kill();
@@ -162,7 +164,8 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
         let master = if is_elected {
             group.settled().await
         } else {
-            // The next election must find the longer log.
+            // Stop the slave, so that the master's log becomes the longer one. The next election
+            // must choose the member with the longer log.
             group.members[0].signal(Signal::TERM);
             group.members[0].wait();
             assert!(!group.members[1].store.join("epochFileCheckpoint").exists());
@@ -222,7 +225,8 @@ async fn a_member_without_authentication_still_forwards_user_and_subscription() 
     call(tagged("subscribed")).await;
     assert!(!group.client(1).send(tagged("unsigned")).await.is_success());
 
-    // The master has had no heartbeat of this consumer.
+    // The consumer sends its heartbeat only to the slave, so the master does not know its
+    // subscription.
     let subscription = format!(r#"{{"topic":"{TOPIC}","subString":"subscribed"}}"#);
     let consumer =
         format!(r#"{{"groupName":"{CONSUMERS}","subscriptionDataSet":[{subscription}]}}"#);
@@ -230,7 +234,7 @@ async fn a_member_without_authentication_still_forwards_user_and_subscription() 
     let name = format!(r#"{{"groupName":"{CONSUMERS}"}}"#);
     call(request(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &[]).with_body(name)).await;
     call(request(code::HEART_BEAT, &[]).with_body(heartbeat)).await;
-    // Only a master gets pulls with an offset to commit.
+    // This pull also commits an offset (`sysFlag` 1), so it must be served by the master.
     let pull = pull_request(CONSUMERS, TOPIC, 0, 0, "*", 0).with_ext("sysFlag", "1");
     let pulled = call(pull).await.body;
     let pulled = String::from_utf8_lossy(&pulled);

@@ -100,7 +100,7 @@ async fn accounts_decide_who_may_do_what_and_can_be_changed() {
     assert!(said.contains("only administrators"), "{said}");
     assert_eq!(refusal(&administrator, create("new")).await, "");
 
-    // Upstream's tools change accounts by request.
+    // Upstream's tools change accounts by sending a request to the broker.
     let account =
         r#"{"accessKey":"newcomer","secretKey":"secret-3","admin":false,"defaultTopicPerm":"PUB"}"#;
     let update = RemotingCommand::request(code::UPDATE_AND_CREATE_ACL_CONFIG).with_body(account);

@@ -1,5 +1,5 @@
-//! A group whose master is down: its slave sends due messages to the master of another group, until
-//! its own master is back.
+//! Tests a broker group whose master is down. Until that master is back, the slave sends due
+//! messages to the master of another group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,8 @@ const HOUR_MS: i64 = 3_600_000;
 const COMMIT: &str = "8";
 const ROLLBACK: &str = "12";
 
-/// Two groups, "a" with a slave and "b" without, on one name server and one clock.
+/// Two broker groups that share one name server and one clock. Group "a" has a slave, and group "b"
+/// has none.
 struct ActingMasterCluster {
     names: NameServer,
     clock: Arc<AdjustableClock>,
@@ -103,7 +104,8 @@ async fn bodies(brokers: &[&Broker]) -> Vec<String> {
     for broker in brokers {
         let store = &broker.state.store;
         for (position, ..) in store.query_consume_queue("T", 0, 0, 1_000).unwrap() {
-            // A record enters its queue a moment before it is visible.
+            // A record is added to its consume queue shortly before it becomes readable in the log,
+            // so wait for it.
             let record = async || store.record_at(position.unsigned_abs()).unwrap();
             let bytes = eventually("the record is visible", record).await;
             let record = MessageRecordView::parse(&bytes).unwrap();
@@ -127,8 +129,8 @@ async fn send(client: &RecordingClient, properties: &str, body: &str) -> Remotin
     response
 }
 
-/// Sends a half message with the current time, because half messages older than `fileReservedTime`
-/// are abandoned.
+/// Sends a half message that is stamped with the current time. An old timestamp would not do,
+/// because the broker abandons half messages that are older than `fileReservedTime`.
 async fn prepare(
     cluster: &ActingMasterCluster,
     client: &RecordingClient,
@@ -149,7 +151,7 @@ async fn prepare(
     end(response.ext("queueOffset").unwrap(), &position.to_string())
 }
 
-/// END_TRANSACTION without a decision.
+/// Builds an END_TRANSACTION request that does not yet say whether to commit or roll back.
 fn end(queue_offset: &str, position: &str) -> RemotingCommand {
     let fields = [
         ("producerGroup", "P"),
@@ -186,7 +188,7 @@ async fn messages_due_without_a_master_are_delivered_once_through_another_group(
     let other = cluster.start("b", 0, ask_at_once).await;
     let to_master = client(&master);
     for n in 0..3 {
-        // Due after 1 min, 2 h, 1 min and 5 h.
+        // Send four messages. They are due after 1 min, 2 h, 1 min and 5 h, in this order.
         send(&to_master, "DELAY\u{1}5\u{2}", &format!("level {n}")).await;
         send(&to_master, "DELAY\u{1}18\u{2}", &format!("late level {n}")).await;
         for (at, body) in [(60_000, "timer"), (5 * HOUR_MS, "late timer")] {
@@ -316,7 +318,8 @@ async fn an_escaped_transaction_stays_finished_although_an_earlier_one_is_open()
     })
     .await;
 
-    // At the second start, only the log says that the transaction was handed over.
+    // Start the master twice. At the second start, the master can learn only from its own log that
+    // the transaction was handed over to the other group.
     for _ in 0..2 {
         let master = cluster.start("a", 0, |_| {}).await;
         decide(&client(&master), &handed_over, COMMIT).await;
@@ -344,8 +347,8 @@ async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_deli
     })
     .await;
 
-    // Create the state after a master was frozen for a minute: the slave has delivered one message,
-    // and the master's lease has expired.
+    // Simulate a master that was frozen for a minute: in the meantime, the slave has delivered one
+    // message, and the master's lease has expired.
     let state = &slave.state;
     state.state_log.detach(state.state_log.end_offset(), || {
         state.schedule.apply_logged(&[(5, 1)].into());

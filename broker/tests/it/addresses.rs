@@ -15,7 +15,7 @@ async fn master(admin: &AdminClient) -> Option<String> {
     groups.remove("broker-a")?.broker_addrs.remove(&0)
 }
 
-/// Sends the same requests as the usual Testcontainers class for RocketMQ.
+/// Sends the same config updates as the Testcontainers class that is commonly used for RocketMQ.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_published_address_is_registered_and_the_broker_listens_where_it_did() {
     let cluster = TestCluster::start().await;

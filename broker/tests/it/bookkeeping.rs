@@ -1,5 +1,5 @@
-//! Clients cannot write the broker's internal properties and topics, and delivery progress is saved
-//! under load.
+//! Tests that clients cannot write the broker's internal properties and topics, and that the
+//! delivery progress of delayed messages is saved under load.
 
 use std::time::Instant;
 

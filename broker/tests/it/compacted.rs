@@ -47,7 +47,7 @@ async fn state(admin: &RecordingClient, broker: &Broker, queue: i32) -> BTreeMap
     state
 }
 
-/// Lets all files of the log expire, and waits until those below `position` are deleted.
+/// Lets all files of the log expire, and waits until the files below `position` are deleted.
 async fn deleted_below(broker: &Arc<Broker>, position: u64) {
     broker
         .state
@@ -95,7 +95,7 @@ async fn the_newest_message_of_each_key_outlives_its_file() {
     // A client sends an empty body to delete a key.
     rig.admin.produce(TOPIC, 1, "", &key("order 5")).await;
     expected.remove("order 5");
-    // Another queue has its own keys.
+    // Keys are compacted per queue, so the same key in another queue is independent.
     rig.admin.produce(TOPIC, 0, "other", &key("order 5")).await;
     let end = rig.broker.state.store.appended_offset();
     fill(&rig.admin, 3).await;
@@ -171,7 +171,8 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
         .state
         .update_config(|config| config.file_reserved_time = 0);
 
-    // The slave runs retention, but must not delete or copy anything by itself.
+    // Run retention on the slave. The slave must neither delete log files nor append copies of
+    // messages on its own.
     let written = second.state.store.appended_offset();
     for _ in 0..20 {
         second.state.store.delete_expired_now();
@@ -183,7 +184,8 @@ async fn a_slave_keeps_a_file_until_it_has_its_masters_copies() {
     deleted_below(&first, end).await;
     deleted_below(&second, end).await;
 
-    // Wait until retention has finished, or it could delete a file while the logs are compared.
+    // Wait until retention has finished. Otherwise retention could delete a file while the logs are
+    // compared.
     eventually("both to have the copies, and only one file", async || {
         let mut stores = [&first, &second].into_iter().map(|b| &b.state.store);
         level(&first, &second)

@@ -1,6 +1,6 @@
-//! Sends every request with each header field in turn missing, empty, negative, huge or of another
-//! type. Each request must get a response code that RocketMQ documents, and the broker must keep
-//! serving.
+//! Sends every kind of request with one invalid header field at a time. The field is missing,
+//! empty, negative, huge, or of the wrong type. Each request must get a response code that RocketMQ
+//! documents, and the broker must keep serving.
 
 use std::collections::BTreeSet;
 
@@ -241,8 +241,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("consumerGroup", "G"),
             ("topic", "T"),
             ("queueId", "-1"),
-            // One more than the limit, so that a request with a huge poll time is rejected instead
-            // of waiting for messages.
+            // `maxMsgNums` is one above the limit, so the broker rejects the request. Otherwise the
+            // variant with a huge poll time would wait for messages.
             ("maxMsgNums", "33"),
             ("invisibleTime", "60000"),
             ("pollTime", "0"),
@@ -267,8 +267,8 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("queueId", "0"),
             ("maxMsgNums", "1"),
         ],
-        // The group `N` consumes nothing, so it always has a message and the notification never
-        // waits.
+        // The group `N` never consumes, so a message is always available for it and the
+        // notification request never waits.
         code::NOTIFICATION => &[
             ("consumerGroup", "N"),
             ("topic", "T"),
@@ -384,8 +384,8 @@ fn values() -> Vec<String> {
     fixed.map(str::to_owned).into_iter().chain([long]).collect()
 }
 
-/// Returns invalid bodies, to be sent in place of the right one with each request that expects a
-/// body.
+/// Returns invalid request bodies. Each request that expects a body is also sent with each of
+/// these.
 fn bodies() -> Vec<Vec<u8>> {
     vec![
         vec![],
@@ -444,7 +444,8 @@ async fn every_request_with_a_bad_field_gets_a_documented_code() {
         }
     }
 
-    // No name or number has made the tables grow without bound, and the broker still serves.
+    // Check that none of the invalid names and numbers has made the broker's tables grow without
+    // bound, and that the broker still serves.
     let table = broker.state.metadata.topics.table();
     let queues = table.iter().map(|topic| topic.config.read_queue_nums);
     assert!(queues.map(i64::from).sum::<i64>() < 20_000);

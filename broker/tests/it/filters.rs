@@ -139,7 +139,8 @@ async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     let found = client.call(sql(0, "price = 7", LONG_MS)).await;
     assert_eq!((prices(&found), next(&found)), (vec!["7".to_owned()], 4));
 
-    // The call would time out if the broker held the pull for as long as it may.
+    // The broker must respond early. If it held the pull for the full suspend time, this call would
+    // time out.
     let nothing = client.call(sql(4, "price = 7", LONG_MS)).await;
     assert_eq!(nothing.code, response_code::PULL_NOT_FOUND);
     assert_eq!(next(&nothing), 4);
@@ -183,7 +184,7 @@ async fn a_waiting_pull_is_woken_by_a_message_that_matches_its_expression() {
     broker.shutdown().await;
 }
 
-/// Most of the log is on disk only, over several files.
+/// The test's log spans several files, and most of it is on disk only, not in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_filtered_pull_scans_many_messages_and_misses_no_match() {
     let directory = tempfile::tempdir().unwrap();

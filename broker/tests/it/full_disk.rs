@@ -59,7 +59,8 @@ async fn consumers_drain_a_full_disk_and_their_retries_cannot_use_it_up() {
         Some(2)
     );
 
-    // The retry had a delay level, so this is also the delivery of a delayed message.
+    // The retry message had a delay level. So its arrival also shows that delayed messages are
+    // delivered while the disk is full.
     rig.admin.until_pulled("H", "%RETRY%H", 0, 0).await;
     rig.stop().await;
 }
@@ -136,7 +137,8 @@ async fn the_last_of_the_disk_reserve_is_kept_for_deliveries_that_free_the_oldes
         .await;
     let state = &rig.broker.state;
 
-    // A first delivery shows that the thread has started.
+    // Wait for one delayed message to be delivered, to be sure that the delivery thread has
+    // started.
     rig.admin.produce("T", 0, "first", "DELAY\u{1}1\u{2}").await;
     rig.admin.until_pulled("G", "T", 0, 0).await;
     rig.broker.master_services().stop();
@@ -149,7 +151,8 @@ async fn the_last_of_the_disk_reserve_is_kept_for_deliveries_that_free_the_oldes
     until_producers_are_refused(&rig).await;
     eventually("both are due", async || state.node.clock.now_ms() > due).await;
 
-    // Level 1 is tried before level 2.
+    // The delivery thread tries delay level 1 ("new") before level 2 ("old"). Still, only "old"
+    // must be delivered.
     rig.broker
         .master_services()
         .start(&broker_core::delay::delivery::DueMessageDestination::OwnLog)

@@ -97,7 +97,7 @@ impl GrpcTestClient {
         }
     }
 
-    /// Signs as a user whose password is `secret-1`.
+    /// Makes the client sign its calls as `user`, with the password `secret-1`.
     pub(crate) fn signed_as(self, user: &str) -> Self {
         let signed = signed(DATE, user);
         Self { signed, ..self }
@@ -158,7 +158,8 @@ impl GrpcTestClient {
         Ok(all)
     }
 
-    /// Opens the stream for commands and waits for the response to the settings.
+    /// Opens the stream for commands, sends the client's settings, and waits for the broker's
+    /// response.
     async fn start(
         &self,
         settings: Settings,
@@ -215,7 +216,8 @@ impl GrpcTestClient {
 
 const DATE: &str = "20261223T120000Z";
 
-/// Headers with the HMAC-SHA1 of [`DATE`] and the password `secret-1`.
+/// Returns the headers of a signed call. The signature is the HMAC-SHA1 of [`DATE`], with the
+/// password `secret-1` as the key.
 fn signed(date: &'static str, user: &str) -> Option<(&'static str, String)> {
     let signature = "63706562701C078B8FB0404526A5E5AD2900167C";
     let text = format!(
@@ -412,7 +414,7 @@ async fn a_message_is_redelivered_to_a_grpc_consumer_until_it_is_acknowledged() 
         Err(code::MESSAGE_NOT_FOUND)
     );
 
-    // A client must learn at once that a method is not served.
+    // If the broker does not implement a method, the client must get an error immediately.
     let codec = ProstCodec::<HeartbeatRequest, HeartbeatResponse>::default();
     let pull = consumer.request(HeartbeatRequest::default());
     let mut grpc = consumer.grpc().await;
@@ -443,7 +445,8 @@ async fn the_highest_priority_is_delivered_first_and_backoff_follows_the_group_p
         let sent = client.send("P", &priority.to_string(), system).await;
         assert_eq!(sent.status.unwrap().code, code::OK);
     }
-    // Receive repeatedly, because the first pop from each queue returns only that queue's messages.
+    // The messages are in different queues, and one receive may return those of only one queue. So
+    // receive until all three have arrived.
     let mut all = Vec::new();
     while all.len() < 3 {
         all.extend(client.receive(poll("G", "P")).await.unwrap());
@@ -613,7 +616,7 @@ async fn after_a_restart_only_the_push_consumers_that_return_keep_their_messages
         got.extend(client.receive(push.clone()).await.unwrap());
     }
     let directory = rig.stop().await;
-    // The broker is away for longer than a lease lasts.
+    // The broker stays down for longer than the lease of a received message lasts.
     clock.set_forward(Duration::from_mins(5));
     let port = free_port();
     let rig = TestBroker::builder()
@@ -648,8 +651,8 @@ async fn acl_accounts_apply_to_grpc_clients() {
     }
 }
 
-/// Checks access control with the accounts of `plain_acl.yml`, or, if `of_users` is set, with users
-/// that were converted from them.
+/// Checks access control with the accounts of `plain_acl.yml`. If `of_users` is set, the accounts
+/// are first converted to users.
 async fn check_accounts(of_users: bool) {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("plain_acl.yml"), accounts::ACCOUNTS).unwrap();
@@ -858,7 +861,7 @@ async fn an_ordered_message_becomes_a_dead_letter_after_its_last_attempt() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tags_are_compared_by_name() {
     let (rig, port) = rig(&Arc::default()).await;
-    // These two have the same Java hash.
+    // These two tags have the same Java hash code.
     for tag in ["Aa", "BB"] {
         rig.admin
             .produce("T", 0, tag, &format!("TAGS\u{1}{tag}\u{2}"))

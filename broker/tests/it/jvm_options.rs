@@ -1,5 +1,5 @@
-//! A security setting or a store path must either take effect or fail the start, in every place
-//! from which upstream reads it.
+//! Upstream reads security settings and store paths from several places. In each of these places,
+//! such a setting must either take effect or make the broker's startup fail.
 
 use std::process::Command;
 

@@ -14,7 +14,8 @@ use protocol::{RemotingCommand, json, request_code};
 use crate::ha::support::{level, points_at};
 use crate::support::TestClient;
 
-/// A number of topics whose JSON exceeds one registration frame, and two pages of a list.
+/// A number of topics that is too large for one registration frame, and also for two pages of a
+/// topic list.
 const MANY: usize = 12_001;
 
 fn name(n: usize) -> String {
@@ -60,9 +61,9 @@ async fn a_topic_table_larger_than_a_frame_is_registered_and_stays_registered() 
     assert_eq!(known.len(), broker.state.metadata.topics.table().len());
     assert!(known.contains(&name(0)) && known.contains(&name(MANY - 1)));
 
-    // A new topic has a route at once. If only the name server removed a permission, it stays
-    // removed, because the broker's registration contains no topics while its table has not
-    // changed.
+    // A new topic must have a route at once. After that, the write permission is removed on the
+    // name server only. It must stay removed, because a broker whose topic table has not changed
+    // registers without its topics.
     let made = TopicConfig::new("made-later", 3, 6);
     admin.create_topic(&client.address, &made).await.unwrap();
     let perm = |route: Option<TopicRouteData>| route.map(|r| r.queue_datas[0].perm);
@@ -88,8 +89,8 @@ async fn a_topic_table_larger_than_a_frame_is_registered_and_stays_registered() 
     server.shutdown().await;
 }
 
-/// Reads a list like Java's clients and tools of 5.4 and 5.5, which stop when only one row is
-/// missing.
+/// Reads a paged list as the Java clients and tools of RocketMQ 5.4 and 5.5 do. They stop
+/// requesting pages as soon as at most one row is still missing.
 async fn as_java_reads(
     client: &TestClient,
     code: i32,
@@ -129,7 +130,7 @@ async fn java_sees_the_last_topic_and_group_too() {
     };
 
     let store = dir.path().join("full");
-    // One row more than two pages.
+    // Fill each table to two full pages plus one row.
     with_topics(&store, 4_001 - own.0);
     let groups: BTreeMap<String, serde_json::Value> = (0..4_001 - own.1)
         .map(|n| (name(n), serde_json::json!({ "groupName": name(n) })))
@@ -168,7 +169,8 @@ async fn a_slave_copies_tables_larger_than_a_frame() {
     with_topics(&dir.path().join("a"), MANY);
     let master = start_broker(small_config(&dir.path().join("a"))).await;
     for n in 0..MANY {
-        // The offsets need more than one response to request 43.
+        // Commit so many offsets that they do not fit into one response to GET_ALL_CONSUMER_OFFSET
+        // (43).
         for queue in 0..24 {
             master
                 .state
@@ -203,8 +205,8 @@ async fn a_slave_copies_tables_larger_than_a_frame() {
         assert_eq!(offsets.map(|o| o.len()), Some(24), "{n}");
     }
 
-    // A stock slave asks for everything at once, and gets an error that explains why there is no
-    // response.
+    // A request with `offsetsAfter` gets the offsets in pages. They do not fit into one page, so
+    // the response says where to continue.
     let client = TestClient::of(&master);
     let all = RemotingCommand::request(request_code::GET_ALL_CONSUMER_OFFSET)
         .with_ext("offsetsAfter", "");

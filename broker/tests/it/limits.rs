@@ -1,4 +1,4 @@
-//! Limits of the tables that requests fill.
+//! Tests the size limits of the broker's tables to which requests can add entries.
 
 use harness::{TestBroker, apply, eventually, pull_request, request, send_request, simulated_test};
 use protocol::{RemotingCommand, request_code as code, response_code};

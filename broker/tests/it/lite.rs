@@ -1,4 +1,4 @@
-//! Lite topics, with the requests of upstream's proxy.
+//! Tests of lite topics, which send the same requests as upstream's proxy.
 
 mod failover;
 mod full_disk;
@@ -29,7 +29,8 @@ pub(crate) fn parent_request() -> RemotingCommand {
     request(code::UPDATE_AND_CREATE_TOPIC, &fields)
 }
 
-/// An ordered group of the topic `chat`, which retries once.
+/// Builds the request that creates an ordered consumer group. The group is bound to the topic
+/// `chat`, and retries a message once.
 pub(crate) fn group_request(group: &str, attributes: &[(&str, &str)]) -> RemotingCommand {
     let all = attributes.iter().chain(&[(lite::BIND_TOPIC, "chat")]);
     let changes: Value = all
@@ -50,7 +51,7 @@ async fn succeed(client: &RecordingClient, request: RemotingCommand) -> Remoting
     response
 }
 
-/// A broker with default keys, the topic `chat` and the group `G`.
+/// Starts a broker with the default configuration, the topic `chat` and the group `G`.
 async fn start(attributes: &[(&str, &str)]) -> (TestBroker, Arc<AdjustableClock>) {
     let clock = Arc::new(AdjustableClock::default());
     let rig = TestBroker::builder().clock(Arc::clone(&clock));
@@ -61,7 +62,8 @@ async fn start(attributes: &[(&str, &str)]) -> (TestBroker, Arc<AdjustableClock>
     (rig, clock)
 }
 
-/// Sends each body to the lite topic that its first letter names.
+/// Sends each body as a message. The first letter of a body is the name of the lite topic to which
+/// it is sent.
 async fn produce(rig: &TestBroker, bodies: &[&str]) {
     for (at, body) in (0..).zip(bodies) {
         let properties = format!("__LITE_TOPIC\u{1}{}\u{2}", &body[..1]);
@@ -166,7 +168,8 @@ impl LiteClient {
         self.attempt("0", "").await.is_empty()
     }
 
-    /// Pops, and lets `cause` run when the pop waits.
+    /// Starts a pop, and runs `cause` once the pop is waiting in the broker. Returns the popped
+    /// messages.
     async fn pop_after(
         &self,
         rig: &TestBroker,
@@ -275,7 +278,8 @@ async fn only_a_valid_name_on_a_parent_enters_a_lite_topic() {
         assert_eq!(refused.code, response_code::MESSAGE_ILLEGAL, "{name}");
     }
 
-    // A consumer resends a message with all its properties.
+    // Simulate a consumer that resends a received message with all its properties, including those
+    // that name lite topics.
     let consumed = "INNER_MULTI_DISPATCH\u{1}%LMQ%$chat$a\u{2}__LITE_TOPIC\u{1}b\u{2}";
     rig.admin.create_topic("plain", 1).await;
     rig.admin.produce("plain", 0, "elsewhere", consumed).await;
@@ -404,7 +408,8 @@ async fn the_newest_subscriber_of_an_exclusive_group_takes_over() {
     let notice = &old.connection.asked(code::NOTIFY_UNSUBSCRIBE_LITE)[0];
     let fields = ["liteTopic", "consumerGroup", "clientId"].map(|name| notice.ext(name));
     assert_eq!(fields, [Some("a"), Some("G"), Some("old")]);
-    // The old subscriber has missed the eviction notice, so it is notified again.
+    // The old subscriber subscribes again, as if it had missed the eviction notice. The broker must
+    // repeat the notice.
     old.sync("COMPLETE_ADD", &["a"]).await;
     old.connection
         .until_asked(code::NOTIFY_UNSUBSCRIBE_LITE, 2)
@@ -480,8 +485,8 @@ async fn a_pull_of_a_lite_topic_obeys_the_settings_of_its_parent() {
     let limited = rig.admin.until_pulled("G", QUEUE, 0, 0).await;
     assert_eq!(records(&limited).count(), 1);
 
-    // As in upstream, a group's read ban is checked only for a pull that relies on the subscription
-    // from a heartbeat.
+    // As in upstream, the broker checks whether a group is forbidden to read only if the pull
+    // relies on the subscription from a heartbeat.
     let heartbeat = json!({"clientID": "one", "consumerDataSet": [{
         "groupName": "G",
         "subscriptionDataSet": [{"topic": QUEUE, "subString": "*"}],
@@ -507,7 +512,8 @@ async fn all_lite_topics_are_rescanned_after_the_leases_are_loaded() {
     produce(&rig, &["a0"]).await;
     let client = LiteClient::new(&rig, "G", "one");
     client.sync("PARTIAL_ADD", &["a"]).await;
-    // Clear the ready mark, as a pop would whose lease was then lost in a master change.
+    // Simulate a pop whose lease was lost in a master change. Such a pop leaves no lease behind,
+    // but it has cleared the mark that says that the lite topic has messages ready.
     state.lite_subscriptions.take_ready(LiteClientKey {
         parent_topic: "chat",
         group: "G",
@@ -537,8 +543,9 @@ async fn subscriptions_outlast_a_restart_but_not_their_client() {
     client.acknowledge(&popped[1..]).await;
     assert_eq!(client.consume(1).await, ["b1"]);
     eventually("the subscriptions expire", async || {
-        // Advance the clock on each try, because the thread that has loaded the leases may only now
-        // restart the clients' timeouts.
+        // Advance the clock on every attempt. The thread that loads the leases restarts the
+        // clients' timeouts afterwards, and it may do so after an earlier attempt has advanced the
+        // clock.
         clock.freeze(Duration::from_hours(25));
         rig.broker.state.pop_leases.signal().wake();
         rig.broker.state.lite_subscriptions.is_empty()

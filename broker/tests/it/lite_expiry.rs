@@ -1,5 +1,6 @@
-//! Lite topics are removed on every replica when they expire or their parent is deleted. Their
-//! consumer offsets stay cheap, however many there are.
+//! Checks that lite topics are removed on every replica when they expire or their parent is
+//! deleted. Also checks that their consumer offsets stay cheap to keep, however many lite topics
+//! there are.
 
 use std::fs;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ async fn consume(master: &TestBroker, parent: &str, name: &str, messages: usize)
     state.metadata.offsets.commit("G", &queue, 0, end);
 }
 
-/// The end of a lite topic and the group's offset.
+/// Returns the end offset of a lite topic, and the group's committed offset in it.
 fn state(broker: &Broker, parent: &str, name: &str) -> (i64, Option<i64>) {
     let state = &broker.state;
     let queue = queue_name(parent, name);

@@ -1,4 +1,5 @@
-//! Light queues (`%LMQ%…`): a message is in its own queue and in those that it names.
+//! Tests light queues (`%LMQ%…`). A message appears in its normal queue, and also in each light
+//! queue that its properties name.
 
 use broker::BrokerConfig;
 use harness::{RecordingClient, TestBroker, eventually, pull_request, send_request, start_broker};
@@ -34,7 +35,8 @@ async fn fill(admin: &RecordingClient, messages: usize) {
     }
 }
 
-/// Returns the bodies of a light queue, each with the offsets from the message's properties.
+/// Returns the message bodies in a light queue. Each body comes with the queue offsets that are
+/// listed in the message's properties.
 async fn content(admin: &RecordingClient, topic: &str) -> Vec<(String, String)> {
     let mut content = Vec::new();
     loop {
@@ -75,7 +77,7 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
     assert_eq!(offset(&rig.admin, code::GET_MIN_OFFSET, ODD).await, "0");
     assert!(rig.broker.state.metadata.topics.table().get(ODD).is_none());
 
-    // A message wakes the polls of each queue that it names.
+    // A message wakes the long polls on every light queue that it is sent to.
     let odd_client = rig.client();
     let all_client = rig.client();
     let polls = [(&odd_client, ODD, 12), (&all_client, ALL, 25)];

@@ -18,7 +18,8 @@ const KEPT: i64 = 10;
 fn configure(config: &mut BrokerConfig) {
     config.enable_lmq = true;
     config.enable_multi_dispatch = true;
-    // As in an old topic, a group without an offset is not told to begin at the first message.
+    // Make the topic behave like an old one: the broker does not tell a group without an offset to
+    // begin at the first message.
     config.access_message_in_memory_max_ratio = 0;
 }
 
@@ -46,7 +47,7 @@ async fn restarted(has_lost_tail: bool) -> TestBroker {
     rig
 }
 
-/// Returns the offset to which the response moves its consumer, if it is `PULL_OFFSET_MOVED`.
+/// If `response` is `PULL_OFFSET_MOVED`, returns the offset at which the consumer must continue.
 fn moved_to(response: &RemotingCommand) -> Option<i64> {
     if response.code != response_code::PULL_OFFSET_MOVED {
         return None;
@@ -121,7 +122,8 @@ async fn a_consumer_that_has_read_up_to_the_fork_may_seek_past_it() {
     rig.stop().await;
 }
 
-/// The broker cannot tell a tool from a running consumer that has not sent a heartbeat yet.
+/// The first commit may come from an admin tool, or from a running consumer that has not sent a
+/// heartbeat yet. The broker cannot distinguish these cases.
 #[tokio::test]
 async fn the_first_commit_of_a_group_is_stored_but_lets_no_consumer_past_the_fork() {
     let rig = restarted(true).await;
@@ -149,7 +151,8 @@ async fn a_push_consumer_is_rewound_to_its_first_unprocessed_message() {
     rig.stop().await;
 }
 
-/// Push consumers clear the commit flag in pulls from a slave, and while their offset is 0.
+/// A push consumer sends its commit offset without the commit flag when it pulls from a slave, and
+/// while its offset is 0.
 #[tokio::test]
 async fn the_commit_offset_of_a_push_consumer_is_used_without_the_commit_flag() {
     let rig = restarted(true).await;
@@ -160,8 +163,8 @@ async fn the_commit_offset_of_a_push_consumer_is_used_without_the_commit_flag() 
     rig.stop().await;
 }
 
-/// After a restart, the first member to send a heartbeat takes all queues. Their former owner keeps
-/// consuming until it rebalances.
+/// After a broker restart, the first group member that sends a heartbeat takes all queues. The
+/// former owner of a queue keeps consuming from it until that consumer rebalances.
 #[tokio::test]
 async fn a_former_owner_cannot_skip_what_the_new_owner_has_not_processed() {
     let rig = restarted(true).await;
@@ -181,7 +184,8 @@ async fn a_former_owner_cannot_skip_what_the_new_owner_has_not_processed() {
     rig.stop().await;
 }
 
-/// The group has begun to read after the last backup.
+/// The group began to consume after the last backup was taken, so the restored broker has no
+/// offsets for the group.
 #[tokio::test]
 async fn a_running_group_whose_offsets_were_lost_does_not_skip_to_the_end() {
     use ConsumeFromWhere::{ConsumeFromFirstOffset, ConsumeFromLastOffset};
@@ -189,7 +193,8 @@ async fn a_running_group_whose_offsets_were_lost_does_not_skip_to_the_end() {
 
     for (consume_type, consume_from_where, expected) in [
         (ConsumePassively, ConsumeFromLastOffset, Some("10")),
-        // These clients may want the messages before the fork, too, so they choose the offset.
+        // These clients may also want the messages before the fork. So the broker returns no
+        // offset, and the clients choose where to start.
         (ConsumePassively, ConsumeFromFirstOffset, None),
         (ConsumeActively, ConsumeFromLastOffset, None),
     ] {
@@ -252,7 +257,8 @@ async fn a_consumer_may_start_at_an_offset_that_the_broker_has_returned() {
         let answer = rig.admin.ok(question, &fields).await;
         let offset = answer.ext("offset").unwrap().parse().unwrap();
 
-        // Java's lite pull consumer asks for the end of the queue again when it seeks.
+        // Java's lite pull consumer asks for the end of the queue again when it seeks. That second
+        // query must not invalidate the offset that the broker returned first.
         fill(&rig.admin).await;
         rig.admin.ok(code::GET_MAX_OFFSET, &fields).await;
 

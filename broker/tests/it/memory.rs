@@ -1,4 +1,5 @@
-//! The memory budget: large messages for many consumers, and peers that hold memory.
+//! Tests of the memory budget. They send large messages to many consumers, and use peers that tie
+//! up the broker's memory.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::support::metric;
 
 const MESSAGE: usize = 2 << 20;
 
-/// A broker with 3 MiB for responses, and the topic T.
+/// Starts a broker that has the topic T and a memory budget of 3 MiB for responses.
 async fn rig() -> TestBroker {
     let rig = TestBroker::start_with(|config| {
         config.memory_budget_bytes = 8 << 20;
@@ -53,7 +54,8 @@ fn bodies(response: &RemotingCommand) -> Vec<Vec<u8>> {
 async fn slow_peer(rig: &TestBroker) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(32 << 10).unwrap();
-    // With the large packets of loopback, the kernel takes a whole response at once.
+    // Limit the segment size. With the large packets of the loopback interface, the kernel would
+    // accept a whole response at once.
     socket2::SockRef::from(&socket).set_tcp_mss(1460).unwrap();
     let address = rig.broker.state.node.listen_address();
     socket.connect(address).await.unwrap()
@@ -231,13 +233,14 @@ async fn requests_add_only_a_limited_amount_to_tables() {
     rig.stop().await;
 }
 
-/// A list of about 5 KB, which begins with this tag.
+/// Returns a tag filter of about 5 KB, whose first tag is `first`.
 pub(crate) fn many_tags(first: &str) -> String {
     let others = (0..500).map(|number| format!("||tag{number:05}"));
     first.to_owned() + &others.collect::<String>()
 }
 
-/// A pull, a pop and a notification that wait with this filter, each for a group of its own.
+/// Builds three long-polling requests with this filter: a pull, a pop and a notification. Each
+/// request uses a different consumer group.
 fn polls(kind: &str, expression: &str) -> [RemotingCommand; 3] {
     let pop = |group| {
         let request = pop_request(group, "T", "1", "60000");

@@ -710,7 +710,7 @@ async fn the_broker_unregisters_at_shutdown_and_keeps_its_state_across_a_restart
         .call(RemotingCommand::request(request_code::HEART_BEAT).json_body(&heartbeat))
         .await;
     assert_eq!(beat.code, response_code::SUCCESS);
-    // The pull uses the subscription of the heartbeat, and commits offset 4.
+    // The pull relies on the subscription that was sent in the heartbeat, and commits offset 4.
     let pulled = client
         .call(
             pull("T", 0, 5, "", 0)

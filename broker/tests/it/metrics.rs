@@ -63,7 +63,7 @@ async fn backlogs_are_counted_in_messages_and_in_time() {
         let labels = [&*group, "topic=\"T\"", "is_retry=\"false\""];
         metric(&metrics, &format!("rocketmq_consumer_{name}"), &labels)
     };
-    // The second message was stored an hour after the first, and two hours ago.
+    // The second message was stored two hours ago, which was one hour after the first message.
     assert_eq!(of("lag_messages", "G"), Some(3.0), "{metrics}");
     let hours = of("lag_latency_milliseconds", "G").unwrap() / HOUR.as_millis() as f64;
     assert!((2.0..2.5).contains(&hours), "{hours}");

@@ -35,8 +35,8 @@ async fn a_start_with_a_wrong_log_path_is_refused_and_loses_nothing() {
     assert!(text.contains("the commit log is missing"), "{text}");
     assert!(!wrong_path.exists());
 
-    // Following the remedy in the error message starts an empty log. Even that leaves the old log
-    // intact.
+    // After the remedy from the error message is applied, the broker starts with an empty log. Even
+    // then, the old log stays intact.
     let (_, queues) = text.rsplit_once("remove the directory ").unwrap();
     fs::remove_dir_all(queues).unwrap();
     let broker = start_broker(wrong_config).await;
@@ -128,7 +128,8 @@ async fn a_master_that_fails_to_copy_its_missing_log_does_not_serve() {
     let slave = spawn_broker(slave_config).await;
     await_registration(&slave).await;
 
-    // The second start finds no queues any more.
+    // With a different file size, the master cannot copy the slave's log. Start the master twice:
+    // at the second start its consume queues are gone too, and it must still not serve.
     let other_file_size = BrokerConfig {
         mapped_file_size_commit_log: 2 * master_config.mapped_file_size_commit_log,
         ..master_config.clone()
@@ -149,14 +150,16 @@ async fn a_master_that_fails_to_copy_its_missing_log_does_not_serve() {
     name_server.shutdown().await;
 }
 
-/// If the master served a partial log, its slave would return and truncate the only complete log.
+/// If the master served a partial log, its slave would reconnect and truncate its own log, which is
+/// the only complete copy.
 #[apply(simulated_test!)]
 async fn a_master_does_not_serve_a_part_of_its_missing_log() {
     let directory = tempfile::tempdir().unwrap();
     let name_server = name_server(directory.path()).await;
     let [master_config, slave_config] = stopped_pair(directory.path(), &name_server).await;
 
-    // This is the store of a master whose slave has failed during the copy.
+    // Create the marker that a master's store has if the slave failed while the master was copying
+    // the log from it.
     let store = Path::new(&master_config.store_path_root_dir);
     fs::write(store.join("log-missing"), "").unwrap();
     let master = spawn_broker(master_config).await;

@@ -1,4 +1,5 @@
-//! Messages that are popped (5.x), as Java's consumer pops and acknowledges them.
+//! Tests pop consumption (5.x). The tests pop and acknowledge messages in the same way as Java's
+//! consumer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::admin::support::{consumer, property};
 const MINUTE: Duration = Duration::from_mins(1);
 /// A poll time, in milliseconds, so long that only a message ends the poll.
 const LONG: &str = "60000";
-/// Messages of each queue in the tests of fairness.
+/// The number of messages in each queue in the fairness tests.
 const BACKLOG: usize = 100;
 
 /// A popped message with the handle that Java's consumer builds from the response.
@@ -226,7 +227,7 @@ async fn a_popped_message_is_redelivered_only_if_it_is_not_acknowledged() {
     rig.stop().await;
 }
 
-/// The operator queries the unread messages before it removes a broker group.
+/// This matters because the operator checks for unread messages before it removes a broker group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     let clock = Arc::new(AdjustableClock::default());
@@ -264,8 +265,8 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     rig.stop().await;
 }
 
-/// Clients learn of a new leader late, and send an acknowledgement to the broker that gave them the
-/// message.
+/// Clients learn of a new leader late, so they send an acknowledgement to the broker from which
+/// they popped the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() {
     let directory = tempfile::tempdir().unwrap();
@@ -287,7 +288,8 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     asked.produce("T", 0, "a", "").await;
     let popped = pop(&asked, "G", "1", LONG).await;
     let acknowledged = async {
-        // Right after its start, the slave knows no route yet.
+        // Retry until it succeeds, because right after its start the slave has no route to the
+        // master.
         let fields = change("G", &popped[0]);
         while other.call(code::ACK_MESSAGE, &fields).await.code != response_code::SUCCESS {}
     };
@@ -333,14 +335,15 @@ async fn rig_with_backlog(clock: &Arc<AdjustableClock>, queues: i32) -> TestBrok
 async fn a_consumer_that_pops_two_topics_in_turn_gets_messages_of_all_queues() {
     let rig = rig_with_backlog(&Arc::default(), 4).await;
     rig.admin.create_topic("U", 4).await;
-    // The first pop creates the topic of the leases, and so needs more than one attempt.
+    // Pop once as a warm-up. The first pop creates the lease topic, and so needs more than one
+    // attempt.
     pop(&rig.admin, "G", "1", LONG).await;
     every_queue_is_served(&rig, 4, &["U"]).await;
     rig.stop().await;
 }
 
-/// One pop in five begins with the retries. With five queues, that could always coincide with the
-/// turn of the same queue.
+/// One pop in five reads the retry topic first. With five queues in rotation, those pops could
+/// always fall on the turn of the same queue, and starve that queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_do_not_always_take_the_turn_of_the_same_queue() {
     let clock = Arc::new(AdjustableClock::default());
@@ -478,7 +481,7 @@ async fn messages_of_one_pop_are_acknowledged_together_in_one_record() {
         )
     };
 
-    // All but the last message.
+    // The bit set acknowledges all messages except the last one.
     let response = rig
         .admin
         .with_body(code::BATCH_ACK_MESSAGE, body("////fw=="))
@@ -519,7 +522,7 @@ async fn an_ordered_group_gets_the_next_messages_after_acknowledging_the_previou
     assert!(first[0].handle.contains(" 999 "), "{}", first[0].handle);
     assert!(pop("b", "0").await.is_empty());
 
-    // The consumer repeats its attempt, because it did not get the response.
+    // The consumer repeats the same pop attempt, as if it had not received the response.
     let again = pop("a", LONG).await;
     assert_eq!((bodies(&again), again[0].times), (vec!["0", "1"], 0));
     acknowledge(&rig.admin, "G", &first[1]).await;
@@ -532,7 +535,8 @@ async fn an_ordered_group_gets_the_next_messages_after_acknowledging_the_previou
     assert_eq!(counts[&("0".into(), "0".into())], "0", "that of the queue");
     let late = messages("G", &late);
 
-    // The batch has the redelivered message, and is filled up with one that was never delivered.
+    // The batch contains the redelivered message, followed by a message that was never delivered
+    // before.
     let seen: Vec<_> = late.iter().map(|m| (&*m.body, m.times)).collect();
     assert_eq!(seen, [("0", 1), ("2", 0)]);
     acknowledge(&rig.admin, "G", &late[0]).await;
@@ -779,7 +783,7 @@ async fn retries_keep_their_priority_with_separate_retry_queues() {
             let stored = |id| rig.broker.state.store.max_offset("%RETRY%G_T", id);
             eventually("retries", async || (0..3).map(stored).sum::<i64>() == count).await;
         };
-        // The retry topic exists with one queue before the key is set.
+        // First create the retry topic with a single queue, before `useSeparateRetryQueue` is set.
         rig.admin.produce("T", 0, "old", "").await;
         pop(&rig.admin, "G", "1", LONG).await;
         until_retries(&rig, 1).await;
@@ -1173,7 +1177,8 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
     let rig = rig(&Arc::default()).await;
     produce_all(&rig, &["a", "b"]).await;
     let ordered = |queue: &str| {
-        // The poll outlasts the client's timeout, so only a wake-up ends it.
+        // The poll time is longer than the client's timeout, so the pop succeeds only if it is
+        // woken up.
         let request = pop_request("G", "T", "1", "120000")
             .with_ext("order", "true")
             .with_ext("queueId", queue);
@@ -1235,7 +1240,8 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
     let clock = Arc::new(AdjustableClock::default());
     let mut rig = rig(&clock).await;
 
-    // The second and third pair are used when the retry topic `%RETRY%G_a_T` exists already.
+    // All three pairs of group and topic map to the retry topic `%RETRY%G_a_T`. That topic already
+    // exists when the second and third pairs are used.
     let pairs = [("G_a", "T"), ("G", "a_T"), ("G_a", "T")];
     for (number, (group, topic)) in pairs.into_iter().enumerate() {
         rig.admin.create_topic(topic, 2).await;

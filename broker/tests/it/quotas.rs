@@ -49,8 +49,8 @@ impl Clock for StoppedClock {
     }
 }
 
-/// A broker with the topics `T` and `U`, and the users `noisy` and `quiet`, who may do everything
-/// that a permission can allow.
+/// A broker with the topics `T` and `U`, and the users `noisy` and `quiet`. Both users have all
+/// permissions.
 struct QuotaFixture {
     broker: Arc<Broker>,
     clock: Arc<StoppedClock>,
@@ -76,7 +76,7 @@ impl QuotaFixture {
         }
     }
 
-    /// Limits `T`, `noisy` or the group `g`.
+    /// Sets a quota on `name`, which is the topic `T`, the user `noisy` or the group `g`.
     async fn limit(&self, name: &str, limits: &[(QuotaKind, u64)]) {
         let root = admin(&self.broker, "root", "first");
         set_quota(&root, name, limits).await.unwrap();
@@ -225,7 +225,8 @@ async fn sends_of_both_protocols_share_a_quota_and_wait_before_they_are_refused(
         assert!(begun.elapsed() >= Duration::from_millis(200 + 210));
         assert_eq!(rig.metric("delay_seconds_total", MessagesIn), 0.41);
 
-        // A batch is admitted as a whole, and later sends are throttled for its excess.
+        // A batch is admitted as a whole, even if it exceeds the quota. Later sends are throttled
+        // to make up for the excess.
         rig.pass(220);
         assert_eq!(grpc_send(&grpc, 500).await, grpc_code::OK);
         let refused = noisy.call(send("T", 1)).await;
@@ -280,8 +281,8 @@ async fn limited_sends_delay_no_other_topic_and_only_the_acknowledged_are_stored
             assert!(response.remark.as_ref().unwrap().starts_with("[QUOTA]"));
         }
     }
-    // Six sends are admitted at once. Four more follow at intervals of 0.2 s, with waits of 0.2,
-    // 0.4, 0.6 and 0.8 s that add up to the longest allowed wait.
+    // Six sends are admitted at once. Four more follow at intervals of 0.2 s. Their waits of 0.2,
+    // 0.4, 0.6 and 0.8 s add up to the longest allowed wait.
     assert!((9..=10).contains(&acknowledged.len()), "{acknowledged:?}");
     assert_eq!(body_lengths(&rig).await, acknowledged);
     let counts = ["charged_total", "refused_requests_total"].map(|of| rig.metric(of, MessagesIn));
@@ -410,7 +411,8 @@ async fn the_waits_of_grpc_sends_are_bounded_by_their_deadline_and_their_bytes()
 
 #[apply(simulated_test!)]
 async fn grpc_sends_that_are_refused_in_the_queue_are_counted_and_name_their_quota() {
-    // Small sends reach their deadline, and large ones the limit on waiting bytes.
+    // Small sends are refused when they reach their deadline. Large sends are refused when they
+    // reach the limit on waiting bytes.
     for (count, bytes) in [(30, 1), (12, 900 << 10)] {
         let rig = QuotaFixture::start().await;
         rig.limit("T", &[(MessagesIn, 5)]).await;
@@ -458,7 +460,8 @@ async fn oneway_sends_apply_backpressure_to_their_connection_and_none_is_lost() 
     let pool = &rig.broker.state.pools.throttled_oneway_sends;
     eventually("a full pool", async || pool.try_reserve(LARGE).is_none()).await;
 
-    // This send is charged to the quota before it finds that there is no room to wait.
+    // This send is charged to the quota before the broker finds that there is no room for it to
+    // wait.
     let oneway = quiet.client.oneway(&quiet.address, send("U", LARGE));
     oneway.await.unwrap();
     eventually("all are stored", async || {
@@ -549,7 +552,7 @@ async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
         (response.code, all.collect::<Vec<_>>())
     };
     let ten_from = |first: i64| (SUCCESS, (first..first + 10).collect());
-    // No response has more than the quota of a second.
+    // No response contains more messages than the quota allows in one second.
     assert_eq!(offsets(pull(0, 0)).await, ten_from(0));
     let pop = |poll_ms| pop_request("g2", "T", "32", poll_ms);
     assert_eq!(offsets(pop("60000")).await, ten_from(0));
@@ -650,7 +653,7 @@ async fn only_super_users_change_a_quota_and_other_changes_keep_it() {
         NO_PERMISSION
     );
 
-    // The quota usage survives these changes, too.
+    // The quota usage also survives an update of the topic and a change of the user's password.
     let noisy = rig.remoting("noisy");
     let quiet = rig.remoting("quiet");
     assert_eq!(noisy.call(send("T", 100)).await.code, SUCCESS);
@@ -660,7 +663,7 @@ async fn only_super_users_change_a_quota_and_other_changes_keep_it() {
     assert_eq!(noisy.call(send("U", 1)).await.code, SYSTEM_BUSY);
     assert_eq!(quiet.call(send("T", 1)).await.code, SYSTEM_BUSY);
 
-    // A new broker group gets the quotas with its topics and users.
+    // A new broker group receives the quotas together with the topics and users.
     let directory = tempfile::tempdir().unwrap();
     let new = start_broker(secured(small_config(directory.path()))).await;
     let (root, to) = admin(&new, "root", "first");

@@ -1,8 +1,9 @@
-//! Stores and backups that released versions have written. Every later version must serve them.
+//! Tests with stores and backups that were written by released versions. Every later version must
+//! be able to serve them.
 //!
 //! `tests/fixtures/stores/VERSION` has an archive for each on-disk layout. Never change the
-//! archives of a released version, nor the settings and names here. Time and network are simulated,
-//! so the fixtures do not age, and the addresses in them are always free.
+//! archives of a released version, or the settings and names in this file. Time and network are
+//! simulated, so the fixtures do not age, and the addresses in them are always free.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -33,8 +34,8 @@ use crate::users::{acl, user};
 
 /// When the brokers that write the fixtures start, in milliseconds since 1970.
 const WRITTEN_AT_MS: i64 = 1_000_000_000_000;
-/// An age at which nothing is due yet: all pending messages of a fixture are due an hour after it
-/// was written.
+/// An age of a fixture at which none of its pending messages is due yet. They all become due an
+/// hour after the fixture was written.
 const BEFORE_DUE: Duration = Duration::from_mins(20);
 const AFTER_DUE: Duration = Duration::from_hours(2);
 const LEVEL_OF_AN_HOUR: &str = "17";
@@ -44,7 +45,7 @@ const LIGHT_QUEUE: &str = "%LMQ%light";
 const MAX_RETRIES: i32 = 5;
 const COMMIT: &str = "8";
 const ROLLBACK: &str = "12";
-/// Two such messages do not fit into one file of the log.
+/// A body size so large that two such messages do not fit into one file of the log.
 const LARGE_BODY_BYTES: usize = 40_000;
 
 const SETTINGS: &str = r#"
@@ -71,8 +72,8 @@ innerClientAuthenticationCredentials={"accessKey":"brokers","secretKey":"brokers
 const CONTROLLER: &str = "127.0.0.1:9878";
 const DLEDGER_PEERS: &str = "n0-127.0.0.1:40911;n1-127.0.0.1:40921;n2-127.0.0.1:40931";
 
-/// The modes whose files differ. A `multi-master` group has the same files as `single-master`, and
-/// asynchronous slaves have the same as synchronous ones.
+/// The deployment modes that differ in their files on disk. A `multi-master` group has the same
+/// files as `single-master`, and asynchronous slaves have the same files as synchronous ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Layout {
     SingleMaster,
@@ -95,12 +96,13 @@ impl Layout {
         format!("{}-backup", self.name())
     }
 
-    /// With light queues, consumer offsets are in another file.
+    /// Whether this layout enables light queues. With light queues, consumer offsets are stored in
+    /// another file.
     fn has_light_queues(self) -> bool {
         self != Self::FixedRoles
     }
 
-    /// The keys of each member, besides [`SETTINGS`].
+    /// The config keys that each member has in addition to [`SETTINGS`].
     fn members(self) -> Vec<String> {
         let elected = |id| {
             format!(
@@ -156,7 +158,7 @@ struct RunningGroup {
     /// The brokers of the group; the master is the last one.
     brokers: Vec<Arc<Broker>>,
     clock: Arc<AdjustableClock>,
-    /// Connected to the master.
+    /// A client that is connected to the master.
     client: RecordingClient,
     admin: AdminClient,
     address: String,
@@ -283,7 +285,7 @@ fn end_transaction(queue_offset: &str, position: &str, decision: &str) -> Remoti
     request(code::END_TRANSACTION, &fields)
 }
 
-/// Stores something of every kind.
+/// Stores every kind of data in the broker group.
 async fn fill(group: &RunningGroup) {
     let client = &group.client;
     let admin = &group.admin;
@@ -454,7 +456,7 @@ fn fixtures() -> PathBuf {
     Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("tests/fixtures/stores")
 }
 
-/// The archive of this name from each version, unpacked.
+/// Unpacks the archive with this name from each released version, and returns the directories.
 fn unpacked(name: &str) -> Vec<TempDir> {
     let own = fixtures().join(env!("CARGO_PKG_VERSION"));
     assert!(own.is_dir(), "{own:?} is missing: see CONTRIBUTING.md");
@@ -488,8 +490,8 @@ async fn check_stores(layout: Layout) {
     for directory in unpacked(layout.name()) {
         eprintln!("checking {}", directory.path().display());
         if layout == Layout::Failover {
-            // Check the controller before the brokers start, because without its table it would
-            // learn the group from them.
+            // Check the controller before the brokers start. Otherwise a controller that had lost
+            // its table would learn the group from the brokers, and the loss would go unnoticed.
             let names = start_name_server(layout, directory.path()).await;
             let admin = harness::admin_client(names.address().to_string());
             let known = eventually("a controller", async || admin.controller_groups().await).await;

@@ -1,5 +1,5 @@
-//! Request-reply: a consumer's reply reaches the producer that asked, whichever master the consumer
-//! has chosen.
+//! Request-reply: a consumer's reply reaches the producer that sent the request, no matter to which
+//! master the consumer sends the reply.
 
 use std::sync::Arc;
 
@@ -52,8 +52,8 @@ async fn a_reply_waits_for_the_first_heartbeat_of_the_producer() {
         .client
         .set_handler(|_, _| Some(RemotingCommand::response(response_code::SUCCESS)));
     let register = async {
-        // The requests of a connection are read in order, so the broker has the reply once it
-        // responds to this next request.
+        // The broker reads the requests of a connection in order. So once it has responded to the
+        // following request, it has also received the consumer's reply.
         let next = RemotingCommand::request(request_code::GET_BROKER_CONFIG);
         consumer.call(next).await;
         producer.call(heartbeat("10.0.0.1@new")).await
@@ -121,7 +121,8 @@ async fn a_reply_finds_the_producer_through_any_master() {
 
 #[apply(simulated_test!)]
 async fn a_reply_is_forwarded_with_the_identity_of_its_sender() {
-    // Also cover a first master that does not authenticate users yet.
+    // Also cover the case that the master which first receives the reply does not authenticate
+    // users yet.
     for is_enforcing in [true, false] {
         let directory = tempfile::tempdir().unwrap();
         let names = name_server(directory.path()).await;
@@ -148,7 +149,8 @@ async fn a_reply_is_forwarded_with_the_identity_of_its_sender() {
         let direct = add_user(&knows, "replier", &allowed).await;
         assert!(consumer.call(reply("asks", "body")).await.is_success());
 
-        // Only a broker may mark a reply as already stored. A client's mark is ignored.
+        // Only a broker may mark a reply as already stored (`passedOn`). If a client sets the mark,
+        // it is ignored.
         let stored = || knows.state.store.max_offset("test_REPLY_TOPIC", 0).max(0);
         assert_eq!(stored(), 0);
         let marked = reply("asks", "body").with_ext("passedOn", "true");

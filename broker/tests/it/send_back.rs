@@ -1,4 +1,5 @@
-//! A message that a consumer sends back is stored, or the consumer gets no response and keeps it.
+//! Tests send-backs. Either the broker stores the message that a consumer sends back, or the
+//! consumer gets no response and keeps the message.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use crate::admin::support::{consumer, property};
 use crate::filling_disk::FillingDisk;
 use crate::full_disk::until_producers_are_refused;
 
-/// Longer than any client waits.
+/// A timeout that is longer than the request timeout of any real client.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Joins the group `G`, sends a message to `T`, and returns the request that sends it back.
+/// Joins the group `G` and sends a message to `T`. Returns a send-back request for that message.
 async fn failed_message(client: &RecordingClient) -> RemotingCommand {
     client.create_topic("T", 1).await;
     client.heartbeat(&consumer("c", "G", &["T"])).await;
@@ -42,7 +43,7 @@ async fn make_read_only(client: &RecordingClient) {
     assert!(changed.is_success(), "{changed:?}");
 }
 
-/// Waits for the first message of a topic, and checks that it is the failed one.
+/// Waits for the first message of `topic`, and checks that it is the message that was sent back.
 async fn expect_returned(client: &RecordingClient, topic: &str) {
     let body = client.until_pulled("G", topic, 0, 0).await;
     let record = MessageRecordView::parse(&body).unwrap();
@@ -79,7 +80,8 @@ async fn start_group(
     .await
 }
 
-/// Makes the leaving group read-only, and returns the send-back of a message that it has.
+/// Makes the leaving broker group read-only. Returns a send-back request for a message that is
+/// stored in that group.
 async fn begin_scale_in(
     name_server: &NameServer,
     at_leaving: &RecordingClient,
@@ -98,7 +100,8 @@ async fn begin_scale_in(
     send_back
 }
 
-/// If the broker kept the retries, a message that always fails would keep a scale-in from ending.
+/// If the read-only broker stored the retries itself, a message that always fails would prevent the
+/// scale-in from ever finishing.
 #[apply(simulated_test!)]
 async fn a_read_only_broker_leaves_retries_and_dead_letters_to_another_group() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Topics, groups, offsets, delivery progress and deletions are restored from the log alone: on a
-//! slave, and on a volume that has nothing else.
+//! Tests that topics, groups, offsets, delivery progress and deletions are restored from the log
+//! alone. This must work on a slave, and on a volume that contains only the log.
 
 use std::fs;
 use std::path::Path;
@@ -161,7 +161,8 @@ async fn a_reset_and_a_request_mode_are_in_the_log_when_they_are_answered() {
     let second = second.start().await;
     let modes = &second.broker.state.metadata.request_modes;
     assert_eq!(modes.get("T", "G").unwrap().mode, "POP");
-    // A consumer that knows nothing of the reset cannot undo it.
+    // A consumer that does not know about the offset reset commits its old offset. That commit must
+    // not undo the reset.
     commit(&second.admin, 3).await;
     let moved = second.admin.pull("G", "T", 0, 3).await;
     assert_eq!(moved.code, response_code::PULL_OFFSET_MOVED);
@@ -179,8 +180,9 @@ async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
     let of_upstream = r#"{"offsetTable":{"T@G":{0:4}}}"#.to_owned();
     for (text, expected) in [(edited, 2), (of_upstream, 4)] {
         fs::write(&file, text).unwrap();
-        // The second start finds the offset file as this broker has written it, and an older
-        // snapshot in the log.
+        // Start twice. At the second start, the offset file is the one that this broker has
+        // written, and the log holds an older snapshot of the offsets. The offset must still be the
+        // expected one.
         for _ in 0..2 {
             let broker = TestBroker::builder().directory(directory).start().await;
             assert_eq!(offset(&broker.broker), Some(expected));
@@ -357,7 +359,7 @@ async fn a_recall_succeeds_only_if_the_slave_of_a_synchronous_master_has_it() {
         let fields = [("topic", "T"), ("recallHandle", handle)];
         client.call(code::RECALL_MESSAGE, &fields).await.code
     };
-    // The second recall stands for a client that retries its request.
+    // Recall twice, to simulate a client that retries its request.
     for _ in 0..2 {
         assert_eq!(recall(&handles[0]).await, response_code::SUCCESS);
     }

@@ -1,4 +1,4 @@
-//! Static topics: logical queues that are physical ones with other ids.
+//! Tests of static topics, in which each logical queue maps to a physical queue with another id.
 
 use std::fs;
 
@@ -12,8 +12,9 @@ use protocol::{RemotingCommand, json, request_code as code, response_code};
 
 use crate::ha::support::{master, points_at, slave};
 
-/// Returns the mapping of the topic `S` as Java writes it. The topic has six logical queues; those
-/// in `logical` map to the physical queues 0, 1 and so on.
+/// Returns the queue mapping of the topic `S`, in the format that Java writes. The topic has six
+/// logical queues. The queues that are listed in `logical` map to the physical queues 0, 1 and so
+/// on.
 pub(crate) fn mapping(broker: &str, epoch: i64, logical: &[i32]) -> String {
     let queue = |(physical, logical): (usize, &i32)| {
         format!(
@@ -27,7 +28,7 @@ pub(crate) fn mapping(broker: &str, epoch: i64, logical: &[i32]) -> String {
     )
 }
 
-/// Like [`mapping`], after each queue was moved here from another broker.
+/// Like [`mapping`], but each queue has been moved to this broker from another broker.
 fn remapped(epoch: i64, logical: &[i32]) -> String {
     let before = r#"[{"bname":"broker-b","endOffset":7,"gen":0,"queueId":0},{"#;
     mapping("broker-a", epoch, logical).replace("[{", before)
@@ -139,7 +140,8 @@ async fn a_static_topic_grows_but_its_queues_stay_and_its_route_ends_with_it() {
         assert!(remark.contains(sentence), "{remark}");
     }
     create(&client, "3", mapping("broker-a", 6, &[1, 3, 5])).await;
-    // rocketmq-streams changes its state topics as if they were ordinary ones.
+    // rocketmq-streams updates its static state topics with the request for ordinary topics. The
+    // queue mapping must survive such an update.
     client.create_topic("S", 8).await;
     routed(Some(vec![(1, 0), (3, 1), (5, 2)])).await;
     let smaller = topic_request(code::UPDATE_AND_CREATE_TOPIC, "2");

@@ -36,8 +36,8 @@ impl TestClient {
     }
 }
 
-/// The value of a series in the response of `/metrics`: the first with this name that has all these
-/// labels, such as `topic="T"`.
+/// Returns the value of a series in the response of `/metrics`. It uses the first series that has
+/// this name and all these labels. A label is written as `topic="T"`.
 pub(crate) fn metric(metrics: &str, name: &str, labels: &[&str]) -> Option<f64> {
     let line = metrics.lines().find(|line| {
         line.split('{').next() == Some(name) && labels.iter().all(|label| line.contains(label))

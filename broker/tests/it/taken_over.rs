@@ -1,5 +1,5 @@
-//! Directories of earlier brokers whose metadata does not fit their log, or whose topics need
-//! another kind of storage.
+//! Tests that take over the data directory of an earlier broker. Either the directory's metadata
+//! does not match its log, or its topics need an unsupported kind of storage.
 
 use std::fs;
 use std::path::Path;
@@ -38,7 +38,8 @@ async fn committed(client: &TestClient, topic: &str) -> Option<String> {
     response.ext("offset").map(str::to_owned)
 }
 
-/// The log was removed and `config/` kept, or `config/` came from another cluster.
+/// Covers a store whose log was removed while `config/` was kept, or whose `config/` came from
+/// another cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offsets_beyond_an_empty_log_lose_no_message() {
     let directory = tempfile::tempdir().unwrap();
@@ -79,8 +80,8 @@ async fn an_offset_beyond_a_queue_is_not_returned_while_the_queue_is_unreadable(
     broker.shutdown().await;
 }
 
-/// Like `offsets_beyond_an_empty_log_lose_no_message`, for messages with a delivery time. Their
-/// progress is in `timers/` and, for Apache's broker, in `config/`.
+/// Like `offsets_beyond_an_empty_log_lose_no_message`, but for timer messages. The progress of
+/// their delivery is stored in `timers/`, or in `config/` by Apache's broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timer_progress_beyond_an_empty_log_loses_no_message() {
     let directory = tempfile::tempdir().unwrap();
@@ -116,8 +117,8 @@ async fn topics_whose_settings_were_lost_are_detected_at_the_start() {
     broker.shutdown().await;
 }
 
-/// A consumer keeps its offset in memory while its master restarts without the messages that it had
-/// read.
+/// The master restarts without the messages that a consumer has already read. The consumer keeps
+/// running, and still has its old offset in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_consumer_gets_the_messages_sent_after_the_log_was_lost() {
     let directory = tempfile::tempdir().unwrap();
@@ -145,8 +146,8 @@ async fn a_running_consumer_gets_the_messages_sent_after_the_log_was_lost() {
     let subscription = "4";
     let with_commit = "5";
     assert_eq!(next(with_commit, "100").await.as_deref(), Some("2"));
-    // Unless the committed offset is beyond the queue, too, the consumer may just want to start at
-    // the end.
+    // These pulls also ask for an offset beyond the queue's end, but do not commit such an offset.
+    // The consumer may just want to start at the end, so the broker sends it there.
     assert_eq!(next(with_commit, "5").await.as_deref(), Some("5"));
     assert_eq!(next(subscription, "100").await.as_deref(), Some("5"));
     broker.shutdown().await;
@@ -207,7 +208,8 @@ async fn topics_that_need_another_kind_of_storage_are_refused() {
         error.contains("topics.json cannot be taken over: topic batches has queue.type"),
         "{error}"
     );
-    // The earlier broker can use the directory again, as after an orderly stop.
+    // The refused start leaves no `abort` file, so the earlier broker can use the directory again
+    // as if it had been stopped cleanly.
     assert!(!directory.path().join("abort").exists());
     let kept = fs::read_to_string(directory.path().join("config/topics.json")).unwrap();
     assert_eq!(kept, topics);

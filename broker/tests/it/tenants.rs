@@ -1,9 +1,9 @@
-//! Two tenants on one broker, with both kinds of access control: no request of one shows or changes
-//! what belongs to the other.
+//! Tests two tenants on one broker, under both kinds of access control. No request from one tenant
+//! may reveal or change what belongs to the other tenant.
 //!
-//! The requests are generated from the table of routes, for all combinations of both tenants' names
-//! and messages. An administrator sends the same ones afterwards, to show that they would be
-//! noticed.
+//! The requests are generated from the broker's table of request routes, for all combinations of
+//! both tenants' names and messages. Afterwards an administrator sends the same requests, to prove
+//! that the test notices when a request does reveal or change data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::{accounts, fields, users};
 
 mod grpc;
 
-/// A marker in the owner's messages, and in names that are never revealed to the neighbour.
+/// A marker that shows leaks. It appears in the owning tenant's messages, and in names that must
+/// never be revealed to the other tenant.
 const SECRET: &str = "SECRET";
 const PASSWORD: &str = "password";
 const ADMINISTRATOR: &str = "administrator";
@@ -36,7 +37,8 @@ const POP_RETRIES: &str = "%RETRY%shop_blue_ledger";
 const PULL_RETRIES: &str = "%RETRY%shop_blue";
 const CLIENT: &str = "owner-client";
 
-/// The other tenant. Its topic and group names combine to the same retry topic name as the owner's.
+/// The tenant that must not reach the owner's data. Its group and topic names are chosen so that
+/// they produce the same retry topic name as the owner's group and topic.
 const NEIGHBOUR: &str = "the-neighbour";
 const NEIGHBOURS_TOPIC: &str = "blue_ledger";
 const NEIGHBOURS_GROUPS: [&str; 2] = ["shop", "shop_blue_ledger"];
@@ -129,7 +131,7 @@ fn half_message() -> RemotingCommand {
     send_request(TOPIC, 0, 1, properties, SECRET.as_bytes()).with_ext("f", "4")
 }
 
-/// A broker on which the owner has one resource of every kind.
+/// A broker on which the tenant `OWNER` has one resource of every kind.
 struct TenantBroker {
     broker: Arc<Broker>,
     grpc_port: u16,
@@ -251,8 +253,8 @@ impl TenantBroker {
                 .await;
         }
 
-        // Mark this retry message as consumed. Otherwise the broker would move it in the
-        // background.
+        // Send a retry message and mark it as consumed. Otherwise the broker would move the message
+        // in the background.
         owner.join(CLIENT, GROUP, TOPIC).await;
         let retry = send_request(PULL_RETRIES, 0, 1, "", SECRET.as_bytes());
         owner.ok(retry).await;
@@ -373,7 +375,7 @@ struct RequestNames<'a> {
     recall_handle: &'a str,
 }
 
-/// The valid request of [`fields::request`] with these names.
+/// Returns the valid request that [`fields::request`] builds for `code`, with `names` filled in.
 fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
     let (fields, body) = fields::request(code).unwrap_or_else(|| panic!("{code} has no row"));
     let renamed = |value: &str| match value {
@@ -452,12 +454,13 @@ fn name_pairs() -> impl Iterator<Item = (&'static str, &'static str)> {
     })
 }
 
-/// Sends all generated requests as this user. Returns which of them revealed or changed the owner's
-/// data.
+/// Sends all generated requests as `user`. Returns the requests that revealed or changed the
+/// owner's data.
 async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
-    /// Requests in which a name selects none of the owner's data. The name only accompanies a
-    /// filter whose syntax is checked, gives the origin of a message that is sent back, or excludes
-    /// groups from a minimum.
+    /// Requests that contain a name but do not use it to select any of the owner's data.
+    /// CHECK_CLIENT_CONFIG only checks the syntax of a filter. In CONSUMER_SEND_MSG_BACK, the name
+    /// only states the origin of the message. In QUERY_CORRECTION_OFFSET, it only excludes groups
+    /// from the minimum offset.
     const IGNORED_NAMES: [i32; 3] = [
         code::CHECK_CLIENT_CONFIG,
         code::CONSUMER_SEND_MSG_BACK,
@@ -505,8 +508,8 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
             };
             let names_owner = OWNERS_TOPICS.into_iter().chain([GROUP]).any(is_named);
 
-            // Add the neighbour's own names where the request has none. A name that the request
-            // does not use must not authorize it.
+            // If the request has no topic or consumer group, add the neighbour's own. The broker
+            // must not authorize a request because of a name that the request does not use.
             for (name, own) in [
                 ("topic", NEIGHBOURS_TOPIC),
                 ("consumerGroup", NEIGHBOURS_GROUPS[0]),
@@ -651,7 +654,8 @@ async fn transaction_checks_go_only_to_producers_with_permission_for_the_topic()
             .await;
         let owner = &rig.owner.recording;
         let check = code::CHECK_TRANSACTION_STATE;
-        // The members of the producer group take turns.
+        // The broker sends transaction checks to the members of a producer group in turn. If the
+        // neighbour had become a member, it would get one of the next four checks.
         owner.until_asked(check, owner.asked(check).len() + 4).await;
         assert!(neighbour.recording.asked(check).is_empty(), "{kind:?}");
         rig.broker.shutdown().await;
@@ -686,7 +690,7 @@ async fn light_queues_and_replies_require_send_permission() {
             assert!(remark.contains("has no permission"), "{kind:?}: {remark}");
         }
 
-        // A dead letter enters no light queue.
+        // A message that goes to the dead-letter queue is not added to any light queue.
         neighbour
             .ok(send("%RETRY%shop", light, b"a").with_ext("j", "99"))
             .await;

@@ -86,8 +86,8 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     root.create_user(&at, &user("billing", "secret"))
         .await
         .unwrap();
-    // `mqadmin -c` sends the request to every broker of a group, so the master may receive it
-    // twice.
+    // `mqadmin -c` sends the request to every broker of a group, so the master may receive the same
+    // request twice. The repeated request must succeed too.
     root.create_user(&at, &user("billing", "secret"))
         .await
         .unwrap();
@@ -130,7 +130,7 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     let said = refusal(&billing, of_slaves).await;
     assert!(said.contains("only super users"), "{said}");
 
-    // Everybody with the permission sees users, but only super users see passwords.
+    // Any user with the permission can list users, but only super users see the passwords.
     let (own, _) = admin(&broker, "billing", "secret");
     let seen = own.users(&at, "bill").await.unwrap();
     assert_eq!((seen.len(), &seen[0].password), (1, &None));
@@ -230,7 +230,8 @@ async fn a_promoted_slave_applies_revocations_made_since_its_last_sync() {
 
     let users = first.state.metadata.users.snapshot().users;
     assert_eq!(users.len(), 1);
-    // With other credentials the log cannot be decrypted, so the broker falls back to the file.
+    // With other credentials, the broker cannot decrypt the users in the log. It then reads them
+    // from the users file instead.
     for secret in ["inner", "rotated", "inner"] {
         let mut promoted = secured(config(&dir.join("slave1")));
         promoted.inner_client_authentication_credentials = RedactedString(format!(
@@ -266,9 +267,11 @@ async fn users_in_the_log_stay_readable_during_broker_password_rotation() {
 
     for (own, other, has_file) in [
         (2, Some(1), false),
-        // A member that has not restarted yet is elected after one that has.
+        // A member that still uses the old password is elected after a member that has already
+        // restarted with the new one.
         (1, Some(2), false),
-        // Unchanged users are re-encrypted too, because the previous password will be removed.
+        // The users are re-encrypted with the new password even if they have not changed, because
+        // the old password will be removed.
         (2, Some(1), true),
         (2, None, false),
     ] {
@@ -480,7 +483,8 @@ async fn a_broker_signs_nothing_that_it_sends_to_a_name_server() {
     }
 }
 
-/// Creates a user whose password is `secret`, with these actions on these resources.
+/// Creates a user whose password is `secret`. `allowed` lists the resources that the user may
+/// access, each with the permitted actions.
 pub(crate) async fn add_user(broker: &Broker, name: &str, allowed: &[(&str, &str)]) -> TestClient {
     let (root, at) = admin(broker, "root", "first");
     root.create_user(&at, &user(name, "secret")).await.unwrap();

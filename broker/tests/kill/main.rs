@@ -1,5 +1,6 @@
-//! Kills brokers with `kill -9` while messages are sent. Afterwards every acknowledged message must
-//! be at its offset. Other tests that need a real process are here, too.
+//! Kills brokers with `kill -9` while messages are being sent. Afterwards, every acknowledged
+//! message must still be at its offset. This suite also has the other tests that need a real
+//! process.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -26,7 +26,8 @@ struct LimitedBroker {
 }
 
 impl LimitedBroker {
-    /// `ulimit_option` is `-Sn` for the soft limit, or `-n` for the hard one as well.
+    /// Starts a broker with a low limit on open files. `ulimit_option` is `-Sn` to lower only the
+    /// soft limit, or `-n` to lower the hard limit as well.
     fn start(ulimit_option: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let [port, grpc_port, http_port] = free_ports(3).try_into().unwrap();
@@ -54,7 +55,8 @@ impl LimitedBroker {
     /// client.
     async fn connect(&self, first_request: RemotingCommand) -> Option<RemotingClient> {
         let client = RemotingClient::default();
-        // After a longer wait, the broker would make room by closing idle connections.
+        // Use a short timeout. During a longer wait, the broker would make room for this client by
+        // closing idle connections.
         let response = client
             .invoke(&self.address, first_request, TIMEOUT / 4)
             .await;
@@ -112,7 +114,7 @@ async fn clients_leave_descriptors_for_the_store_other_servers_and_probes() {
     let expected_share = LOW_LIMIT / 4 + 1..LOW_LIMIT / 2;
     assert!(expected_share.contains(&clients.len()), "{}", clients.len());
 
-    // More queues than the limit has descriptors, and about 20 new log files.
+    // Use more queues than the broker may have open files, and fill about 20 new log files.
     for queue_id in 0..QUEUES {
         broker.send(&producer, queue_id, 4_000).await;
     }
@@ -147,8 +149,8 @@ async fn idle_connections_to_one_port_do_not_exhaust_file_descriptors() {
         for _ in 0..CROWD {
             crowd.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
         }
-        // When the broker closes the first connection to make room, it has accepted most of the
-        // others.
+        // Wait until the broker closes the first connection to make room. By then, it has accepted
+        // most of the other connections.
         let mut greeting = Vec::new();
         let closing = tokio::time::timeout(TIMEOUT / 4, crowd[0].read_to_end(&mut greeting));
         assert!(closing.await.is_ok(), "port {port} has no limit");

@@ -1,9 +1,10 @@
 //! Kills a master, its slave, or both. A synchronous master acknowledges a message (code 0) only
-//! when the slave has it, too, so neither of them may lose one. With an asynchronous master the
-//! slave may lack the end of the log. The test measures how much at each kill, and the slave must
-//! get it when the master is back.
+//! after the slave has received it, so neither broker may lose an acknowledged message. With an
+//! asynchronous master, the slave may lack the end of the log. The test measures how much the slave
+//! lacks at each kill. The slave must receive the missing part when the master is back.
 //!
-//! `ROCKETCLUSTER_KILLS` is the number of random kills; `ROCKETCLUSTER_SEED` draws other faults.
+//! `ROCKETCLUSTER_KILLS` sets the number of random kills. `ROCKETCLUSTER_SEED` selects a different
+//! sequence of faults.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -148,7 +149,8 @@ async fn an_asynchronous_slave_lacks_only_the_log_tail_and_catches_up_when_the_m
         .await;
         println!("round {round}: it followed after {:?}", begun.elapsed());
 
-        // The master is killed first, so that at least one lag is measured.
+        // The first round always kills the master, so that the slave's lag is measured at least
+        // once.
         match if round == 0 { 0 } else { rng.u64(..3) } {
             0 => {
                 eventually("the slave has the topic", async || {
@@ -157,7 +159,8 @@ async fn an_asynchronous_slave_lacks_only_the_log_tail_and_catches_up_when_the_m
                 })
                 .await;
                 master.kill();
-                // Data in the sockets still arrives. Then the slave's log stops growing.
+                // Data that is already in the sockets still reaches the slave, so wait until the
+                // slave's log stops growing.
                 let mut end = None;
                 eventually("the slave stands still", async || {
                     let before = std::mem::replace(&mut end, copied().await);
@@ -202,8 +205,8 @@ async fn an_asynchronous_slave_lacks_only_the_log_tail_and_catches_up_when_the_m
     names.shutdown().await;
 }
 
-/// Returns the number of acknowledged messages that are missing. They must be the last ones of
-/// their queues.
+/// Returns the number of acknowledged messages that are missing. Asserts that messages are missing
+/// only at the ends of their queues.
 fn lost_tail(seen: &AcknowledgedMessages, found: &FoundMessages) -> usize {
     let mut lost = 0;
     for (body, (queue, offset)) in seen {

@@ -1,4 +1,4 @@
-//! A single broker.
+//! Tests that kill a single broker.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,10 +17,11 @@ use crate::common::process::BrokerProcess;
 
 const SENDERS: u64 = 8;
 const ROUNDS: u64 = 3;
-/// The minimum number of acknowledged messages before a kill. Each round adds a different number.
+/// The minimum number of messages that are acknowledged before the broker is killed. Each round of
+/// the test waits for a different number of additional messages.
 const ACKNOWLEDGED_BEFORE_KILL: u64 = 400;
 
-/// Writes the broker's properties. Returns the file and the broker's address.
+/// Writes the broker's properties file. Returns the path of the file and the broker's address.
 fn conf_in(dir: &Path, flush: &str) -> (PathBuf, String) {
     let conf = dir.join("broker.conf");
     let port = free_port();
@@ -85,8 +86,8 @@ async fn kill_under_load_loses_nothing_acknowledged_with_sync_flush() {
     storm("SYNC_FLUSH").await;
 }
 
-/// The number of delayed messages in this test. The broker is killed after certain numbers of them
-/// have been delivered.
+/// The number of delayed messages that the test sends. The test kills the broker at several points
+/// during their delivery.
 const DELAYED: usize = 300;
 const KILLED_AT: [usize; 2] = [1, DELAYED / 2];
 
@@ -160,7 +161,8 @@ async fn metadata_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
     create("killed").await;
     assert!(!export().status.success(), "the store is in use");
     broker.kill();
-    // Restore the old files, as if the broker had been killed before it wrote them.
+    // Restore the old content of the files, as if the broker had been killed before it could update
+    // them.
     for (file, text) in files.iter().zip(before) {
         fs::write(file, text).unwrap();
     }

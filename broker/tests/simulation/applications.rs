@@ -1,6 +1,6 @@
-//! Tests features whose guarantee spans several requests. An application makes its requests during
-//! the faults of an episode, and checks their effect after the repair. It gives up if it cannot
-//! know whether a request has taken effect.
+//! Tests features whose guarantee spans several requests. A simulated application makes its
+//! requests while the faults of an episode are active, and checks the effects after the faults are
+//! repaired. The application gives up if it cannot know whether a request has taken effect.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::client::{REQUEST_TIMEOUT, messages, remoting_client};
 use crate::session::{RETRY_PAUSE, Session, bodies};
 use crate::topology::group_name;
 
-/// An invisible time that is longer than any episode.
+/// An invisible time for popped messages that is longer than any episode of the simulation.
 const INVISIBLE_MS: &str = "600000";
 const LONG_POLL_MS: u64 = 15_000;
 const COMMIT: &str = "8";
@@ -53,12 +53,13 @@ impl Application {
         Self::ExpireLiteTopic,
     ];
 
-    /// Whether the application takes longer than the rest of a history.
+    /// Whether the application takes longer to run than everything else in a simulated history.
     pub(crate) fn is_slow(self) -> bool {
         matches!(self, Self::ExpireLiteTopic)
     }
 
-    /// Runs the application, and returns whether it reached its checks.
+    /// Runs the application. Returns `true` if it got as far as its checks, and `false` if it gave
+    /// up earlier.
     pub(crate) async fn run(self, mut session: Session) -> bool {
         tracing::info!("{} is {self:?}", session.name);
         let result = match self {
@@ -188,7 +189,8 @@ async fn send_back(session: &mut Session) -> Result<()> {
     session.create_group(json!({})).await?;
     for (prefix, level) in levels {
         let sent = session.send(prefix, &[]).await?;
-        // An asynchronous master makes a message visible only once its slave has it.
+        // With asynchronous replication, a message becomes visible only once the slave has it. Wait
+        // for that with a long poll.
         let offset = sent.ext("queueOffset").unwrap().parse()?;
         let pull = harness::pull_request(&session.name, &session.name, 0, offset, "*", 2_000);
         session.call(pull).await?;
@@ -238,7 +240,8 @@ async fn repeat_decisions(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// Another producer of the group is asked about the transaction.
+/// Sends a half message, and checks that the broker asks another producer of the same group for the
+/// state of the transaction.
 async fn answer_check(session: &mut Session) -> Result<()> {
     let name = session.name.clone();
     let topology = session.clients.topology;
@@ -271,8 +274,8 @@ async fn answer_check(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// A long poll that began before a planned change, or after any fault, receives the next message
-/// immediately.
+/// Checks that a long poll receives the next message immediately. If the episode's fault is a
+/// planned change, the poll begins before the change. Otherwise it begins after the repair.
 async fn long_poll(session: &mut Session) -> Result<()> {
     session.update_topic("1", "").await?;
     session.create_group(json!({})).await?;
@@ -352,8 +355,8 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     sleep(Duration::from_secs(70)).await;
     session.expect_messages(&queue, &[]).await;
     session.send("new", &[("__LITE_TOPIC", "a")]).await?;
-    // The queue keeps its numbering until the master has removed the queue's consumer offsets and
-    // leases.
+    // The queue's offsets restart at 0 only after the master has removed the queue's consumer
+    // offsets and leases. The new message can therefore have offset 0 or 1.
     let admin = &session.clients.admin;
     let address = &session.address;
     let offset = harness::eventually("the new message is visible", async || {

@@ -1,5 +1,5 @@
-//! Compares a repaired cluster with the ledger. A check that returns `Err` may succeed on a retry,
-//! whereas a panic is final.
+//! Compares a repaired cluster with the ledger. If a check returns `Err`, it may still succeed on a
+//! retry. If a check panics, the failure is final.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +123,8 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
             let pull = admin.pull(address, topic, queue_id, queue.len() as i64, PULL_BATCH);
             let (messages, mut header) = pull.await?;
 
-            // A log file is deleted shortly before its queue entries.
+            // A log file is deleted shortly before its queue entries, so the first returned message
+            // may lie past the reported minimum offset.
             if let Some(first) = messages.first() {
                 header.min_offset = first.queue_offset;
             }
@@ -205,8 +206,8 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
     Ok(content)
 }
 
-/// Pulls at the end of each queue, so that a log fork from this episode does not rewind the
-/// consumers in a later episode.
+/// Pulls once at the end of each queue, which moves the consumers past any log fork of this
+/// episode. Otherwise that fork would rewind the consumers in a later episode.
 async fn cross_forks(clients: &Clients, group: u8, master: &str) -> Result<()> {
     for consumers in ["readers", &consumer_group(group)] {
         for (topic, queue_id) in &QUEUES[..2] {

@@ -18,14 +18,15 @@ use crate::topology::{NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, grou
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const SEND_ATTEMPTS: usize = 3;
 const ROUTE_LIFETIME_MS: u64 = 30_000;
-/// The maximum padding of a message body. With it, a history fills several log files and so needs
-/// state snapshots.
+/// The maximum padding of a message body, in bytes. The padding makes a history fill several log
+/// files, so that snapshots of the state log are needed.
 pub(crate) const MAX_PADDING: usize = 2_000;
 pub(crate) const POLL_MS: u64 = 1_000;
 pub(crate) const HALF_MESSAGE_PROPERTIES: &str = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}";
 pub(crate) const INVISIBLE_MS: u64 = 10_000;
 
-/// Each broker group has its own consumer group, so that a commit at the wrong group is detected.
+/// Returns the name of the consumer group for this broker group. Each broker group has its own
+/// consumer group, so that a commit to the wrong broker group is detected.
 pub(crate) fn consumer_group(group: u8) -> String {
     format!("consumers-of-{group}")
 }
@@ -121,8 +122,9 @@ impl Clients {
             Err(error) => return SendOutcome::Unknown(error.to_string()),
         };
 
-        // Producers treat these codes as "stored". With fixed roles, the codes guarantee only one
-        // copy.
+        // Producers treat these response codes as "stored". With fixed roles, the codes guarantee
+        // only one copy of the message, so they count as stored only in groups that elect their
+        // master.
         let is_stored = [
             response_code::FLUSH_DISK_TIMEOUT,
             response_code::SLAVE_NOT_AVAILABLE,
@@ -170,8 +172,8 @@ impl Clients {
         self.send_padded(target, queue, None).await
     }
 
-    /// Sends a pipelined message with this many bytes of padding in its body, or with a random
-    /// amount.
+    /// Sends a pipelined message with `padding` bytes of padding in its body. If `padding` is
+    /// `None`, the amount is random.
     pub(crate) async fn send_padded(
         &self,
         target: &Target,
@@ -232,7 +234,7 @@ impl Clients {
         Ok(())
     }
 
-    /// The masters in a name server's route; `None` without a response.
+    /// Returns the masters in a name server's route, or `None` if the name server does not respond.
     pub(crate) async fn masters(&self, name_server: ServerId) -> Option<BTreeMap<String, String>> {
         let address = format!("{}:{NAME_SERVER_PORT}", name_server.first_ip());
         let query = request(code::GET_ROUTEINFO_BY_TOPIC, &[("topic", TOPIC)]);
@@ -474,8 +476,8 @@ impl Clients {
         audited.map_or(0, Vec::len) as i64
     }
 
-    /// Queries the consumer offset and the queue's end. A broker may reject these queries, but must
-    /// not return a lower offset than all members once had.
+    /// Queries the consumer offset and the end of the queue. A broker may reject these queries. If
+    /// it answers, the offset must not be lower than one that all members had at an earlier audit.
     pub(crate) async fn query_offsets(&self, target: &Target) {
         let address = &target.address;
         let group = consumer_group(target.group);
@@ -488,7 +490,8 @@ impl Clients {
         }
 
         let audited = self.audited_end(target.group);
-        // Clients send this query only to an address that has been a master's.
+        // Query the end only in groups that elect their master, because clients send this query
+        // only to a broker that is or was the master.
         if self.topology.mode.elects_master()
             && let Ok(end) = self.admin.max_offset(address, TOPIC, 0).await
         {
@@ -527,7 +530,8 @@ impl Clients {
         self.admin.create_user(address, &user).await.is_ok()
     }
 
-    /// Deletes a resource of this kind, or creates one with this name.
+    /// Randomly either deletes an existing resource of this kind, or creates a new one called
+    /// `name`.
     pub(crate) async fn administer(&self, target: &Target, kind: ResourceKind, name: String) {
         let existing = {
             let mut ledger = self.ledger.lock();

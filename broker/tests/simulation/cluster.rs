@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::ledger::Ledger;
 use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 
-/// A message between two hosts takes about one step.
+/// The duration of one simulation step. A message between two hosts takes about one step.
 pub(crate) const TICK_MS: u64 = 10;
 pub(crate) const SYNC_LATENCY_MS: u64 = 2;
 pub(crate) const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
@@ -49,7 +49,8 @@ pub(crate) struct Server {
     pub(crate) clock: Arc<SkewedClock>,
     pub(crate) running: Option<RunningServer>,
     has_power: bool,
-    /// The time in ms and the end of the server's log, for each step in which the server ran.
+    /// One entry for each step in which the server ran: the time in ms, and the end offset of the
+    /// server's log at that time.
     log_ends: Vec<(u64, u64)>,
 }
 
@@ -63,14 +64,15 @@ pub(crate) struct RunningServer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LinkFault {
-    /// Traffic in both directions is held until the repair, and then delivered.
+    /// Traffic in both directions is held back. It is delivered when the link is repaired.
     Stall,
-    /// Traffic in one direction is held until the repair, and then delivered.
+    /// Traffic in one direction is held back. It is delivered when the link is repaired.
     StallOneWay,
     LatencyMs(u64),
     /// Each connection carries this many bytes per ms, so that a record arrives in parts.
     Bandwidth(usize),
-    /// Connections are closed, and the first server cannot open new ones.
+    /// The connections between the two servers are closed, and the server at the source of the link
+    /// cannot open new ones.
     Reject,
 }
 
@@ -122,8 +124,8 @@ impl Cluster {
     }
 
     pub(crate) fn step(&mut self) {
-        // `turmoil` holds a link in both directions, so deliver the traffic of an open direction by
-        // hand.
+        // `turmoil` can hold a link only in both directions. If just one direction is stalled,
+        // deliver the traffic of the other direction manually.
         for &(from, to) in &self.stalled {
             if !self.stalled.contains(&(to, from)) {
                 self.sim.links(|links| {
@@ -156,8 +158,9 @@ impl Cluster {
         ledger.acknowledgements.clear();
     }
 
-    /// Checks that a second log grew past each message between its send and its acknowledgement, in
-    /// modes that guarantee two copies.
+    /// Checks that each acknowledged message has a second copy, in the modes that guarantee two
+    /// copies. The log of another member must have extended past the message at some time between
+    /// the send and the acknowledgement.
     fn check_copies(&self, ledger: &Ledger) {
         let mode = self.topology.mode;
         if !mode.requires_two_copies() && mode != Mode::FixedSync {
@@ -212,7 +215,8 @@ impl Cluster {
         format!("{}:{port}", self.servers[&id].ip)
     }
 
-    /// The member with the highest term among those that consider themselves master.
+    /// Returns the term and id of the group's master. If several members consider themselves
+    /// master, returns the member with the highest term.
     pub(crate) fn master(&self, group: u8) -> Option<(u64, ServerId)> {
         let claim = |id| {
             let node = &self.running(id)?.broker.get()?.state.node;
@@ -257,7 +261,8 @@ impl Cluster {
         let root = server.volume.root.clone();
         fs::create_dir_all(&root).unwrap();
 
-        // A killed process still has its lock on the old file.
+        // In the simulation, a killed process keeps its lock on the store's lock file. Remove the
+        // file, so that the new process can lock a new one.
         let _ = fs::remove_file(root.join("lock"));
         server.volume.set_sync_latency_ms(SYNC_LATENCY_MS);
         let sigterm = CancellationToken::new();
@@ -381,15 +386,16 @@ impl Cluster {
         ip
     }
 
-    /// Fills the disk with unrelated files. On a full disk, only files whose space is already
-    /// allocated can be written.
+    /// Fills the server's disk to `percent` with unrelated files. On a full disk, a file can be
+    /// written only if its space is already allocated.
     pub(crate) fn fill_disk(&mut self, id: ServerId, percent: u64) {
         let lacks_spare_files = self.topology.lacks_spare_files;
         let volume = &self.server(id).volume;
         volume.set_used_percent(percent);
 
-        // These files bypass the store's `Disk`. To make their writes fail, put a directory in
-        // their place.
+        // These files are not written through the store's `Disk`, so filling that disk does not
+        // affect them. To make their writes fail, create a directory at the path of each file's
+        // temporary file.
         let names = match id {
             ServerId::Broker(..) => ["epochFileCheckpoint", "memberState"].map(str::to_owned),
             ServerId::NameServer(n) => {
@@ -467,7 +473,8 @@ impl Cluster {
     }
 }
 
-/// Runs `work` on a thread of its own, so that it does not draw the history's random numbers.
+/// Runs `work` on a separate thread, so that `work` does not consume numbers from the history's
+/// random number generator.
 #[allow(
     clippy::disallowed_methods,
     reason = "the simulation stands still meanwhile"

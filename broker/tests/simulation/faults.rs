@@ -1,4 +1,4 @@
-//! The faults of an episode, and the guarantees that hold during them.
+//! The faults that a simulation episode injects, and the guarantees that hold during those faults.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +33,8 @@ pub(crate) enum Fault {
     SkewClock(ServerId, i64),
     /// Applies the fault to all links from the first list of servers to the second.
     Links(Vec<ServerId>, Vec<ServerId>, LinkFault),
-    /// As soon as this master serves, sends messages to it until its log ends exactly where that
-    /// slave's log does.
+    /// Waits until the first server serves as master. Then sends messages to it until its log ends
+    /// at exactly the same position as the log of the second server, a slave.
     FillLogLike(ServerId, ServerId),
     /// Starts or resumes the server.
     Recover(ServerId),
@@ -132,8 +132,8 @@ impl Episode {
             || self.hits_one_node() && self.faults().all(|fault| matches!(fault, Fault::Stop(_)))
     }
 
-    /// Whether routes must keep a master throughout. This holds for a planned episode, and for a
-    /// promotion in which only the successor's registration is delayed.
+    /// Whether the routes must list a master at all times during the episode. This holds for a
+    /// planned episode, and for a promotion in which only the successor's registration is delayed.
     pub(crate) fn keeps_routes(&self) -> bool {
         match Vec::from_iter(self.faults())[..] {
             [
@@ -166,8 +166,9 @@ impl Episode {
         matches!(Vec::from_iter(self.faults())[..], [Fault::Kill(_)])
     }
 
-    /// Whether the cluster must accept messages while the faults last. A master that may continue
-    /// alone can hold the only copy when a second fault hits it.
+    /// Whether the cluster must accept messages while the faults last. If a master may continue
+    /// without its slaves, only one fault on its group is tolerated: a second fault could hit the
+    /// master while it holds the only copy.
     pub(crate) fn is_tolerated(&self, topology: Topology) -> bool {
         let hits = self.victims().into_iter().filter_map(ServerId::group);
         topology.tolerates_one_failure()
@@ -188,8 +189,8 @@ impl Episode {
         })
     }
 
-    /// Whether a name server may miss a fault. One that is cut off only from the brokers keeps its
-    /// routes: see `docs/client-failover.md`.
+    /// Whether a name server may fail to notice a fault. A name server that is cut off only from
+    /// the brokers keeps its routes: see `docs/client-failover.md`.
     pub(crate) fn may_hide_fault_from_name_server(&self) -> bool {
         let is_broker = |id: &ServerId| id.group().is_some();
         self.faults().count() > 1
@@ -198,16 +199,16 @@ impl Episode {
             })
     }
 
-    /// Whether a master may be cut off from all its slaves. It stays master, because it still
-    /// reaches the controller.
+    /// Whether a master may be cut off from all its slaves. Such a broker stays master, because it
+    /// still reaches the controller.
     fn may_cut_off_all_slaves(&self) -> bool {
         self.faults().any(|fault| {
             matches!(fault, Fault::Links(_, to, _) if to.len() > 1 && to.iter().all(|id| id.group().is_some()))
         })
     }
 
-    /// Whether the controller may replace a master that has not resigned. `masters` are those at
-    /// the start of the episode.
+    /// Whether the controller may replace a master that has not resigned. `masters` lists the
+    /// masters at the start of the episode.
     pub(crate) fn may_fail_over(&self, masters: &[ServerId]) -> bool {
         use Fault::*;
         let hits_no_master = |fault: &&Fault| matches!(fault, Kill(id) | Pause(id) | PowerCut(id) | EmptyVolume(id) | ReplaceMachine(id) if !masters.contains(id));
@@ -222,7 +223,8 @@ impl Episode {
             })
     }
 
-    /// Whether a broker loses data after another fault, which may have left it with the only copy.
+    /// Whether a broker loses its data after an earlier fault. The earlier fault may have left that
+    /// broker with the only copy of some messages.
     pub(crate) fn may_destroy_only_copy(&self) -> bool {
         use Fault::{EmptyVolume, PowerCut, ReplaceMachine};
         let is_power_cut = |fault: &&Fault| matches!(fault, PowerCut(_));
@@ -257,7 +259,8 @@ impl Episode {
         })
     }
 
-    /// The group with fixed roles whose master is cut off from both a slave and a name server.
+    /// For broker groups with fixed roles: returns the group whose master is cut off from both a
+    /// slave and a name server, if there is one.
     pub(crate) fn isolated_fixed_group(&self) -> Option<u8> {
         use LinkFault::{Reject, Stall, StallOneWay};
         self.faults().find_map(|fault| {

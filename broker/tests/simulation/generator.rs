@@ -1,4 +1,4 @@
-//! Draws the faults of an episode.
+//! Randomly generates the faults for each episode of a simulation.
 
 use fastrand::Rng;
 
@@ -6,14 +6,14 @@ use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::topology::{Mode, ServerId, Topology};
 
-/// A wait that is longer than the lifetime of a lock or a route, and than the registration
+/// A long wait. It exceeds the lifetime of a lock, the lifetime of a route, and the registration
 /// interval.
 const LONG_MS: u64 = 68_000;
 
 pub(crate) struct EpisodeGenerator<'a> {
     pub(crate) rng: &'a mut Rng,
     pub(crate) topology: Topology,
-    /// The master of the group that most faults hit.
+    /// The master of the broker group at which most faults are aimed.
     pub(crate) master: ServerId,
 }
 
@@ -130,8 +130,8 @@ impl EpisodeGenerator<'_> {
         faults
     }
 
-    /// The slaves lose their volumes, but stay in the in-sync set because the controller cannot
-    /// hear the master. The master dies before they have copied its log.
+    /// The slaves lose their volumes. They stay in the in-sync set, because the master cannot reach
+    /// the controller to remove them. The master then dies before the slaves have copied its log.
     pub(crate) fn interrupted_refill(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let name_servers = self.topology.name_servers();
@@ -202,8 +202,8 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
-    /// An asynchronous master loses the end of its log, and replaces it by records of the same
-    /// length. Meanwhile its slaves, which have just started, are cut off or paused.
+    /// An asynchronous master loses the end of its log, and then appends new records of the same
+    /// length. Meanwhile the slaves, which have just started, are cut off or paused.
     pub(crate) fn replaced_end_of_log(&mut self, cuts_off: bool) -> Vec<Fault> {
         let master = self.master;
         let slaves = self.slaves();
@@ -219,7 +219,8 @@ impl EpisodeGenerator<'_> {
             faults.push(self.isolate(slaves.clone(), fault));
             faults.extend(restarts);
         } else {
-            // Pause the slaves when they may have compared the logs but not connected yet.
+            // Pause the slaves shortly after their start. By then they may have compared their logs
+            // with the master's, but not yet connected for replication.
             faults.extend(restarts);
             faults.push(Fault::IdleMs(self.rng.u64(50..90)));
             faults.extend(slaves.iter().copied().map(Fault::Pause));
@@ -261,7 +262,8 @@ impl EpisodeGenerator<'_> {
         }
     }
 
-    /// A fault that destroys one copy. In a settled cluster, another copy has the same messages.
+    /// Picks a fault that destroys the data of one server. In a settled cluster, another server has
+    /// a copy of the same messages.
     fn destructive(&mut self) -> Fault {
         let server = match self.topology.mode {
             Mode::Unreplicated => self.name_server(),
@@ -304,8 +306,8 @@ impl EpisodeGenerator<'_> {
         steps.flat_map(|step| [step, self.wait()]).collect()
     }
 
-    /// The name servers' volumes are rolled back to before a slave fell behind. That slave must
-    /// remember that it fell behind: see `docs/failover.md`.
+    /// A slave falls behind, and then the name servers' volumes are rolled back to a time before
+    /// that. The slave itself must remember that it fell behind: see `docs/failover.md`.
     fn rollback_of_controller(&mut self) -> Vec<Fault> {
         let name_servers = self.topology.name_servers();
         let slave = self.slave();
@@ -333,8 +335,8 @@ impl EpisodeGenerator<'_> {
         .concat()
     }
 
-    /// The member with the only complete log returns last. The others have lost data or
-    /// have fallen behind.
+    /// Only one member has a complete log, and that member comes back last. The other members have
+    /// lost data or have fallen behind.
     pub(crate) fn election_among_incomplete_logs(&mut self) -> Vec<Fault> {
         let mut slaves = self.slaves();
         let mut faults = Vec::new();
@@ -346,7 +348,8 @@ impl EpisodeGenerator<'_> {
                 LinkFault::Stall,
             ));
             faults.push(Fault::WaitMs(self.rng.u64(200..4_000)));
-            // Kill them, so that the data held on the link never arrives.
+            // Kill the lagging members, so that they never receive the data that is held on their
+            // links.
             faults.extend(lagging.into_iter().map(Fault::Kill));
         }
 
@@ -397,8 +400,8 @@ impl EpisodeGenerator<'_> {
         [faults, self.recover(members)].concat()
     }
 
-    /// All members are restored from backups, taken either after they stopped or before a change of
-    /// master.
+    /// All members are restored from backups. The backups were taken either after the members
+    /// stopped, or before a change of master.
     fn restore(&mut self) -> Vec<Fault> {
         let members = self.members();
         let for_each =
@@ -476,7 +479,8 @@ impl EpisodeGenerator<'_> {
                 ]
             }
             17 | 18 => {
-                // Without requests, nobody notices a member that cannot write.
+                // The disk fills up while clients are idle. Without requests, nobody notices that
+                // the member cannot write.
                 let full = Fault::FillDisk(self.broker(), self.pick(&[95, 100, 100]));
                 let restart = self.pick(&[Fault::Kill, Fault::Stop])(self.master);
                 let pause = Fault::IdleMs(self.rng.u64(..2_000));
@@ -523,8 +527,9 @@ impl EpisodeGenerator<'_> {
             }
             26 => self.restore(),
             9 | 14 | 15 if topology.mode.has_fixed_slaves() => vec![
-                // After a graceful stop, the master's volume must not hold the only copy of
-                // anything.
+                // Stop the master gracefully while a slave is cut off, and then empty the master's
+                // volume. No message may be lost: after a graceful stop, the master's volume must
+                // not hold the only copy of anything.
                 Fault::Links(vec![self.slave()], vec![self.master], LinkFault::Reject),
                 Fault::WaitMs(500),
                 Fault::Stop(self.master),

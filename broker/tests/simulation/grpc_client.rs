@@ -40,7 +40,7 @@ fn is_ok(status: &Option<Status>) -> bool {
         .is_some_and(|status| status.code == grpc::code::OK)
 }
 
-/// Returns the messages of the response.
+/// Makes a gRPC call, and returns the protobuf messages of the response.
 async fn call<R: prost::Message + Default>(
     target: &Target,
     method: &str,
@@ -89,8 +89,8 @@ pub(crate) async fn query_route(target: &Target) -> bool {
     matches!(response.as_deref(), Ok([QueryRouteResponse { status, .. }]) if is_ok(status))
 }
 
-/// Sends a half message that the ledger does not track. Returns the request that ends its
-/// transaction.
+/// Sends a half message that the simulation's ledger does not track. Returns the request that ends
+/// the message's transaction.
 pub(crate) async fn begin_transaction(
     clients: &Clients,
     target: &Target,

@@ -25,25 +25,28 @@ use crate::workload::{Operation, QUOTA_PER_SECOND, Workload};
 const MIN_EPISODES: usize = 3;
 const APPLICATIONS_PER_EPISODE: usize = 2;
 const MIN_OPERATIONS: usize = 120;
-/// Mean time between two operations shortly before and after a fault, and at other times.
+/// The mean time between two client operations shortly before and after a fault. `CALM_INTERVAL_MS`
+/// applies at other times.
 const BUSY_INTERVAL_MS: u64 = 25;
 const CALM_INTERVAL_MS: u64 = 120;
 const BUSY_MS: u64 = 500;
 const PROBE_INTERVAL_MS: u64 = 250;
 /// `shutdownDrainMs`: a stopping broker keeps serving its clients for at least this long.
 const DRAIN_MS: u64 = 2_000;
-/// Clients keep using all addresses for this long after a planned change.
+/// How long clients keep sending to all brokers after a planned change.
 const PLANNED_CHANGE_MS: u64 = 3_500;
 /// For this long after a pause, a member rejects requests that may have been waiting in its
 /// sockets.
 const BACKLOG_MS: u64 = 1_000;
-/// A group that elects its master accepts messages within this time after the last fault, or after
-/// a single kill.
+/// The time within which a group that elects its master must accept messages again. It is measured
+/// from the last fault, or from a single kill.
 pub(crate) const RECOVERY_LIMIT_MS: u64 = 10_000;
 const KILL_RECOVERY_LIMIT_MS: u64 = 3_500;
-/// An election ends within this time, and a leader notices that it has lost its majority.
+/// The time within which an election must end. A leader must also notice within this time that it
+/// has lost its majority.
 const ELECTION_LIMIT_MS: u64 = 5_000;
-/// All servers agree within this time, which includes the grace period of a stopping server.
+/// The time within which all servers must agree on the cluster's state. It includes the grace
+/// period of a stopping server.
 const SETTLE_LIMIT_MS: u64 = 65_000;
 
 pub(crate) fn run(seed: u64) {
@@ -144,7 +147,8 @@ impl History {
         });
 
         if topology.groups > 1 {
-            // Until a slave has applied the state log, it places keys by the queues of one group.
+            // Give the slaves time to apply the state log. Until then, a slave maps keys to the
+            // queues of only one broker group.
             history.idle(BUSY_MS);
         }
         history.load(BUSY_MS);
@@ -255,8 +259,9 @@ impl History {
         }
     }
 
-    /// Sends messages until the master's log ends where the slave's does. It can miss that position
-    /// if the gap is smaller than two records, or if the master writes records of its own.
+    /// Sends messages until the master's log ends at the same position as the slave's log. The
+    /// master's log can overshoot that position if the gap is smaller than two records, or if the
+    /// master writes records of its own.
     fn fill_log_like(&mut self, master: ServerId, slave: ServerId) {
         let group = master.group().unwrap();
         self.finish_operations();
@@ -311,9 +316,9 @@ impl History {
         });
     }
 
-    /// Runs an episode with applications, and returns how many of them reached their checks. No
-    /// application runs in an episode that may lose acknowledged data, misdirect a request to
-    /// another group, or skew a clock.
+    /// Runs an episode while test applications use the cluster. Returns how many applications
+    /// reached their checks. No application runs if the episode may lose acknowledged data,
+    /// misdirect a request to another group, or skew a clock.
     pub(crate) fn run_with_applications(
         &mut self,
         episode: &Episode,
@@ -343,7 +348,7 @@ impl History {
                 max_pause_ms: self.rng.choice([0, 0, 50, 300]).unwrap(),
                 members: Vec::new(),
             };
-            // The future is not `Send`.
+            // The application's future is not `Send`, so it is run with `block_on`.
             let task = async move { Handle::current().block_on(application.run(session)) };
             tasks.push(self.cluster.clients.spawn(task));
         }
@@ -427,7 +432,7 @@ impl History {
         }
     }
 
-    /// The masters of groups that elect them.
+    /// Returns the masters of the groups that elect their master.
     fn elected_masters(&self) -> Vec<ServerId> {
         let topology = self.cluster.topology;
         let groups = (0..topology.groups).filter(|_| topology.mode.elects_master());
@@ -523,7 +528,7 @@ impl History {
             && !episode.is_blackout(topology)
             && episode.destroys_running_fixed_master()
         {
-            // Consumers can read messages that only the master has.
+            // Consumers may have read messages that only the destroyed master had.
             expectations.may_lose_unacknowledged = true;
             expectations.may_lose_unconfirmed = topology.mode == Mode::FixedAsync;
             expectations.may_lose_state =
@@ -538,8 +543,8 @@ impl History {
             expectations.sends_succeed_at = self.addresses().concat();
         }
 
-        // One name server must survive, because the first keyed send to a topic asks a name server
-        // for the other groups.
+        // Sends must keep succeeding only if a name server survives. The first keyed send to a
+        // topic needs a name server to find the other broker groups.
         if episode.only_ends_name_servers()
             && topology
                 .name_servers()
@@ -597,8 +602,8 @@ impl History {
         });
     }
 
-    /// Checks that each running member of a group without an elected master reports what is
-    /// missing. The repair then follows that advice.
+    /// If a group has failed to elect a master, checks that each running member reports what is
+    /// missing for an election. The simulation then follows that advice to repair the group.
     fn check_remedy(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
@@ -613,7 +618,8 @@ impl History {
             _ if topology.mode == Mode::DLedger => vec!["voters are needed"],
             _ if !topology.mode.has_controller() => return,
             3 => vec![start_members],
-            // A name server with an empty volume does not count towards the majority.
+            // With two running name servers, either remedy is valid, because a name server with an
+            // empty volume does not count towards the majority.
             2 => vec![start_members, start_name_servers],
             _ => vec![start_name_servers],
         };
@@ -633,7 +639,8 @@ impl History {
         }
     }
 
-    /// Checks that a master that requires two copies but has no slave reports this to producers.
+    /// Checks the masters that require two copies of a message but have no slave. Each of them must
+    /// report this problem to producers.
     fn check_remedy_of_lone_masters(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
@@ -663,7 +670,7 @@ impl History {
         }
     }
 
-    /// Fails unless each group acknowledges a send within this time of the last fault.
+    /// Fails unless each group acknowledges a send within `limit_ms` after the last fault.
     pub(crate) fn await_sends(&mut self, limit_ms: u64) {
         let topology = self.cluster.topology;
         let clients = Arc::clone(&self.workload.clients);
@@ -694,8 +701,8 @@ impl History {
         self.load(PROBE_INTERVAL_MS);
     }
 
-    /// Checks that every member of a group with an elected master accepts messages, even on
-    /// connections from before the faults.
+    /// Checks that, in a group that elects its master, every member accepts messages. This must
+    /// also hold on connections that were opened before the faults.
     fn check_forwarding(&mut self) {
         self.eventually(RECOVERY_LIMIT_MS, |clients, groups| async move {
             for (group, members) in (0..).zip(groups) {
@@ -746,7 +753,8 @@ impl History {
         let mut full = topology.brokers();
         full.retain(|id| self.cluster.servers[id].volume.used_percent() > 0);
         if full.len() == 1 && topology.tolerates_one_failure() {
-            // A stopping member cannot take over.
+            // A stopping member cannot take over as master, so let those members exit before the
+            // time limit starts.
             self.await_exits();
             self.last_fault_ms = self.cluster.now_ms();
             self.await_sends(RECOVERY_LIMIT_MS);
@@ -762,8 +770,10 @@ impl History {
         });
     }
 
-    /// Acts as the administrator who follows the remedy in the status. Without a `brokerId` above
-    /// 0, the controller cannot know that this member replaces the one that it is waiting for.
+    /// Simulates an administrator who promotes a member with `--accept-loss`, if the status of the
+    /// member `id` advises that. This is needed if the member has no `brokerId` above 0. The
+    /// controller then cannot know that the member replaces the former member for which the
+    /// controller is waiting.
     fn give_up_former_member(&mut self, id: ServerId) {
         self.load(RECOVERY_LIMIT_MS / 2);
         if let Some(Err(why)) = self.cluster.readiness(id)
@@ -779,8 +789,8 @@ impl History {
 
     pub(crate) fn apply(&mut self, fault: &Fault) {
         if let Fault::SwapAddresses(..) = fault {
-            // Finish all operations first, because a request in flight would legitimately reach the
-            // other group.
+            // Finish all operations before the swap. A request in flight would otherwise reach the
+            // other group, through no fault of the servers.
             self.finish_operations();
         }
         tracing::info!("{fault:?}");
@@ -806,7 +816,8 @@ impl History {
                 let volume = &mut cluster.server(id).volume;
                 volume.restore_snapshot();
                 if id.group().is_some() {
-                    // The snapshot is from another boot.
+                    // The snapshot was taken during another boot of the machine, so simulate a
+                    // power cut.
                     volume.cut_power(0);
                 }
             }

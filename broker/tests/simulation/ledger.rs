@@ -8,13 +8,14 @@ use crate::topology::ServerId;
 
 /// A partitioned master notices within this time that it has been replaced.
 const NOTICE_MS: u64 = 3_000;
-/// A record is on disk within this time: `flushCommitLogThoroughInterval` plus the slowest sync.
+/// The maximum time until a record is on disk: `flushCommitLogThoroughInterval` plus the duration
+/// of the slowest sync.
 const UNSYNCED_MS: u64 = 13_000;
 /// The main topic. Asynchronous producers send to queue 1, and all others to queue 0.
 pub(crate) const TOPIC: &str = "orders";
 /// A topic with a quota. Its queues are used like those of [`TOPIC`].
 pub(crate) const THROTTLED_TOPIC: &str = "throttled";
-/// A FIFO topic, whose message groups are placed over the queues of all broker groups.
+/// A FIFO topic. Its message groups are distributed over the queues of all broker groups.
 pub(crate) const ORDERED_TOPIC: &str = "ordered";
 pub(crate) const COMPACTED_TOPIC: &str = "compacted";
 pub(crate) const QUEUES: [Queue; 5] = [
@@ -26,28 +27,29 @@ pub(crate) const QUEUES: [Queue; 5] = [
 ];
 
 pub(crate) type Queue = (&'static str, i32);
-/// The index of a send in the ledger, which is also its body.
+/// The index of a send in the ledger. The index is also the body of the message that was sent.
 pub(crate) type MessageId = usize;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendOutcome {
-    /// The message was acknowledged, with its queue offset if it already has one.
+    /// The message was acknowledged. Contains the message's queue offset, if it already has one.
     Acknowledged(Option<usize>),
     /// The response says that the message will not be delivered.
     Refused(String),
     Unknown(String),
-    /// The message was acknowledged, and then lost in a way that the mode allows.
+    /// The message was acknowledged, and then lost in a way that the replication mode allows.
     Lost,
 }
 
-/// One attempt of a producer. A retry is another message.
+/// One attempt of a producer to send a message. A retry counts as a separate message.
 #[derive(Clone, Debug)]
 pub(crate) struct SendRecord {
     /// The broker group that must store the message. `None` if brokers choose the group, or if the
     /// address came from a stale route.
     pub(crate) group: Option<u8>,
     pub(crate) queue: Queue,
-    /// The id of the connection whose message order must be preserved.
+    /// The id of the connection on which the message was sent, if the order of that connection's
+    /// messages must be preserved.
     pub(crate) connection: Option<u64>,
     /// The broker's address. Empty until the send is answered or abandoned.
     pub(crate) address: String,
@@ -70,58 +72,66 @@ pub(crate) enum ResourceKind {
 pub(crate) struct GroupLedger {
     /// The message that consumers have received at each queue offset.
     pub(crate) delivered: BTreeMap<(Queue, usize), MessageId>,
-    /// The queues as all members had them at the last audit.
+    /// The messages that all members had in each queue at the last audit.
     pub(crate) audited: BTreeMap<Queue, Vec<MessageId>>,
-    /// The consumer group's offset as all members had it at the last audit. It only grows.
+    /// The consumer group's offset that all members had at the last audit. This offset never
+    /// decreases.
     pub(crate) audited_offset: Option<i64>,
     /// The lowest consumer offset that the next audit may find.
     pub(crate) committed_offset: Option<i64>,
     /// The number of keys in the compacted topic.
     pub(crate) keys: usize,
-    /// For each resource, whether its last change created it (`true`) or deleted it. The entry is
-    /// missing if the outcome is unknown.
+    /// For each resource, whether its last change created it (`true`) or deleted it (`false`). A
+    /// resource has no entry if the outcome of its last change is unknown.
     pub(crate) resources: BTreeMap<(ResourceKind, String), bool>,
     /// For each consumer group, the time until which the owner holds the queue lock.
     pub(crate) locks: BTreeMap<String, u64>,
     /// Consumer groups that have unlocked their queue.
     pub(crate) unlocked: Vec<String>,
-    /// Popped messages whose acknowledgement has succeeded, and when.
+    /// The popped messages that were successfully acknowledged, each with the time of the
+    /// acknowledgement.
     pub(crate) consumed: BTreeMap<MessageId, u64>,
 }
 
 /// The guarantees that still hold during the faults of the current episode.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expectations {
-    /// An asynchronous master may be replaced, which loses messages that no consumer has seen.
+    /// Whether messages that no consumer has seen may be lost. That happens when an asynchronous
+    /// master is replaced.
     pub(crate) may_lose_unconfirmed: bool,
-    /// With failover, even an asynchronous master waits until its slaves have a timer message.
+    /// Whether acknowledged timer messages must survive. With failover they must, because even an
+    /// asynchronous master waits until its slaves have a timer message.
     pub(crate) keeps_timer_messages: bool,
-    /// A `Required` group serves consumers and administrators with one copy, which may be lost.
+    /// Whether state other than messages may be lost, such as pop acknowledgements, queue locks and
+    /// administrative changes. For example, a `Required` group accepts such changes while it has
+    /// only one copy, and that copy may be destroyed.
     pub(crate) may_lose_state: bool,
-    /// Messages may be lost that consumers have seen, but that were not yet acknowledged to
-    /// producers.
+    /// Whether a message may be lost if consumers have seen it, but its producer has not received
+    /// an acknowledgement yet.
     pub(crate) may_lose_unacknowledged: bool,
-    /// A master may suspect data loss, and rewind consumers to where its log ended.
+    /// Whether a master may suspect that it has lost data, and rewind consumers to the position at
+    /// which its log ended.
     pub(crate) may_fork: bool,
-    /// Messages may be lost that all members had at the last audit, but had perhaps not flushed.
+    /// Whether a message may be lost although all members had it at the last audit. The members may
+    /// not have flushed it by then.
     pub(crate) may_lose_audited: bool,
-    /// A slave with a fixed role may serve the older offsets that a power cut has left, because its
-    /// master may be gone.
+    /// Whether a slave with a fixed role may serve older consumer offsets after a power cut. The
+    /// slave may have lost the newer offsets in the power cut, and its master may be gone.
     pub(crate) may_show_older_offsets: bool,
-    /// The group whose slave may act for a master that is partitioned but still running. Both then
-    /// deliver the messages that become due.
+    /// The group whose master is partitioned but still running, while its slave may act for that
+    /// master. Both brokers then deliver the messages that become due.
     pub(crate) isolated_fixed_group: Option<u8>,
     /// By how much the wall clock of a broker may be ahead.
     pub(crate) clock_lead_ms: i64,
-    /// Offsets are kept from the moment of their commit, not only from the next record of the state
-    /// log.
+    /// Whether a consumer offset must survive from the moment it is committed. Otherwise it is safe
+    /// only once the next record of the state log is written.
     pub(crate) keeps_commits: bool,
     /// The slaves that must keep committed offsets while their fixed-role master is down.
     pub(crate) keeps_commits_at: Vec<String>,
-    /// Sends that begin in this time must succeed.
+    /// The time range in which every send that begins must succeed.
     pub(crate) sends_succeed_ms: std::ops::Range<u64>,
-    /// The addresses at which all connection attempts and sends must succeed, including sends by a
-    /// stale route.
+    /// The addresses at which all connection attempts and sends must succeed, including sends that
+    /// use a stale route.
     pub(crate) sends_succeed_at: Vec<String>,
     /// Name servers whose routes must have a master at all times.
     pub(crate) complete_routes: BTreeSet<ServerId>,
@@ -130,11 +140,13 @@ pub(crate) struct Expectations {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) sends: Vec<SendRecord>,
-    /// Deferred messages that may be stored once in each group.
+    /// The deferred messages that may be duplicated across broker groups. Each group may store such
+    /// a message once.
     pub(crate) at_least_once: BTreeSet<MessageId>,
     pub(crate) groups: BTreeMap<u8, GroupLedger>,
     pub(crate) expectations: Expectations,
-    /// When each machine last had the master with the highest term of its group.
+    /// For each machine, the last time at which it ran the master with the highest term in its
+    /// group.
     led_until_ms: BTreeMap<IpAddr, u64>,
     /// The sends that were acknowledged in the current step, with their hosts and log positions.
     pub(crate) acknowledgements: Vec<(MessageId, protocol::message::MessageId)>,
@@ -194,8 +206,8 @@ impl Ledger {
         );
     }
 
-    /// Checks that replaced masters are fenced. It is called after each step, with the machines
-    /// whose masters have the highest terms of their groups.
+    /// Checks that replaced masters are fenced. Call this after each step. `masters` lists, for
+    /// each group, the machine that runs the master with the highest term.
     pub(crate) fn check_fencing(&mut self, masters: impl Iterator<Item = IpAddr>, now_ms: u64) {
         self.led_until_ms
             .extend(masters.map(|ip| (ip, now_ms + TICK_MS)));
@@ -216,8 +228,8 @@ impl Ledger {
             .any(|until| recent.contains(until))
     }
 
-    /// Marks the sends that timed out while this member was paused as refused, because the member
-    /// must not forward them.
+    /// Marks sends as refused if they timed out while the member at `address` was paused. The
+    /// member must not forward those sends when it resumes.
     pub(crate) fn expire_sends(&mut self, address: &str, paused_at_ms: u64) {
         for send in &mut self.sends {
             if send.address == address
@@ -255,8 +267,8 @@ impl Ledger {
         }
     }
 
-    /// Forgets the most recent pop acknowledgements, even from an earlier episode, if this power
-    /// cut may lose state.
+    /// Records a power cut in a group. If the power cut may lose state, the ledger forgets the most
+    /// recent pop acknowledgements, including those from an earlier episode.
     pub(crate) fn cut_power(&mut self, group: u8, at_ms: u64) {
         if self.expectations.may_lose_state {
             let synced_until_ms = at_ms.saturating_sub(UNSYNCED_MS);
@@ -266,7 +278,8 @@ impl Ledger {
         }
     }
 
-    /// When the group first acknowledged a send that began at this time or later.
+    /// Returns the time of the group's first acknowledgement of a send that began at or after
+    /// `since_ms`.
     pub(crate) fn first_acknowledgement(&self, group: u8, since_ms: u64) -> Option<u64> {
         let recent = self.sends.iter().rev();
         recent

@@ -12,7 +12,8 @@ use crate::ledger::{TOPIC, now_ms};
 use crate::topology::group_name;
 
 const LOCK_LIFETIME_MS: u64 = 60_000;
-/// Consumers trust a lock for this long. A partitioned master may keep renewing it for a while.
+/// How long a consumer trusts a lock after a renewal. A partitioned master may keep granting
+/// renewals for a while.
 const RENEWAL_LIFETIME_MS: u64 = 30_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -52,8 +53,8 @@ impl Clients {
         );
     }
 
-    /// The owner in a new group locks its queue, and the rival in an older group tries to take that
-    /// group's lock.
+    /// Locks the queue as the owner in the new consumer group `group`. Then picks a random older
+    /// group, whose rival client tries to take that group's lock from its owner.
     pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
         let locks = self.ledger.lock().group(target.group).locks.clone();
         self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
@@ -62,7 +63,7 @@ impl Clients {
         }
     }
 
-    /// Renews a lock forever, at the same address.
+    /// Takes a lock and renews it forever, always at the same broker address.
     pub(crate) async fn keep_lock(&self, target: &Target, group: String) {
         self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
         loop {

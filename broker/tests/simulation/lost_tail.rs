@@ -1,4 +1,5 @@
-//! A consumer that keeps its offset in memory, while its group loses messages that it has read.
+//! Tests in which a broker group loses messages that a consumer has already read. The consumer
+//! keeps running, and keeps its offset in memory.
 
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ fn read(history: &mut History, offset: &mut i64) -> Vec<String> {
     }
 }
 
-/// Lets the consumer read ten messages, which the group then loses.
+/// Lets the consumer read ten messages, and then makes the broker group lose those messages.
 fn lose_tail(history: &mut History, loss: Loss, offset: &mut i64) {
     let master = history.master(0);
     let slave = ServerId::Broker(0, u8::from(master.ordinal() == 0));
@@ -109,8 +110,8 @@ fn lose_tail(history: &mut History, loss: Loss, offset: &mut i64) {
 
     match loss {
         Loss::Restore => apply_to_members(history, Fault::RestoreBackup),
-        // Restoring the snapshot loses all of the messages, whereas a random power cut might keep
-        // some.
+        // Simulate the power cut by restoring the snapshot. That loses all ten messages, whereas a
+        // random power cut might keep some.
         Loss::PowerCut => apply_to_members(history, Fault::RestoreSnapshot),
         Loss::VolumeOfMaster => {
             history.apply(&Fault::EmptyVolume(master));
@@ -167,7 +168,8 @@ fn a_running_consumer_receives_every_message_that_follows_a_lost_tail() {
         }
         assert_eq!(read(history, &mut offset), new, "{loss:?} in {mode:?}");
 
-        // Although the consumer never commits, it must not be rewound a second time.
+        // The broker has already moved the consumer's offset back once. After another restart it
+        // must not do so again, although the consumer has never committed an offset.
         restart_master(history);
         let later = send(history, "later", 1);
         assert_eq!(read(history, &mut offset), later, "{loss:?} in {mode:?}");

@@ -1,9 +1,9 @@
 //! Whole clusters on simulated time (`docs/adr/0016-simulated-threads.md`).
 //!
 //! Name servers and brokers are started as in production, and clients know only their ports. A seed
-//! chooses a [`topology`] and the episodes of a [`history`]. An episode applies overlapping
-//! [`faults`] under a [`workload`] and some [`applications`], repairs them, and ends with an
-//! [`audit`] of the [`ledger`].
+//! chooses a [`topology`] and the episodes of a [`history`]. An episode injects overlapping
+//! [`faults`] while a [`workload`] and some [`applications`] run. It then repairs the faults, and
+//! ends with an [`audit`] of the [`ledger`].
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds. `RUST_LOG` filters the servers' logs.
 
@@ -33,7 +33,7 @@ use harness::simulation::{run_seeds, selected_seeds};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// `./test.sh system` runs 400 more.
+/// The seeds that run by default. `./test.sh system` runs 400 more seeds.
 const SEEDS: Range<u64> = 0..100;
 
 #[test]

@@ -21,8 +21,8 @@ const MODES: [Mode; 4] = [
 /// fill the disk.
 const DELAYS: [&str; 2] = ["TIMER_DELAY_SEC\u{1}120\u{2}", "DELAY\u{1}6\u{2}"];
 const DELAY_MS: u64 = 120_000;
-/// The number of log files to write. Each takes 1 % of the disk, so they exceed the space that
-/// other files have left.
+/// The number of log files to write. Each log file takes 1 % of the disk, so together they need
+/// more space than is free.
 const FILES: usize = 26;
 const OTHER_FILES_PERCENT: u64 = 78;
 const MESSAGES_PER_FILE: usize = 18;
@@ -31,8 +31,8 @@ const BODY: [u8; 3_400] = [b'0'; 3_400];
 /// delete a file.
 const STALL_LIMIT_MS: u64 = 45_000;
 
-/// Adds a key to the compacted topic and fills the log file. After an audit, the full files expire
-/// on most members.
+/// Adds a key to the compacted topic, and fills the current log file. Then runs an audit, and makes
+/// the full log files expire on most members.
 pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
     let clients = history.workload.clients.clone();
     let master = history.master(group);
@@ -78,8 +78,8 @@ async fn add_key(clients: &Clients, group: u8, address: &str) {
     clients.ledger.lock().group(group).keys += 1;
 }
 
-/// A slave must delete files long before its master does. The oldest file holds a pending delayed
-/// message, and the only message of a compacted key.
+/// A scenario in which a slave has to delete log files long before its master does. The oldest file
+/// holds a pending delayed message, and the only message for one key of a compacted topic.
 pub(crate) fn run(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let topology = Topology::of(MODES[seed as usize % MODES.len()]);
@@ -124,7 +124,8 @@ pub(crate) fn run(seed: u64) {
         history.idle(pause_ms);
     }
 
-    // In elected modes, the member that has deleted the file delivers the message.
+    // If the group elects its master, promote the slave that has deleted the file, so that this
+    // member has to deliver the delayed message.
     history.eventually(STALL_LIMIT_MS, |clients, groups| async move {
         let address = groups[0][usize::from(slave.ordinal())].clone();
         settled_master(&clients, 0, &groups[0]).await?;
@@ -151,8 +152,8 @@ pub(crate) fn run(seed: u64) {
     });
 }
 
-/// Topics are created up to the end of a file, which expires before the master has appended their
-/// rows again. Then a slave loses its volume.
+/// Creates topics until the first log file is full. That file expires before the master has
+/// appended the topics' state log rows again. Then a slave loses its volume.
 pub(crate) fn refill_after_expiry(seed: u64) {
     let topology = Topology {
         expires_files: true,

@@ -1,5 +1,5 @@
-//! Episodes that random histories rarely draw, or that have stronger guarantees than a history
-//! checks.
+//! Hand-written simulation scenarios. They cover fault sequences that random histories rarely
+//! produce, and guarantees that are stronger than those that a random history checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::ledger::{ORDERED_TOPIC, ResourceKind, TOPIC};
 use crate::topology::{Mode, ServerId, Topology, group_name};
 use crate::workload::Operation;
 
-/// Starts a settled group. Returns its history, its master and one of its slaves.
+/// Starts a broker group and waits until it has settled. Returns the history, the group's master
+/// and one of its slaves.
 fn start(mode: Mode, seed: u64) -> (History, ServerId, ServerId) {
     let history = History::start(Topology::of(mode), seed);
     let master = history.master(0);
@@ -64,7 +65,8 @@ fn repeat(history: &mut History, broker: ServerId, operation: Operation) {
     }
 }
 
-/// A history of one kind of episode, in which clients stay busy for longer after each fault.
+/// Runs a history in which every episode is produced by `draw`. After each fault, the clients stay
+/// busy for longer than usual.
 fn repeat_episode(seed: u64, modes: &[Mode], draw: fn(&mut EpisodeGenerator<'_>) -> Vec<Fault>) {
     let rng = &mut Rng::with_seed(seed);
     let topology = Topology {
@@ -199,7 +201,8 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
     });
 }
 
-/// `mqadmin -c` also sends the change to slaves, which learn of a new master up to a second late.
+/// `mqadmin -c` also sends a user change to the slaves, which must forward it to their master. A
+/// slave may learn of a new master up to a second late.
 #[test]
 fn a_slave_that_starts_before_its_master_forwards_user_changes() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -220,8 +223,8 @@ fn a_slave_that_starts_before_its_master_forwards_user_changes() {
     });
 }
 
-/// The consumer groups are created first, because a handover would delay a creation and the commit
-/// that follows it.
+/// The test creates the consumer groups in advance. Otherwise the handover would delay the creation
+/// of a group, and with it the group's offset commit.
 #[test]
 fn a_planned_change_keeps_every_concurrent_offset_commit() {
     run_seeds(selected_seeds(0..2), |seed| {
@@ -472,7 +475,8 @@ fn a_planned_change_loses_nothing_while_an_asynchronous_slave_is_down() {
             Stop(master)
         };
         let mut faults = vec![outage, WaitMs(500), change, WaitMs(300 * seed % 4_000)];
-        // The slave returns while the master stops, or before it is back.
+        // In half of the runs, the slave returns before the master is back, possibly while the
+        // master is still stopping.
         if seed % 4 < 2 {
             faults.extend([AwaitExits, Recover(slave), WaitMs(4_000)]);
         }
@@ -521,7 +525,8 @@ fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
         };
         let master = history.master(0);
 
-        // A new master lowers an offset that is beyond the end of its queue.
+        // Send messages first, so that the offset that is committed below lies within the queue. A
+        // new master would lower an offset that is beyond the end of the queue.
         let clients = Arc::clone(&history.workload.clients);
         let target = target_of(&history, master);
         history
@@ -540,7 +545,8 @@ fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
     });
 }
 
-/// The master reads the requests when it resumes, before it notices that its lease has expired.
+/// The test sends requests to a paused master. When the master resumes, it reads these requests
+/// before it notices that its lease has expired.
 #[test]
 fn a_change_at_a_paused_master_reaches_all_members_or_none() {
     run_seeds(selected_seeds(0..4), |seed| {
@@ -565,8 +571,8 @@ fn a_change_at_a_paused_master_reaches_all_members_or_none() {
     });
 }
 
-/// The other group lacks the topic of the second message, so the slave's progress stops before that
-/// message.
+/// A slave that acts as master delivers three messages to another broker group. That group lacks
+/// the topic of the second message, so the slave's delivery progress stops before that message.
 #[test]
 fn an_acting_slaves_partly_delivered_batch_causes_no_duplicates() {
     run_seeds(selected_seeds(0..3), |seed| {
@@ -614,7 +620,7 @@ fn an_acting_slaves_partly_delivered_batch_causes_no_duplicates() {
         });
         history.idle(500);
         let faults = match seed / 3 % 4 {
-            // The other slave acts until this one is back.
+            // The other slave acts as master until `slave` is back.
             0 => vec![Kill(slave), Kill(master), IdleMs(20_000), Recover(slave)],
             1 => vec![Kill(master)],
             2 => vec![Pause(master)],
@@ -679,7 +685,8 @@ fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
     });
 }
 
-/// The slave has acted as master in a part of the log that the other members have since replaced.
+/// One slave has acted as master, and has delivered a message from its log. The other members have
+/// since replaced that part of the log.
 #[test]
 fn an_acting_slave_takes_no_progress_from_a_log_that_has_diverged() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -692,7 +699,8 @@ fn an_acting_slave_takes_no_progress_from_a_log_that_has_diverged() {
     });
 }
 
-/// The slave hangs after it has described its log, and resumes when the comparison has timed out.
+/// The slave hangs after it has described its log to the master. It resumes only when the master's
+/// comparison of the two logs has timed out.
 #[test]
 fn a_master_takes_no_progress_from_a_log_that_it_could_not_compare() {
     run_seeds(selected_seeds(3..4), |seed| {
@@ -716,8 +724,9 @@ fn a_master_takes_no_progress_from_a_log_that_it_could_not_compare() {
     });
 }
 
-/// Returns the master and its last slave, both killed. That slave has delivered a delayed message,
-/// and the other logs have a pending one at the same offset.
+/// Starts a group in which the last slave's log has diverged. That slave has delivered a delayed
+/// message, while the other members have an undelivered message at the same offset. Returns the
+/// history, the master and that slave. Both brokers have been killed.
 fn start_with_diverged_slave(replicas: u8, seed: u64) -> (History, ServerId, ServerId) {
     use Fault::*;
     let topology = Topology {
@@ -782,7 +791,8 @@ fn a_group_without_the_controller_resumes_after_its_master_was_paused() {
     });
 }
 
-/// The controller's leader still has its lease when it learns of the kill.
+/// The controller's leader has lost its majority, but still holds its lease when it learns that the
+/// master was killed.
 #[test]
 fn a_controller_without_its_majority_elects_no_master() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -876,7 +886,8 @@ fn a_master_is_elected_while_the_controllers_leader_reaches_no_broker() {
     });
 }
 
-/// The controller notices immediately that a member has exited only if the connection is direct.
+/// The controller notices a broker's exit immediately only if the broker sends its heartbeats
+/// directly to the controller's leader.
 #[test]
 fn heartbeats_are_not_forwarded_after_an_election_of_the_controllers_leader() {
     run_seeds(selected_seeds(0..2), |seed| {
@@ -922,7 +933,8 @@ fn a_route_keeps_its_master_until_the_successor_has_registered() {
     });
 }
 
-/// The successor may have different metadata, for which the change is not a no-op.
+/// A change may be a no-op on the isolated master, but not on the master that replaces it, because
+/// their metadata may differ.
 #[test]
 fn an_isolated_master_does_not_confirm_a_no_op_metadata_change() {
     run_seeds(selected_seeds(0..10), |seed| {
@@ -960,7 +972,8 @@ fn an_isolated_master_does_not_confirm_a_no_op_metadata_change() {
     });
 }
 
-/// Checks that a plain promotion is rejected, and follows the remedy in the error.
+/// Checks that a plain promotion is rejected. Then promotes with `--accept-loss`, as the error
+/// message suggests.
 pub(crate) fn accept_loss(history: &mut History) {
     history.eventually(RECOVERY_LIMIT_MS, |clients, _| async move {
         let Err(refusal) = clients.admin.promote(&group_name(0), None, false).await else {
@@ -1127,7 +1140,8 @@ fn a_master_that_knows_it_is_isolated_rejects_offset_commits() {
     });
 }
 
-/// A random history does not prove this, because an application may give up before its checks.
+/// Random histories do not prove that applications survive, because there an application may give
+/// up before it runs its checks.
 #[test]
 fn every_application_survives_the_loss_of_its_master() {
     run_seeds(selected_seeds(0..3), |seed| {

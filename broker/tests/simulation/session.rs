@@ -1,5 +1,5 @@
-//! The requests of one of the [`applications`](crate::applications), on a topic and a consumer
-//! group of its own.
+//! A session sends the requests of one of the [`applications`](crate::applications). Each session
+//! has its own topic and consumer group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::topology::group_name;
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
-/// The addresses of each group's members, once the faults of the episode are repaired.
+/// The addresses of the members of each broker group. It is `None` until the faults of the episode
+/// are repaired.
 pub(crate) type SettledGroups = Option<Vec<Vec<String>>>;
 
 pub(crate) struct Session {
@@ -25,8 +26,8 @@ pub(crate) struct Session {
     /// The name of both the session's topic and its consumer group.
     pub(crate) name: String,
     pub(crate) group: u8,
-    /// The broker's address. The session keeps using it while the broker serves, even if it is no
-    /// longer the master.
+    /// The address of the broker that gets the session's requests. The session keeps this address
+    /// as long as the broker serves the requests, even if that broker is no longer the master.
     pub(crate) address: String,
     pub(crate) settled: watch::Receiver<SettledGroups>,
     /// The longest pause before each request. The pauses let a fault occur between any two
@@ -41,14 +42,15 @@ pub(crate) fn bodies(messages: &[MessageExt]) -> Vec<&str> {
 }
 
 impl Session {
-    /// Builds a request for queue 0, with the session's topic and group under every header field
-    /// name that exists for them.
+    /// Builds a request for queue 0 of the session's topic and consumer group. Request codes use
+    /// different header fields for the topic and the group, so all of these fields are set.
     pub(crate) fn request(&self, code: i32) -> RemotingCommand {
         let fields = ["topic", "group", "consumerGroup"].map(|field| (field, &*self.name));
         request(code, &fields).with_ext("queueId", "0")
     }
 
-    /// Repeats a request for as long as it is known to have had no effect.
+    /// Sends a request and returns the response. A failed attempt is retried only if it is known to
+    /// have had no effect.
     pub(crate) async fn invoke(&mut self, request: RemotingCommand) -> Result<RemotingCommand> {
         sleep(Duration::from_millis(fastrand::u64(..=self.max_pause_ms))).await;
         let clients = Arc::clone(&self.clients);
@@ -116,8 +118,9 @@ impl Session {
         self.call(commit).await.map(drop)
     }
 
-    /// Waits until the faults are repaired. After that, any error fails the history, whichever
-    /// member of a group with elections gets the request.
+    /// Waits until the faults are repaired. After that, any error fails the simulated history. If
+    /// the group elects its master, the session then sends to a random member, because every member
+    /// must serve the requests.
     pub(crate) async fn await_repair(&mut self) -> Result<()> {
         let groups = self.settled.wait_for(Option::is_some).await?.clone();
         self.members = groups.unwrap().swap_remove(self.group.into());
@@ -158,7 +161,8 @@ impl Session {
         messages
     }
 
-    /// Waits until every member has this value in the table that the request `code` returns.
+    /// Waits until every member responds to the request `code` with a table that has the value
+    /// `expected` at the JSON pointer `pointer`.
     pub(crate) async fn expect_row(&self, code: i32, pointer: &str, expected: serde_json::Value) {
         for address in &self.members {
             eventually("the state of an application", async || {

@@ -1,4 +1,4 @@
-//! The servers of a cluster and their configuration. Elections have their default timeouts.
+//! The servers of a simulated cluster, and their configuration. Elections use the default timeouts.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -20,7 +20,7 @@ const BROKER_ACCOUNT: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// `single-master`, or with two groups `multi-master`.
+    /// Masters without slaves: the mode `single-master`, or `multi-master` if there are two groups.
     Unreplicated,
     FixedAsync,
     FixedSync,
@@ -102,21 +102,24 @@ pub(crate) struct Topology {
     pub(crate) sync_flush_timeout_ms: Option<u32>,
     pub(crate) slave_timeout_ms: i32,
     pub(crate) slave_acks_after_flush: bool,
-    /// `cleanFileForciblyEnable`. An audit expects every message, so histories run without it.
+    /// `cleanFileForciblyEnable`. Histories run with this setting off, because their audit expects
+    /// to find every message.
     pub(crate) cleans_forcibly: bool,
     /// `enableSlaveActingMaster`.
     pub(crate) slave_acts: bool,
-    /// Slaves with a fixed role have `haMasterAddress`, as the operator sets it.
+    /// Whether slaves with a fixed role have `haMasterAddress` in their configuration, as they do
+    /// under the operator.
     pub(crate) has_ha_master_address: bool,
     pub(crate) authenticates: bool,
-    /// During each episode, retention deletes the log files of the earlier ones.
+    /// Whether, during each episode, retention deletes the log files of the earlier episodes.
     pub(crate) expires_files: bool,
-    /// On a full disk, a member cannot use its spare files.
+    /// Whether the spare files, which reserve disk space for a member's state files, are removed
+    /// when the simulation fills a disk.
     pub(crate) lacks_spare_files: bool,
 }
 
 impl Topology {
-    /// One group with the usual number of members.
+    /// Returns a topology with one broker group, which has the usual number of members for `mode`.
     pub(crate) fn of(mode: Mode) -> Self {
         Self {
             mode,
@@ -139,7 +142,7 @@ impl Topology {
         }
     }
 
-    /// Draws a topology. Any twelve consecutive seeds cover every mode.
+    /// Generates a random topology. Any twelve consecutive seeds cover every mode.
     pub(crate) fn draw(seed: u64, rng: &mut Rng) -> Self {
         let mode = match seed % 12 {
             0 | 3 | 6 => Mode::DLedger,
@@ -174,13 +177,14 @@ impl Topology {
         }
     }
 
-    /// `enableRemoteEscape`: an acting slave sends due messages to the other group.
+    /// Whether `enableRemoteEscape` is on. With it, a slave that acts as master sends due messages
+    /// to the other broker group.
     pub(crate) fn escapes(self) -> bool {
         self.slave_acts && self.groups > 1
     }
 
-    /// Whether a broker may change its address. It may not if the address is in the configuration
-    /// of other brokers.
+    /// Whether a broker may change its address. This is not allowed if other brokers have that
+    /// address in their configuration.
     pub(crate) fn allows_new_addresses(self) -> bool {
         self.mode != Mode::DLedger && !self.has_ha_master_address
     }

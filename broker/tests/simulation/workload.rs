@@ -1,4 +1,4 @@
-//! Draws the operations of clients.
+//! Chooses random operations for the simulated clients.
 
 use std::sync::Arc;
 
@@ -114,10 +114,10 @@ impl Workload {
                 // With fixed roles, queue locks are not replicated through the log.
                 Operation::LockQueue | Operation::LockAndUnlock => return,
                 Operation::Pull | Operation::CommitOffset | Operation::QueryOffsets => {}
-                // Tools turn to a slave while the route has no master.
+                // Tools send this request to a slave while the route has no master.
                 Operation::Administer(ResourceKind::ConsumerOffset) => {}
-                // Send all other operations to the master, because no client ever had a slave's
-                // address as the master's.
+                // Send all other operations to the master. With fixed roles, a slave was never the
+                // master, so no client would send these operations to it.
                 _ => broker = ServerId::Broker(broker.group().unwrap(), 0),
             }
         }

@@ -22,8 +22,9 @@ pub(crate) const GROUP: &str = "movers";
 /// A delay level that is short enough for a scenario, see `messageDelayLevel` in
 /// [`MixedCluster::conf`].
 pub(crate) const DELAY_LEVEL: i32 = 2;
-/// JVMs start slowly on a small machine. A wait fails only when no scenario has sent or received a
-/// message for this long.
+/// How long a wait may last without progress. The wait fails only if no scenario has sent or
+/// received a message for this long. The value is high because JVMs start slowly on a small
+/// machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout for one response from a busy server.
 const ANSWER: Duration = Duration::from_secs(60);
@@ -34,9 +35,9 @@ const JVM: &[&str] = &[
     "-Xms64m",
     "-Xmx384m",
 ];
-/// Each flush of the timer wheel of 5.x compares 37 MiB byte by byte, which takes a third of a core
-/// at the default interval. So Apache's broker stops with a stale wheel, as it may on a busy
-/// machine.
+/// A setting that makes Apache's 5.x broker flush its timer wheel rarely. Each flush compares 37
+/// MiB byte by byte, which takes a third of a core at the default interval. With this setting, the
+/// wheel on disk is stale when the broker stops, which can also happen on a busy machine.
 pub(crate) const RARE_TIMER_FLUSH: &str = "timerFlushIntervalMs=600000";
 
 pub(crate) struct MixedCluster {
@@ -79,8 +80,8 @@ impl MixedCluster {
         .unwrap()
     }
 
-    /// Writes a configuration file like those that users of Apache's broker have. `more` is
-    /// appended.
+    /// Writes a broker configuration file that is typical for users of Apache's broker. The text
+    /// `more` is appended to the file.
     pub(crate) fn conf(
         &self,
         node: &str,
@@ -145,8 +146,8 @@ impl MixedCluster {
         ServerProcess::start(command, conf)
     }
 
-    /// An address for one of Apache's servers. They may listen on every address, so the port and
-    /// its neighbours must be free everywhere.
+    /// Returns an address for one of Apache's servers. These servers may listen on all local
+    /// addresses, so the port and its neighbouring ports must be free on all of them.
     pub(crate) fn java_address(&self) -> String {
         format!("127.0.0.1:{}", free_port())
     }
@@ -155,7 +156,7 @@ impl MixedCluster {
         format!("{}:{port}", self.host)
     }
 
-    /// Keys that only our broker reads.
+    /// Returns configuration lines with the keys that only our broker reads.
     pub(crate) fn only_ours(&self) -> String {
         format!("bindAddress={}\nhttpPort=0\n", self.host)
     }
@@ -181,7 +182,8 @@ pub(crate) fn store_command(args: &[&str], conf: &Path) -> Result<String, String
     }
 }
 
-/// Whether the stopped broker with `conf` may replace the other one as master.
+/// Uses `rocketctl store compare` to check whether the stopped broker with the configuration file
+/// `conf` may become master in place of the broker with the file `other`.
 pub(crate) fn compare_stores(conf: &Path, other: &Path) -> Result<String, String> {
     let end = store_command(&["inspect"], other)?;
     store_command(&["compare", "--other", &end], conf)
@@ -277,8 +279,8 @@ pub(crate) fn send(topic: &str, queue: i32, body: &str, properties: &str) -> Rem
 }
 
 impl MixedCluster {
-    /// Repeats a send until it is accepted, because a broker begins to serve before its topics
-    /// exist.
+    /// Sends a message, and retries until the broker accepts it. Retries are needed because a
+    /// broker begins to serve before its topics exist.
     pub(crate) async fn sent(&self, address: &str, queue: i32, body: &str, properties: &str) {
         until(&format!("{body} taken by {address}"), async || {
             let response = self
@@ -341,8 +343,8 @@ impl MixedCluster {
         info.commit_log_max_offset
     }
 
-    /// Every message of the topic by queue and offset: its body, its position in the log, and its
-    /// properties.
+    /// Returns every message of the test topic, keyed by queue id and offset. Each value holds the
+    /// message's body, and a text with its properties and its position in the log.
     pub(crate) async fn messages(&self, address: &str) -> BTreeMap<(i32, i64), (String, String)> {
         let mut found = BTreeMap::new();
         for queue in 0..QUEUES {
@@ -396,7 +398,8 @@ impl MixedCluster {
         })
         .await;
 
-        // The queues are filled shortly after the log.
+        // The slave builds its consume queues shortly after it has received the log, so wait for
+        // them.
         until("its queues", async || {
             for queue in 0..QUEUES {
                 let one = self.admin.max_offset(master, TOPIC, queue).await;
@@ -425,7 +428,8 @@ impl MixedCluster {
             let other = other.topic_config_table;
             let copies = copies.subscription_group_table;
 
-            // Other topics differ between Apache's broker and ours.
+            // Compare only the topics that the test has created. The other topics differ between
+            // Apache's broker and ours.
             one.topic_config_table
                 .iter()
                 .filter(|(name, _)| *name == TOPIC || name.starts_with("Empty"))

@@ -1,5 +1,5 @@
-//! A group in Apache's controller mode is taken over with its configuration files and stores, and
-//! given back.
+//! Our servers take over a broker group that runs in Apache's controller mode, using its
+//! configuration files and stores. Later, Apache's servers take the group back.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,9 +15,9 @@ const BROKER_NAME: &str = "broker-a";
 /// The number of messages sent to each master. They fill more than two log files.
 const MESSAGES: i32 = 150;
 
-/// A broker group in controller mode. Its files have the keys of `conf/controller/quick-start` in
-/// Apache's distribution, keys for the test's addresses and small file sizes, and the key that
-/// `docs/migration.md` requires.
+/// A broker group in controller mode. Its config files contain the keys from
+/// `conf/controller/quick-start` in Apache's distribution. They also set the test's addresses,
+/// small file sizes, and the key that `docs/migration.md` requires.
 struct ControllerGroup {
     scene: MixedCluster,
     controller: String,
@@ -93,7 +93,8 @@ impl ControllerGroup {
         NameServer::start(config).await.unwrap()
     }
 
-    /// Starts Apache's servers on the stores, and waits until this member leads the other one.
+    /// Starts Apache's servers on the stores, and waits until the member `master` is the master and
+    /// the other member is in sync.
     async fn start_apache_again(&self, master: usize) -> [ServerProcess; 3] {
         let scene = &self.scene;
         let slave = 1 - master;
@@ -102,8 +103,9 @@ impl ControllerGroup {
         let follower = scene.start_java(VERSION, &self.confs[slave]);
         scene.sent(&self.addresses[master], 0, "back", "").await;
         self.elected(master, 2).await;
-        // Compare the ends of the logs. Pulls from Apache's slave fail occasionally, because it
-        // deletes all topics before it copies them.
+        // Compare the ends of the logs instead of pulling. A pull from Apache's slave fails
+        // occasionally, because the slave deletes all its topics before it copies the master's
+        // topics.
         until("the slave has the whole log", async || {
             let end = scene.end_of_log(&self.addresses[master]).await;
             end.is_some() && end == scene.end_of_log(&self.addresses[slave]).await
@@ -203,7 +205,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     format!("Apache's master serves {} messages again", at_last.len())
 }
 
-/// The takeover and the return both happen under load, and the same member stays master.
+/// Our servers take the group over under load, and Apache's servers take it back under load. The
+/// same member stays master throughout.
 pub(crate) async fn moved_under_load(scene: MixedCluster) -> String {
     let group = ControllerGroup::new(scene);
     let scene = &group.scene;

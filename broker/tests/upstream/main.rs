@@ -1,6 +1,6 @@
-//! Tests of our broker together with Apache's: each follows the other as a slave, a running cluster
-//! is migrated with the commands of `docs/migration.md`, and Apache's decisions about users and
-//! permissions are recorded.
+//! Tests of our broker together with Apache's broker. Each of the two follows the other as a slave.
+//! A running cluster is migrated with the commands of `docs/migration.md`. The tests also record
+//! how Apache's broker decides about users and permissions.
 //!
 //! `cargo test --workspace --test clients replication` runs these tests, and downloads the jars of
 //! Apache's servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and
@@ -107,8 +107,8 @@ async fn run() {
     if let Some(scene) = scene("users of 5.3.3 may do what was recorded, and come to our broker") {
         scenarios.push((
             scene.name.clone(),
-            // This scenario is exempt from the limit, because it mostly waits for requests that
-            // have no response.
+            // This scenario does not count towards the limit on concurrent scenarios, because it
+            // mostly waits on requests that never get a response.
             tokio::task::spawn_local(users::recorded(scene)),
         ));
     }

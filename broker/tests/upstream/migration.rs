@@ -17,12 +17,13 @@ const VERSION: &str = "4.9.7";
 const TOOLS: &str = "java-4.9.8";
 /// Number of messages in the cluster before the migration.
 const BEFORE: i32 = 600;
-/// Longest time without an acknowledged send. Producers use the other group meanwhile.
+/// The longest allowed time without an acknowledged send. During the migration, producers use the
+/// other broker group.
 const LONGEST_GAP: Duration = Duration::from_secs(3);
-/// Longest time in which the messages of the migrated group cannot be read.
+/// The longest time for which the messages of the migrated broker group may be unreadable.
 const LONGEST_SILENCE: Duration = Duration::from_secs(20);
 
-/// Returns the commands that have this marker in `docs/migration.md`.
+/// Returns the commands that are marked with `name` in `docs/migration.md`.
 fn documented(name: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/migration.md");
     let page = std::fs::read_to_string(page).unwrap();
@@ -171,7 +172,8 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
         scene.end_of_log(&old).await.is_some()
     })
     .await;
-    // The startup time shows how slow the machine is, so gaps of this length are tolerated.
+    // The startup time shows how slow the machine is, so the test also tolerates traffic gaps of
+    // this length.
     let start = began.elapsed();
     scene.fill(&old, "old", BEFORE).await;
     scene.fill(&other, "other", QUEUES).await;

@@ -1,5 +1,5 @@
-//! One of our brokers and one of Apache's, as master and slave. At the end the slave becomes
-//! master.
+//! Tests replication between one of our brokers and an Apache broker, one as master and the other
+//! as slave. At the end, the slave becomes the master.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,14 +9,16 @@ use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 
 use crate::cluster::*;
 
-/// Messages on the master before the slave starts; they fill about two log files.
+/// The number of messages that are sent to the master before the slave starts. They fill about two
+/// log files.
 const BEFORE: i32 = 1_000;
 const AFTER: i32 = 200;
-/// How long the master stays closed. This is longer than Apache's timer takes to give up on a
-/// message, and than a slave takes to copy the timer's progress.
+/// How long the master stays closed to writes. In this time, Apache's timer could give up on a
+/// message, and a slave could copy the timer's progress.
 const CLOSED_FOR: Duration = Duration::from_secs(6);
 const CHECK_GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// Makes a master check open transactions immediately, and never discard one.
+/// Settings that make a master check open transactions immediately, and never discard a
+/// transaction.
 const FREQUENT_CHECKS: &str =
     "transactionCheckInterval=1000\ntransactionTimeOut=0\ntransactionCheckMax=1000000\n";
 
@@ -59,7 +61,7 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     );
 
     scene.fill(&master, "after", AFTER).await;
-    // A slave that was away continues where it stopped.
+    // A slave that is restarted resumes replication where it stopped.
     ours.stop().await;
     scene.fill(&master, "away", AFTER).await;
     let ours = scene.start_ours(&conf);
@@ -71,7 +73,8 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     let all = scene.same(&master, &slave).await;
     assert_eq!(all, (BEFORE + AFTER + AFTER + 3) as usize);
 
-    // Close the master as the operator does, and keep it closed while timer messages become due.
+    // Close the master to writes in the same way as the operator, and keep it closed while timer
+    // messages become due.
     let load = scene.in_flight_load(version);
     let close = async {
         until("the slave knows of checked transactions", async || {
@@ -101,7 +104,7 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
         original.stop().await;
     };
     load.during(&master, close).await;
-    // Everything can still be read.
+    // All messages can still be read from the slave.
     assert!(scene.messages(&slave).await.len() > all);
     ours.stop().await;
     compare_stores(&conf, &scene.directory.path().join("master.conf")).unwrap();
@@ -114,8 +117,8 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     format!("{all} messages the same")
 }
 
-/// An Apache slave gets what it expects from our master: a new one begins with the last file and
-/// then gets everything.
+/// Our master replicates to an Apache slave. As Apache expects, a new slave starts with the
+/// master's last log file, and then receives everything that follows.
 pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> String {
     let names = scene.name_server().await;
     let master = scene.our_address(30911);
@@ -147,8 +150,8 @@ pub(crate) async fn ours_leads(scene: MixedCluster, version: &'static str) -> St
     .await;
     let first = scene.same(&master, &slave).await;
     assert_eq!(first, (AFTER + 1) as usize);
-    // Our master is stopped; everything can be read from the Apache slave. It continues when our
-    // master is back.
+    // While our master is stopped, all replicated messages can be read from the Apache slave. The
+    // slave resumes replication when our master is back.
     ours.stop().await;
     assert_eq!(scene.messages(&slave).await.len(), first);
     let conf = scene.directory.path().join("master.conf");

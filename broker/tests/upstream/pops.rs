@@ -1,5 +1,5 @@
-//! Our broker takes over a store with messages that pop consumers have in flight, and hands it
-//! back.
+//! Our broker takes over a store from Apache's broker while pop consumers have messages in flight,
+//! and later hands the store back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ const MESSAGES: i32 = 120;
 /// A group that consumes each queue in order.
 const ORDERED: &str = "one-by-one";
 
-/// A popped message: the fields with which it is acknowledged.
+/// A popped message, with the fields that are needed to acknowledge it.
 struct PoppedMessage {
     body: String,
     fields: [(&'static str, String); 5],
@@ -34,7 +34,8 @@ impl MixedCluster {
         }
         let field = |name| response.ext(name).unwrap();
 
-        // Each entry has the kind of the topic, the queue and its first offset.
+        // Each entry consists of the kind of the topic, a queue id, and the first offset popped
+        // from that queue.
         let starts: BTreeMap<&str, &str> = field("startOffsetInfo")
             .split(';')
             .map(|entry| entry.rsplit_once(' ').unwrap())
@@ -133,19 +134,21 @@ fn pop_request(group: &str, topic: &str, invisible_ms: &str) -> RemotingCommand 
     with_fields(request_code::POP_MESSAGE, &fields)
 }
 
-/// What a broker does in two cases, to compare it with another broker.
+/// How a broker behaves in two POP scenarios. The test compares this between our broker and
+/// Apache's.
 #[derive(Debug, PartialEq)]
 struct PopBehaviour {
     /// Whether the broker accepts POP mode for a group that does not exist, and creates the group.
     creates_group: bool,
-    /// Two ordered pops. Between them, two more messages arrive and the first lease ends.
+    /// The responses to two ordered pops. Between the pops, two more messages arrive and the lease
+    /// of the first pop ends.
     batches: Vec<OrderedBatch>,
 }
 
 /// The response to an ordered pop from queue 0, as Java's consumer reads it.
 #[derive(Debug, PartialEq)]
 struct OrderedBatch {
-    /// Offsets, and how many times each was delivered before.
+    /// The queue offset of each message, and how many times that message was delivered before.
     messages: Vec<(i64, u32)>,
     /// The delivery count for messages that have no count of their own.
     queue_count: u32,
@@ -189,7 +192,8 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
 
     for end in [2, 4] {
         for _ in 0..2 {
-            // Apache's broker refuses a send that has waited 200 ms for a thread.
+            // Retry the send request, because Apache's broker refuses one that has waited 200 ms
+            // for a thread.
             until("a send", async || {
                 admin.call(address, send(name, 0, "m", "")).await.is_ok()
             })
@@ -230,8 +234,9 @@ fn now_ms() -> u128 {
     since.as_millis()
 }
 
-/// Consumers of Apache's broker have messages in flight when ours takes over. Acknowledged messages
-/// are not redelivered, and all others are. The test then repeats this in the other direction.
+/// Consumers of Apache's broker have messages in flight when our broker takes over the store.
+/// Acknowledged messages must not be redelivered, and all other messages must be. The test then
+/// repeats this with Apache's broker taking over from ours.
 pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let names = scene.name_server().await;
     let theirs = scene.java_address();
@@ -284,7 +289,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     scene.acknowledge(&theirs, &in_order[0]).await;
     original.stop().await;
 
-    // Apache's broker has its own address in the file.
+    // Save the configuration file, which has the address of Apache's broker, so that it can be
+    // restored when that broker starts again.
     let at_start = std::fs::read_to_string(&conf).unwrap();
     let more = format!("{role}{}", scene.only_ours());
     scene.conf("broker", "mixed-a", &ours, &names, &more);
@@ -297,7 +303,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     assert_eq!(twice, [""; 0], "the first of them was done");
     assert_eq!(behaviour(&scene, &ours, "Ours").await, expected);
 
-    // Now the other direction, with some of these messages in flight.
+    // Now hand the store back to Apache's broker, while some of the following messages are in
+    // flight.
     let open: BTreeSet<String> = (0..MESSAGES).map(|n| format!("back-{n}")).collect();
     for (n, body) in (0..).zip(&open) {
         scene.sent(&ours, n % QUEUES, body, "").await;

@@ -1,5 +1,6 @@
-//! One request for each code, and the users who send it. `decisions-5.3.3.txt` records how Apache's
-//! broker answered these requests, and the test of our own request table sends the same ones.
+//! A sample request for each request code, and the users who send these requests.
+//! `decisions-5.3.3.txt` records how Apache's broker answered them. The test of our own broker's
+//! request table sends the same requests.
 
 use std::fmt::Write as _;
 
@@ -12,7 +13,8 @@ pub(crate) const ADMINISTRATOR: &str = "administrator";
 /// The password of all users.
 pub(crate) const PASSWORD: &str = "secret-of-all";
 
-/// The senders of requests. Each has its column in the table, user, password, topic and group.
+/// The senders of the requests. Each tuple has the name of the sender's column in the decision
+/// table, the user, the password, and the topic and group that the request names.
 const ASKERS: [(&str, &str, &str, &str, &str); 7] = [
     ("anonymous", "", "", "own", "own"),
     ("signature", "owner", "wrong", "own", "own"),
@@ -88,8 +90,9 @@ pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
         .collect()
 }
 
-/// Formats the table row of a request code: `yes` or `no` for each sender, then the actions of
-/// which any one is sufficient. `allowed` has the decision for each of the [`asks`].
+/// Formats the row of a request code in the decision table. The row has `yes` or `no` for each
+/// sender, followed by the actions that are each sufficient to allow the request. `allowed` has the
+/// broker's decision for each of the [`asks`].
 pub(crate) fn row(request: i32, allowed: &[bool]) -> String {
     let mut row = format!("{request:<7} {:<42}", code::name(request));
     let (by_name, by_action) = allowed.split_at(ASKERS.len());
@@ -111,14 +114,14 @@ pub(crate) fn row(request: i32, allowed: &[bool]) -> String {
     row.trim_end().to_owned()
 }
 
-/// The first line of the table.
+/// The header line of the decision table.
 pub(crate) fn title() -> String {
     let columns = ASKERS.map(|(column, ..)| column).join(" ");
     format!("{:<7} {:<42} {columns} actions", "code", "request")
 }
 
-/// A request with this code that names a topic and a group in all fields that Apache's broker
-/// requires.
+/// Builds a request with this code. It has `topic` and `group` in all fields in which Apache's
+/// broker requires a topic or a group.
 fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
     let mut command = RemotingCommand::request(request);
     let texts = [

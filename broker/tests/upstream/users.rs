@@ -1,5 +1,5 @@
-//! Users and permissions of Apache's 5.3.3 broker: how it authorizes each request, and how its
-//! users are migrated to our broker.
+//! Tests users and permissions against Apache's 5.3.3 broker: how that broker authorizes each
+//! request, and how its users are migrated to our broker.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,16 +15,16 @@ use remoting::Credentials;
 use crate::cluster::*;
 use crate::requests::{self, ADMINISTRATOR, PASSWORD, UserRequest};
 
-/// The decisions of Apache's broker. `RECORD=1 cargo test --workspace --test clients replication`
-/// writes them.
+/// The file with the recorded authorization decisions of Apache's broker. To regenerate the file,
+/// run `RECORD=1 cargo test --workspace --test clients replication`.
 const RECORDED: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/upstream/decisions-5.3.3.txt"
 );
-/// The time after which a request is assumed to have no response. A rejection always has a
-/// response, which comes immediately.
+/// The time after which a request is assumed to get no response. Such a request was not rejected,
+/// because the broker sends a rejection immediately.
 const NO_ANSWER: Duration = Duration::from_secs(60);
-/// How many times a request is sent while the broker is too busy for it.
+/// The maximum number of attempts to send a request while the broker is too busy to serve it.
 const ATTEMPTS: usize = 10;
 /// The number of concurrent requests.
 const AT_ONCE: usize = 16;
@@ -89,8 +89,8 @@ fn disabled() -> (UserInfo, AclInfo) {
     (user, AclInfo { policies, subject })
 }
 
-/// Whether access control rejected the request. Apache's broker uses the same code for some invalid
-/// requests.
+/// Whether access control rejected the request. The response code alone is not enough to tell,
+/// because Apache's broker uses the same code for some invalid requests.
 fn is_refusal(response: Option<&RemotingCommand>) -> bool {
     const REASONS: [&str; 3] = [
         "username cannot be null",
@@ -132,7 +132,7 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
         admin.grant(&java, acl).await.unwrap();
     }
 
-    // Our broker imports the users, which must be unchanged there.
+    // Our broker imports the users. The import must not change them.
     let conf = scene.conf(
         "ours",
         "users-b",
@@ -178,8 +178,8 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
         }
         let responses = stream::iter(asks).map(async |ask| {
             let admin = &clients[&(ask.user, ask.password)];
-            // Neither a failed connection nor a request that the broker dropped from its queue,
-            // before access control saw it, says anything about permissions.
+            // Retry if the connection fails, or if the broker drops the request from its queue
+            // before access control sees it. Neither outcome says anything about permissions.
             let began = Instant::now();
             let mut response = None;
             for _ in 0..ATTEMPTS {

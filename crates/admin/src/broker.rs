@@ -93,9 +93,10 @@ impl AdminClient {
         .await
     }
 
-    /// Asks the leader to transfer its leadership to a member, or to the follower with the most
-    /// complete log. Returns when the transfer has begun. The leader refuses if the member is too
-    /// far behind. Other members answer `SERVICE_NOT_AVAILABLE` (14) and name the leader.
+    /// Asks the leader to transfer its leadership to the member `target`, or to the follower with
+    /// the most complete log if `target` is `None`. Returns when the transfer has begun. The leader
+    /// refuses if the target is too far behind. A member that is not the leader responds with
+    /// `SERVICE_NOT_AVAILABLE` (14) and names the leader.
     pub async fn dledger_transfer_leadership(
         &self,
         leader: &str,
@@ -125,8 +126,8 @@ impl AdminClient {
             .await
     }
 
-    /// Asks the leader to remove a member other than itself. It also succeeds if the member is not
-    /// in the group.
+    /// Asks the leader to remove a member from the group. The leader cannot remove itself. The
+    /// request also succeeds if the member is not in the group.
     pub async fn dledger_remove_member(&self, leader: &str, id: &str) -> Result<()> {
         let header = DLedgerRemoveMemberRequestHeader { id: id.to_owned() };
         self.call_unit(
@@ -140,9 +141,9 @@ impl AdminClient {
     /// day.
     ///
     /// The values are zero if the broker has counted nothing under this key. Apache's
-    /// `AdminBrokerProcessor.ViewBrokerStatsData` reports that case as `SYSTEM_ERROR`. A request
-    /// that `plain_acl.yml` denies gets the same code, so a second request, the probe, tells the
-    /// two cases apart.
+    /// `AdminBrokerProcessor.ViewBrokerStatsData` reports an empty counter as `SYSTEM_ERROR`, but a
+    /// request that `plain_acl.yml` denies gets the same code. To tell the two cases apart, this
+    /// method sends a second request as a probe.
     pub async fn broker_stats(
         &self,
         broker: &str,
@@ -157,7 +158,8 @@ impl AdminClient {
 
         match self.json(broker, request).await {
             Err(error) if error.code() == Some(response_code::SYSTEM_ERROR) => {
-                // The probe needs the same permission, and has no other reason to fail.
+                // Send a probe request that needs the same permission as the first request, and can
+                // fail for no other reason.
                 let probe = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
                 match self.call(broker, probe).await {
                     // The probe was denied too, so the first error was a denial.
@@ -173,7 +175,7 @@ impl AdminClient {
         }
     }
 
-    /// The offsets of all groups of a broker.
+    /// Returns the consumer offsets of all consumer groups on a broker.
     pub async fn broker_consume_stats(
         &self,
         broker: &str,

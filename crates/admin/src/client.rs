@@ -1,4 +1,4 @@
-//! The client, and how it sends requests and decodes responses.
+//! The admin client, and the functions with which it sends requests and decodes responses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,13 +21,15 @@ use tracing::Instrument as _;
 use crate::error::{AdminError, Result};
 use crate::paging::{MetadataPageAssembler, MetadataPagingStep, MetadataTablePage};
 
-/// The number of rows in one page of a table. A page fits into a frame, however long the names are.
+/// The number of rows in one page of a table. A page of this size fits into a frame, even if its
+/// rows have the longest possible names.
 const PAGE_SIZE: usize = 2_000;
-/// How long a read waits for one name server before it is also sent to the next. The delay is short
-/// because brokers read on behalf of clients, which time out after 3 s.
+/// How long a read request waits for one name server before the request is also sent to the next
+/// name server. The delay is short because brokers make such requests on behalf of clients, which
+/// time out after 3 s.
 const HEDGING_DELAY: Duration = Duration::from_millis(500);
 
-/// A table that brokers of 5.4 and later return in pages.
+/// Describes a table that brokers of version 5.4 and later return in pages.
 pub(crate) struct PagedTableSpec {
     pub(crate) request_code: i32,
     pub(crate) description: &'static str,
@@ -65,7 +67,7 @@ impl AdminClient {
         }
     }
 
-    /// Returns this client with a different timeout for each request.
+    /// Returns this client with its request timeout set to `timeout`.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -105,7 +107,8 @@ impl AdminClient {
 
     /// Sends a request to one address and returns the response, whatever its code.
     pub async fn invoke(&self, address: &str, request: RemotingCommand) -> Result<RemotingCommand> {
-        // Names and values of the fields follow the conventions of OpenTelemetry for clients.
+        // The names and values of the span's fields follow the OpenTelemetry conventions for
+        // clients.
         let span = tracing::debug_span!(
             "RocketMQ",
             otel.name = request_code::name(request.code),
@@ -180,8 +183,8 @@ impl AdminClient {
         }
     }
 
-    /// Sends a request to every name server, because they do not share their data. A failure does
-    /// not stop the remaining requests, and the first error is returned at the end.
+    /// Sends a request to every name server, because name servers do not share their data. A
+    /// failure does not stop the remaining requests, and the first error is returned at the end.
     pub(crate) async fn call_every_name_server(
         &self,
         request: RemotingCommand,
@@ -221,7 +224,8 @@ impl AdminClient {
         body(address, &response)
     }
 
-    /// Sends a request and parses the JSON body of the response. Returns `None` if it has no body.
+    /// Sends a request and parses the JSON body of the response. Returns `None` if the response has
+    /// no body.
     pub(crate) async fn optional_json<T: DeserializeOwned>(
         &self,
         address: &str,
@@ -306,7 +310,8 @@ impl AdminClient {
     }
 }
 
-/// The number of rows of a paged table; `None` from a broker without paging.
+/// Returns the total number of rows of a paged table, or `None` if the broker does not support
+/// paging.
 fn total_rows(address: &str, response: &RemotingCommand, field: &str) -> Result<Option<usize>> {
     let parse = |value: &str| {
         value.parse().map_err(|_| AdminError::Header {

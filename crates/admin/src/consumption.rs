@@ -1,7 +1,8 @@
 //! What each consumer group has done with one message.
 //!
-//! A group also commits its offset past a message that has failed. The offset therefore means
-//! "consumed" only if the message has no copy among the group's retries and dead letters.
+//! A group commits its offset past a message even if consuming the message has failed. So a
+//! committed offset means "consumed" only if the message has no copy among the group's retries and
+//! dead letters.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::names::{SCHEDULE_TOPIC, route_brokers};
 const MAX_GROUPS: usize = 50;
 /// The number of groups that are looked up concurrently.
 const CONCURRENT_GROUPS: usize = 8;
-/// The maximum number of copies that one query returns: the default of `defaultQueryMaxNum`.
+/// The maximum number of retries or dead letters that one query returns. This is the default of
+/// `defaultQueryMaxNum`.
 const MAX_COPIES: u8 = 32;
 /// The timeout of a query for dead letters. It is short because some of the brokers may be down.
 const DEAD_LETTER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +57,7 @@ pub enum MessageConsumptionState {
 }
 
 impl MessageConsumptionState {
-    /// All states, for translations.
+    /// All states. Used for translating them.
     pub const ALL: [Self; 10] = [
         Self::Waiting,
         Self::InFlight,
@@ -98,7 +100,7 @@ pub struct MessageCopyLocation {
     pub queue_id: i32,
     /// The position in the queue.
     pub queue_offset: i64,
-    /// How many times the message had failed when this copy was stored.
+    /// How many times consuming the message had failed when this copy was stored.
     pub reconsume_times: i32,
 }
 
@@ -123,11 +125,11 @@ struct FailedCopies {
     is_complete: bool,
 }
 
-/// Whether a copy with the same unique key stems from this message, and not from one that was
-/// forwarded to another topic.
+/// Whether `copy`, which has the same unique key as `message`, really is a copy of `message`. It
+/// could also be a copy of a message that was forwarded to another topic.
 ///
 /// A copy names its original topic in `RETRY_TOPIC`, where clients may leave out the namespace. If
-/// the message is itself a retry, the original topics of both are compared.
+/// `message` is itself a retry, its original topic is compared with that of `copy`.
 fn has_same_origin(copy: &MessageExt, message: &MessageExt) -> bool {
     let original_topic = |m: &MessageExt| m.properties.get(property::RETRY_TOPIC).cloned();
     original_topic(copy).is_none_or(|copy_origin| {
@@ -332,7 +334,8 @@ impl AdminClient {
         Err(AdminError::TopicNotFound(message.topic.clone()))
     }
 
-    /// Returns the messages in `topic` that have the unique key of `message` and are not older.
+    /// Returns the messages in `topic` that have the same unique key as `message` and are not older
+    /// than `message`.
     async fn copies_in(
         &self,
         address: &str,
@@ -446,7 +449,8 @@ mod tests {
 
     const RETRIES: &str = "%RETRY%g";
 
-    /// A message of `T` or its copy, at offset 5 of its queue.
+    /// Returns the test message as it is stored in `topic`, at offset 5 of its queue. The original
+    /// is in `T`, and a message in another topic is a copy.
     fn stored(topic: &str, time: i64) -> MessageExt {
         let host = SocketAddr::from(([127, 0, 0, 1], 1));
         let origin = (property::RETRY_TOPIC.to_owned(), "T".to_owned());
@@ -470,8 +474,9 @@ mod tests {
         }
     }
 
-    /// `offsets` lists a topic with its committed and fetched offset. `copies` lists the topics of
-    /// the copies, oldest first.
+    /// Returns the consumption state of the test message. Each item of `offsets` is a topic with
+    /// its committed offset and its fetched offset. `copies` lists the topics of the message's
+    /// copies, oldest first.
     fn state_of(
         topic: &str,
         members: Option<&ConsumerConnection>,
@@ -516,7 +521,8 @@ mod tests {
         assert_eq!(state(&done, &[RETRIES, SCHEDULE_TOPIC]), Retrying);
         assert_eq!(state(&done, &[RETRIES, "%DLQ%g"]), DeadLetter);
 
-        // An earlier unacknowledged message holds back the offset of a group that uses pop.
+        // A message can be a dead letter before the committed offset passes it. In a group that
+        // uses pop, an earlier unacknowledged message holds the offset back.
         assert_eq!(state(&[("T", 0, 9)], &["%DLQ%g"]), DeadLetter);
         // The message in question is itself a retry.
         assert_eq!(state_of(RETRIES, None, &pending, &[], true), Retrying);

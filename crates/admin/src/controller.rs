@@ -1,8 +1,9 @@
 //! Controller mode: requests to the controller in the name servers, and to the members of a group.
 //!
-//! The name server list may contain the main ports, which forward to the controller's leader, or
-//! the ports of `controllerDLegerPeers`. The error code is `REQUEST_CODE_NOT_SUPPORTED` if no name
-//! server runs a controller, and `CONTROLLER_NOT_LEADER` if the controller has no leader.
+//! The client's name server list may contain the name servers' main ports, or the ports of
+//! `controllerDLegerPeers`. A main port forwards requests to the controller's leader. Requests fail
+//! with `REQUEST_CODE_NOT_SUPPORTED` if no name server runs a controller, and with
+//! `CONTROLLER_NOT_LEADER` if the controller has no leader.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use crate::error::{AdminError, Result};
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AdminClient {
-    /// The leader and the servers of the controller, as this name server knows them.
+    /// Returns the leader and the servers of the controller, as the name server at `address` knows
+    /// them.
     pub async fn controller_metadata(&self, address: &str) -> Result<GetMetaDataResponseHeader> {
         let request = RemotingCommand::request(request_code::CONTROLLER_GET_METADATA_INFO);
         self.header(address, request).await
@@ -86,7 +88,7 @@ impl AdminClient {
         self.call_leader(&address, &request).await.map(drop)
     }
 
-    /// The group of a broker in controller mode, as that broker sees it.
+    /// Returns the failover status of a broker's group in controller mode, as that broker sees it.
     pub async fn failover_status(&self, broker: &str) -> Result<ReplicaFailoverStatus> {
         let request = RemotingCommand::request(request_code::FAILOVER_STATUS);
         self.json(broker, request).await
@@ -94,8 +96,9 @@ impl AdminClient {
 
     /// Returns the address of a name server that has just reached the controller's leader.
     ///
-    /// The caller sends its change to that server only. A change must not be hedged, because a
-    /// stalled server would still forward its copy of the request when it resumes.
+    /// The caller sends its change request to that server only. The request must not be hedged
+    /// (sent to a second server as well), because a stalled server would still forward its copy
+    /// when it resumes.
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
         match self.read_controller(request).await {
@@ -111,8 +114,8 @@ impl AdminClient {
         }
     }
 
-    /// Returns the first name server through which a read reaches the controller's leader, and the
-    /// response.
+    /// Sends a read request to the controller's leader through the name servers. Returns the
+    /// address of the first name server that reaches the leader, and the response.
     async fn read_controller(&self, request: RemotingCommand) -> Result<(String, RemotingCommand)> {
         let call = |address: String| async {
             let response = self.call_leader(&address, &request).await?;
@@ -122,8 +125,9 @@ impl AdminClient {
             .await
     }
 
-    /// Sends a request to `address`. If that server is not the controller's leader but names the
-    /// leader, the request is repeated there. An error code in the final response is an error.
+    /// Sends a request to `address`. If that server responds that another server is the
+    /// controller's leader, the request is repeated at the leader. Fails if the final response has
+    /// an error code.
     async fn call_leader(
         &self,
         address: &str,

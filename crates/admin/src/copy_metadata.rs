@@ -17,7 +17,7 @@ const BATCH_SIZE: usize = 1_000;
 
 impl AdminClient {
     /// Returns the topics of a broker, except those that the broker created itself. Returns `None`
-    /// if its topic table still has the version `known_version`.
+    /// if the broker's topic table still has the version `known_version`.
     pub async fn user_topics(
         &self,
         broker: &str,
@@ -99,9 +99,9 @@ fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
     !system.contains(topic) && !AUTO_CREATED_PREFIXES.iter().any(has_prefix)
 }
 
-/// Returns the config of a topic for its new broker. A topic that already exists there keeps its
-/// settings, but gains any queues and permissions that it lacks. The attributes are expressed as
-/// changes, which is what the request expects.
+/// Returns the config to send to the broker to which a topic is copied. If the topic already exists
+/// there, it keeps its settings, but gains any queues and permissions that it lacks. The attributes
+/// are expressed as changes, because the request expects that form.
 fn merge_topic_config(source: &TopicConfig, existing: Option<&TopicConfig>) -> TopicConfig {
     let Some(existing) = existing else {
         return TopicConfig {

@@ -72,12 +72,12 @@ impl AdminClient {
 
 /// Encodes the properties for a resent copy of `message`.
 ///
-/// Properties that a producer or consumer set are kept. The properties that the broker added to the
-/// failed message are dropped, because they would delay the copy or carry over its failure count.
-/// `WAIT` is always set, so that the broker responds only once the copy is stored.
+/// Properties that a producer or consumer has set are kept. The properties that the broker added to
+/// the failed message are dropped, because they would delay the copy or carry over the failure
+/// count. `WAIT` is always set, so that the broker responds only once the copy is stored.
 ///
-/// `origin` is the original topic. It is given only for a copy that goes to a retry topic, whose
-/// consumers need it to restore the message's topic.
+/// `origin` is the message's original topic. It is given only if the copy goes to a retry topic.
+/// Consumers of the retry topic need `origin` to restore the message's topic.
 fn resend_properties(message: &MessageExt, origin: Option<&str>) -> Vec<u8> {
     const RETRY_PROPERTIES: [&str; 9] = [
         property::RETRY_TOPIC,

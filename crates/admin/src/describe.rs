@@ -38,11 +38,12 @@ pub struct ConsumerGroupSnapshot {
     pub master_address_by_broker: BTreeMap<String, String>,
     /// The progress in all queues.
     pub queue_progress: Vec<QueueProgressRow>,
-    /// The statistics of each broker that has responded, for the lag in lite topics.
+    /// The statistics of each broker that has responded. They are used to compute the lag in lite
+    /// topics.
     pub stats: Vec<ConsumeStats>,
     /// The group's settings on each broker that has the group.
     pub config_by_broker: BTreeMap<String, SubscriptionGroupConfig>,
-    /// The members on each broker that has responded.
+    /// The group's connected members, as listed by each broker that has responded.
     pub connections_by_broker: BTreeMap<String, Option<ConsumerConnection>>,
     /// The offset samples so far, including the current one. Empty if a broker has not responded.
     pub history: ConsumerGroupHistory,
@@ -62,7 +63,7 @@ pub struct ConsumerGroupDescription {
     pub members: Option<Vec<ConnectedConsumerRow>>,
     /// Whether some members did not report which queues they read.
     pub reports_missing: bool,
-    /// Whether messages are waiting or failing for a reason that only further samples can reveal.
+    /// Whether messages are waiting or failing, and more offset samples are needed to find out why.
     #[serde(skip)]
     pub needs_more_samples: bool,
     /// The group's rates, and whether it keeps up with its producers.
@@ -185,8 +186,8 @@ impl ConsumerGroupSnapshot {
         ))
     }
 
-    /// Returns the connected members by client id, each with the address of the first broker that
-    /// lists it.
+    /// Returns the connected members by client id. Each member comes with the address of the first
+    /// broker that lists that member.
     fn connected_clients(&self) -> BTreeMap<&String, (&String, &Connection)> {
         let mut clients = BTreeMap::new();
         for (broker, address) in &self.master_address_by_broker {
@@ -235,7 +236,8 @@ impl ConsumerGroupSnapshot {
         LiteTopicLagSummary::of(attributes.parent_topic, &self.stats)
     }
 
-    /// Whether members report failures, messages have waited for long, or retries are recent.
+    /// Whether the group shows signs of trouble: members report failures, messages have been
+    /// waiting for a long time, or there were recent retries.
     fn has_symptoms(
         &self,
         report_by_client: &BTreeMap<String, Option<ConsumerRunningInfo>>,
@@ -317,9 +319,9 @@ impl ConsumerGroupSnapshot {
         }
     }
 
-    /// Chooses the queue whose tags are sampled for a subscription: the longest one of its topic.
-    /// Returns the broker's address and the queue, or `None` if the subscription does not filter by
-    /// tag.
+    /// Chooses the queue from which tags are sampled for a subscription. This is the longest queue
+    /// of the subscribed topic. Returns the broker's address and the queue, or `None` if the
+    /// subscription does not filter by tag.
     fn queue_to_sample(&self, subscription: &SubscriptionData) -> Option<(String, MessageQueue)> {
         if subscription.tags_set.is_empty()
             || subscription.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)

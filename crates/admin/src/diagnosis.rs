@@ -34,7 +34,8 @@ pub struct ConsumerDiagnosisFinding {
     pub reason: &'static str,
     /// The severity of the finding.
     pub level: ConsumerDiagnosisSeverity,
-    /// The English sentence, which is also the key of its translations.
+    /// The finding as an English sentence with placeholders. The sentence is also the key for
+    /// looking up its translations.
     pub text: &'static str,
     /// The values for the placeholders in `text`.
     pub values: Vec<String>,
@@ -49,7 +50,7 @@ impl std::fmt::Display for ConsumerDiagnosisFinding {
     }
 }
 
-/// All sentences, for translations.
+/// The `text` of every finding that the diagnosis can produce, for use by translations.
 pub const DIAGNOSIS_TEXTS: &[&str] = &[
     SILENT,
     OFFLINE,
@@ -107,8 +108,9 @@ pub(crate) struct ConsumerDiagnosisInput<'a> {
     pub(crate) trend: ConsumerGroupTrend,
     pub(crate) dead_letters: DeadLetterSummary,
     pub(crate) model: Option<MessageModel>,
-    /// The connected clients with their reports. A report is `None` if the client gives none, as is
-    /// the case for gRPC clients. The whole map is `None` if no broker has responded.
+    /// The connected clients, each with its `ConsumerRunningInfo`. The info is `None` if the client
+    /// does not provide one, as is the case for gRPC clients. The whole map is `None` if no broker
+    /// has responded.
     pub(crate) running_info_by_client: Option<&'a BTreeMap<String, Option<ConsumerRunningInfo>>>,
     /// The brokers on which consumption is disabled for the group.
     pub(crate) consume_disabled_brokers: &'a [String],
@@ -134,7 +136,7 @@ fn finding<const N: usize>(
     }
 }
 
-/// Joins the first few names, followed by the number of those that are omitted.
+/// Joins the first few names into a list, and appends the number of names that were omitted.
 fn abbreviated_list(names: impl IntoIterator<Item = String>) -> String {
     let names: Vec<String> = names.into_iter().collect();
     let mut text = names[..names.len().min(MAX_NAMED)].join(", ");
@@ -232,15 +234,16 @@ fn is_retry(row: &QueueProgressRow) -> bool {
     row.queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
 }
 
-/// Returns the age of the oldest waiting message, if it is too old to be explained by the delay
-/// between commits.
+/// Returns the age of the oldest unconsumed message. Returns `None` if that age is so small that
+/// the consumer may simply not have committed its offset yet.
 pub(crate) fn longest_wait_ms(queues: &[QueueProgressRow]) -> Option<i64> {
     let lagging_queues = queues.iter().filter(|row| row.lag > 0 && !is_retry(row));
     let longest = lagging_queues.filter_map(|row| row.lag_ms).max()?;
     (Duration::from_millis(longest.unsigned_abs()) > MIN_PACE_WINDOW).then_some(longest)
 }
 
-/// Whether a retry is waiting, or the group has consumed a retry that was stored recently.
+/// Whether a retry message is waiting, or the group has consumed a retry message that was stored
+/// recently.
 pub(crate) fn has_recent_retries(queues: &[QueueProgressRow], now_ms: i64) -> bool {
     let is_recent = |time_ms: i64| now_ms - time_ms < IDLE_MS;
     let mut retries = queues.iter().filter(|row| is_retry(row));
@@ -452,8 +455,8 @@ fn check_queue_assignment(
     findings
 }
 
-/// The queues in which one member makes no progress, by cause. Each queue is listed with the
-/// duration of the condition in milliseconds, or with 0 if that is unknown.
+/// The queues in which one member of a consumer group makes no progress, grouped by cause. Each
+/// queue is listed with how long it has been stuck, in milliseconds, or with 0 if that is unknown.
 #[derive(Default)]
 struct StuckQueues<'a> {
     /// The member consumes in order, but does not hold the queue's lock.
@@ -749,7 +752,7 @@ mod tests {
             reasons(&two(Some(member(&[], "*"))), &queues),
             ["memberWithoutQueue"]
         );
-        // A member that does not report may read anything.
+        // A member that sends no running info might be reading any queue, so nothing is reported.
         assert!(reasons(&[("c1", Some(member(&[0], "*"))), ("c2", None)], &queues).is_empty());
     }
 
@@ -818,8 +821,8 @@ mod tests {
 
         let asleep = |q: &mut ProcessQueueInfo| q.last_pull_timestamp = NOW - 90_000;
         assert_eq!(reasons(&with(false, &asleep), &still), ["paused"]);
-        // A queue that is not pulled is no problem if it has nothing to read. Failed messages wait
-        // in another topic.
+        // An empty queue that is not pulled is not reported as paused. The member's failures are
+        // still reported, because failed messages wait in the retry topic, not in this queue.
         assert_eq!(
             reasons(&with(false, &asleep), &[queue(0, 0, Some(false))]),
             ["failing"]

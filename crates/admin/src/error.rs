@@ -81,7 +81,7 @@ impl AdminError {
 /// The result of an administrative request.
 pub type Result<T> = std::result::Result<T, AdminError>;
 
-/// Brokers whose responses are missing in a result.
+/// The brokers whose responses are missing from a result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UnresponsiveBrokers {

@@ -107,8 +107,9 @@ impl AdminClient {
         broker: &str,
         known_version: Option<DataVersion>,
     ) -> Result<Option<SubscriptionGroupWrapper>> {
-        // Each page also has a part of the table of forbidden topics, which is collected here. If
-        // the version changes, the paging starts over, so the parts collected so far are discarded.
+        // Each page also carries a part of the table of forbidden topics, and these parts are
+        // collected here. If the data version changes, the paging starts over, and the parts
+        // collected so far are discarded.
         let mut forbidden_version = DataVersion::default();
         let mut forbidden_table = BTreeMap::new();
         let split_page = |page: SubscriptionGroupWrapper| {

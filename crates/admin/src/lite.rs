@@ -1,7 +1,7 @@
 //! Lite topics on one broker (RocketMQ 5.5).
 //!
-//! A broker refuses these requests if the topic is not of the type `LITE`, or if the group is not
-//! bound to it.
+//! A broker refuses these requests if the parent topic is not of the type `LITE`, or if the
+//! consumer group is not bound to that topic.
 
 use std::cmp::Reverse;
 
@@ -13,7 +13,8 @@ use serde::Serialize;
 use crate::client::{AdminClient, request};
 use crate::error::{AdminError, Result};
 
-/// A group's unacknowledged messages in its lite topics, over all brokers that have responded.
+/// A consumer group's lag (its unacknowledged messages) in its lite topics, combined from all
+/// brokers that have responded.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LiteTopicLagSummary {
@@ -29,7 +30,7 @@ pub struct LiteTopicLagSummary {
 
 impl LiteTopicLagSummary {
     /// Sums up the brokers' statistics. Returns `None` if no broker reports a lag in lite topics.
-    /// That is always the case with Apache's brokers.
+    /// Apache's brokers never report such a lag.
     pub(crate) fn of(parent: &str, brokers: &[ConsumeStats]) -> Option<Self> {
         let rows = brokers.iter().flat_map(|stats| &stats.lite_lag_top_k);
         Some(Self {
@@ -48,7 +49,8 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// The number of a parent's lite topics, their expiration, and the groups that are bound to it.
+    /// Returns information about a parent topic: how many lite topics it has, when they expire, and
+    /// which groups are bound to the parent.
     pub async fn parent_topic_info(
         &self,
         broker: &str,
@@ -165,15 +167,16 @@ impl AdminClient {
     }
 }
 
-/// The rows of several brokers, with the highest lag first.
+/// Collects the lag rows of several brokers, and sorts them with the highest lag first.
 fn rank_by_count<'a>(rows: impl Iterator<Item = &'a LiteLagInfo>) -> Vec<LiteLagInfo> {
     let mut rows = Vec::from_iter(rows.cloned());
     rows.sort_by_key(|row| Reverse(row.lag_count));
     rows
 }
 
-/// Merges the lag that several brokers report for a group. The top-k lists keep the rows of all
-/// brokers and are sorted again. The names of the group and the parent topic are left empty.
+/// Merges the lag that several brokers report for a group. Each merged top-k list contains the rows
+/// of all brokers, and is sorted again. In the result, the names of the group and of the parent
+/// topic are empty.
 pub fn merge_lite_lag<'a>(
     brokers: impl IntoIterator<Item = &'a GetLiteGroupInfoResponseBody> + Clone,
 ) -> GetLiteGroupInfoResponseBody {

@@ -20,7 +20,7 @@ pub const MAX_CONTENT: u64 = 64 * 1024 * 1024;
 /// The maximum body size of a trace message, in bytes. Clients send up to 128 KB.
 const MAX_TRACE_CONTENT: u64 = 1024 * 1024;
 
-/// A message in owned form, for tools.
+/// A stored message that owns its data, for use in tools.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageExt {
     /// The topic in which the message is stored.
@@ -31,7 +31,7 @@ pub struct MessageExt {
     pub queue_offset: i64,
     /// The position in the CommitLog.
     pub physical_offset: i64,
-    /// The offset id: `store_host` and `physical_offset`.
+    /// The offset message id, which encodes `store_host` and `physical_offset`.
     pub msg_id: String,
     /// A number whose meaning the application defines.
     pub flag: i32,
@@ -124,7 +124,7 @@ pub enum MessageKeyKind {
     Key,
     /// The id that the producer gave the message.
     UniqueKey,
-    /// The tag. Apache's brokers search for it since 5.4.
+    /// The message's tag. Apache's brokers support searching by tag since 5.4.
     Tag,
 }
 
@@ -237,7 +237,8 @@ pub fn track_type(
 }
 
 impl AdminClient {
-    /// Sends a stored message to a member of a group, which consumes it at once.
+    /// Asks the broker to send a stored message to one client of a consumer group. The client
+    /// consumes the message at once.
     pub async fn consume_directly(
         &self,
         broker: &str,

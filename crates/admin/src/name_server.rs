@@ -30,8 +30,8 @@ impl AdminClient {
     }
 
     /// Returns the cluster information of one name server, and the names of the missing broker
-    /// groups: those that used to accept messages but no longer have a registered broker. Apache's
-    /// name servers report no missing groups.
+    /// groups. A group is missing if it used to accept messages but no longer has a registered
+    /// broker. Apache's name servers never report missing groups.
     pub async fn cluster_info_and_missing_groups(
         &self,
         name_server: &str,
@@ -72,7 +72,8 @@ impl AdminClient {
             .ok_or_else(|| AdminError::TopicNotFound(topic.to_owned()))
     }
 
-    /// The [`masters`] of a cluster, or of all clusters: addresses by broker name.
+    /// Returns the addresses of the [`masters`] of one cluster, or of all clusters, keyed by broker
+    /// name.
     ///
     /// # Errors
     ///
@@ -92,8 +93,8 @@ impl AdminClient {
         Ok(address_by_broker)
     }
 
-    /// Checks that every broker group with this topic has a master, in one cluster or in all. A
-    /// topic without a route passes.
+    /// Checks that every broker group that hosts `topic` has a master. If `cluster` is given, only
+    /// the groups of that cluster are checked. The check succeeds if the topic has no route.
     ///
     /// # Errors
     ///
@@ -248,7 +249,8 @@ impl AdminClient {
         Ok(response.wipe_topic_count)
     }
 
-    /// Restores the write permission, on one name server. Returns the number of changed topics.
+    /// Restores the write permission of every topic of a broker name, on one name server. Returns
+    /// the number of changed topics.
     pub async fn add_write_perm_on(&self, name_server: &str, broker_name: &str) -> Result<i32> {
         let header = AddWritePermOfBrokerRequestHeader {
             broker_name: broker_name.to_owned(),
@@ -280,8 +282,8 @@ impl AdminClient {
         .map(drop)
     }
 
-    /// Deletes a topic on every name server. Brokers that still have the topic register it again,
-    /// so delete it there first.
+    /// Deletes a topic on every name server. Delete the topic on the brokers first, because a
+    /// broker that still has the topic registers it again.
     pub async fn delete_topic_in_name_servers(
         &self,
         topic: &str,
@@ -309,7 +311,7 @@ impl AdminClient {
         parse_properties(name_server, &response)
     }
 
-    /// Changes keys in a running name server.
+    /// Changes configuration values of a running name server.
     pub async fn update_name_server_config(
         &self,
         name_server: &str,

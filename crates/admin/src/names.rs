@@ -18,16 +18,17 @@ pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// of pull-mode consumers wait here too.
 pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
 
-/// The `host:port` of a client that a broker reports in Java's form, such as `/10.0.0.7:48014`.
+/// Extracts `host:port` from a client address that a broker reports in Java's form, such as
+/// `/10.0.0.7:48014`.
 pub fn client_address(reported: &str) -> &str {
     reported.rsplit('/').next().unwrap_or(reported)
 }
 
 /// Returns the addresses of the masters, by broker name.
 ///
-/// For a group without a master, the address of another replica is returned. That replica responds
-/// to reads and rejects most changes. Before a change that a slave would accept, call
-/// [`require_masters`].
+/// For a group without a master, the address of another replica is returned. That replica answers
+/// reads and rejects most changes, but not all. Call [`require_masters`] before making a change
+/// that a slave would accept.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
     brokers
         .iter()
@@ -35,8 +36,9 @@ pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, Strin
         .collect()
 }
 
-/// Checks that each of these broker groups has a master. A slave acknowledges a topic deletion, an
-/// offset reset or a config change, but its master never learns of it.
+/// Checks that each of these broker groups has a master. Some changes need this check, because a
+/// slave acknowledges them although its master never learns of them: topic deletions, offset resets
+/// and config changes.
 ///
 /// # Errors
 ///
@@ -49,7 +51,8 @@ pub fn require_masters<'a>(groups: impl IntoIterator<Item = &'a BrokerData>) -> 
     }
 }
 
-/// An address for a broker name of a route: the master's, or else that of any replica.
+/// Returns an address of the broker group `broker_name` in `route`: the master's address, or that
+/// of any replica if there is no master.
 pub fn select_broker_addr(route: &TopicRouteData, broker_name: &str) -> Option<String> {
     let mut brokers = route.broker_datas.iter();
     address_of(brokers.find(|data| data.broker_name == broker_name)?)
@@ -112,7 +115,7 @@ pub fn consumer_lag(stats: &ConsumeStats) -> i64 {
     in_queues + stats.lite_lag.unwrap_or(0)
 }
 
-/// The brokers of a route: addresses as in [`select_broker_addr`], by broker name.
+/// Returns one address for each broker name in `route`, chosen as in [`select_broker_addr`].
 pub fn route_brokers(route: &TopicRouteData) -> BTreeMap<String, String> {
     route
         .broker_datas
@@ -137,7 +140,7 @@ pub(crate) fn route_queues(
     queues
 }
 
-/// The queues that consumers may read, with the address of a broker.
+/// Returns the queues that consumers may read, each with the address of a broker that has it.
 pub fn read_queues(route: &TopicRouteData, topic: &str) -> BTreeMap<MessageQueue, String> {
     route_queues(route, topic, |data| match data.perm & PERM_READ {
         0 => 0,

@@ -42,7 +42,8 @@ pub struct OffsetResetPreviewRow {
 }
 
 impl OffsetResetPreviewRow {
-    /// `oldest` is the offset of the oldest stored message.
+    /// Creates the preview row for resetting `queue` from the offset `current` to `new`. `oldest`
+    /// is the offset of the oldest stored message.
     fn new(queue: MessageQueue, oldest: i64, current: Option<i64>, new: i64) -> Self {
         let change = new - current.unwrap_or(oldest).max(oldest);
         Self {
@@ -63,8 +64,9 @@ pub struct QueueOffsetResetResult {
     pub queue: MessageQueue,
     /// The group's offset now.
     pub new_consumer_offset: i64,
-    /// The offsets before the reset, and the target offset. Set only if this client performed the
-    /// reset itself, because the broker does not reset offline groups.
+    /// The queue's offsets before the reset, and the target offset. Set only if this client
+    /// performed the reset itself, which it does when the broker declines to reset an offline
+    /// group.
     pub offline_old_and_target_offsets: Option<(OffsetWrapper, i64)>,
 }
 
@@ -287,7 +289,7 @@ impl AdminClient {
         .await
     }
 
-    /// Sets the offset of one queue. A consumer of the queue continues from there.
+    /// Resets a group's offset in one queue. A consumer of the queue continues from the new offset.
     pub async fn reset_queue_offset(
         &self,
         broker: &str,
@@ -309,8 +311,9 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// For each queue of a topic on one broker: the times of its first and last message and of the
-    /// last one that the group has consumed, and how long the next one has been waiting.
+    /// Returns time information for each queue of a topic on one broker. It includes the times of
+    /// the queue's first message, of its last message, and of the last message that the group has
+    /// consumed. It also includes how long the next unconsumed message has been waiting.
     pub async fn consume_time_span(
         &self,
         broker: &str,
@@ -330,7 +333,8 @@ impl AdminClient {
             .consume_time_span_set)
     }
 
-    /// Resets the offsets of a group on one broker to a time. −1 means the end of each queue.
+    /// Resets the offsets of a group on one broker to a timestamp. The timestamp −1 means the end
+    /// of each queue.
     pub async fn reset_offset(
         &self,
         broker: &str,

@@ -11,8 +11,8 @@ pub(super) struct MetadataTablePage<T> {
     pub(super) version: DataVersion,
     /// Rows by name.
     pub(super) rows: BTreeMap<String, T>,
-    /// Number of rows of the whole table; `None` if the broker has no paging, so that this page is
-    /// the whole table.
+    /// The number of rows in the whole table. It is `None` if the broker does not support paging,
+    /// in which case this page is the whole table.
     pub(super) total_row_count: Option<usize>,
 }
 
@@ -25,10 +25,10 @@ pub(super) struct MetadataPageAssembler<T> {
     restart_count: u32,
 }
 
-/// The next step after a page.
+/// What the caller must do after it has read a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MetadataPagingStep {
-    /// Read the page that begins with this row.
+    /// Read the page that begins at this row index.
     ReadFrom(usize),
     /// The table is complete.
     Done,
@@ -36,7 +36,8 @@ pub(super) enum MetadataPagingStep {
     GiveUp,
 }
 
-/// If the table changes more often than this while it is being read, the caller must retry later.
+/// How many times reading may restart because the table changed between two pages. After that, the
+/// read is given up, and the caller must retry later.
 const MAX_RESTARTS: u32 = 5;
 
 impl<T> Default for MetadataPageAssembler<T> {
@@ -90,7 +91,7 @@ impl<T> MetadataPageAssembler<T> {
         MetadataPagingStep::ReadFrom(self.rows.len())
     }
 
-    /// The rows so far.
+    /// Returns the table's version and the rows that have been read so far.
     pub(super) fn into_rows(self) -> (DataVersion, BTreeMap<String, T>) {
         (self.version.unwrap_or_default(), self.rows)
     }

@@ -26,9 +26,10 @@ pub(crate) fn now_ms() -> i64 {
         .unwrap_or(0)
 }
 
-/// The result of sending a message that was stored, even if its flush or replication timed out.
+/// The result of a send whose message was stored. This includes sends whose flush or replication
+/// timed out.
 pub struct SendResult {
-    /// A name of upstream's `SendStatus`.
+    /// The name of a value of upstream's `SendStatus`, such as `SEND_OK`.
     pub status: &'static str,
     /// The response header, which says where the message is stored.
     pub header: SendMessageResponseHeader,
@@ -143,8 +144,8 @@ impl AdminClient {
     /// currently absent.
     ///
     /// `queues` is the result of [`publish_queues`]. `is_placed` says whether a topic with the
-    /// given config maps its keys to fixed queues. The result is `None` if that holds on none of
-    /// the masters. The call fails only if no master responds.
+    /// given config maps its keys to fixed queues. The result is `None` if `is_placed` is false for
+    /// the topic's config on every master. The call fails only if no master responds.
     pub async fn order_queues(
         &self,
         queues: &[(MessageQueue, String)],
@@ -208,8 +209,8 @@ impl AdminClient {
     }
 }
 
-/// Whether this is the route of an existing topic. Only the template topic has the inherit bit in
-/// its permission.
+/// Whether this is the route of an existing topic, as opposed to the template topic from which new
+/// topics are created. Only the template topic has the inherit bit in its permission.
 fn is_existing_topic(route: &TopicRouteData) -> bool {
     route.queue_datas.iter().all(|q| q.perm & PERM_INHERIT == 0)
 }

@@ -14,7 +14,8 @@ use crate::names::{consumer_lag, is_system_group};
 use crate::produce::now_ms;
 use crate::trend::{COMMIT_INTERVAL, ConsumerGroupHistory};
 
-/// The maximum number of a group's topics for which the waiting times are requested.
+/// The maximum number of topics of one group for which brokers are asked how long messages have
+/// been waiting.
 const MAX_TIMED_TOPICS: usize = 8;
 
 /// What one broker knows of a consumer group.
@@ -39,7 +40,8 @@ pub struct QueueProgressRow {
     pub broker_offset: i64,
     /// Messages that are not consumed yet.
     pub lag: i64,
-    /// The lag relative to the other queues, if the caller draws bars.
+    /// The lag as a percentage, relative to the other queues. It is set only by callers that draw
+    /// bar charts.
     pub lag_percent: u32,
     /// The age of the oldest message that is not consumed yet.
     pub lag_ms: Option<i64>,
@@ -72,7 +74,7 @@ impl BrokerConsumeProgress {
     }
 }
 
-/// A consumer group in a list.
+/// One row in a list of consumer groups.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsumerGroupSummary {
@@ -80,7 +82,8 @@ pub struct ConsumerGroupSummary {
     pub group: String,
     /// The number of connected consumers.
     pub members: usize,
-    /// Messages per second whose offsets the group commits; `None` if it is not known.
+    /// The number of messages per second for which the group commits offsets, or `None` if the rate
+    /// is unknown.
     pub consumed_per_second: Option<f64>,
     /// Messages that are not consumed yet.
     pub lag: i64,

@@ -1,5 +1,6 @@
-//! The current roles of brokers: master or slave according to the name servers, leader or follower
-//! according to the members themselves, and how far each is behind.
+//! The current roles of brokers, and how far each broker lags behind its master. The name servers
+//! say whether a broker is master or slave. The members of a dledger group say themselves whether
+//! they are leader or follower.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use serde::Serialize;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaRoleInfo {
-    /// `master` or `slave`; in a dledger group `leader`, `follower` or another state of a member.
+    /// The name of the role: `master` or `slave`. In a dledger group it is the member's state
+    /// instead, such as `leader` or `follower`.
     pub role: &'static str,
     /// The broker id in the name servers.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -19,7 +21,7 @@ pub struct ReplicaRoleInfo {
     /// The current election term, in a dledger group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub term: Option<i64>,
-    /// Bytes of its master's log that the broker does not have yet.
+    /// How many bytes of the master's log this broker does not have yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag_bytes: Option<u64>,
 }

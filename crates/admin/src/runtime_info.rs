@@ -16,7 +16,7 @@ pub struct BrokerRuntimeInfo {
     pub not_ready_reason: Option<String>,
     /// Whether the broker is a master or acts as one.
     pub is_acting_as_master: Option<bool>,
-    /// When the broker started, in milliseconds.
+    /// When the broker started, in milliseconds since the epoch.
     pub boot_timestamp: Option<i64>,
     /// Stored messages per second, over the last ten seconds.
     pub put_tps: Option<f64>,
@@ -28,7 +28,8 @@ pub struct BrokerRuntimeInfo {
     pub commit_log_max_offset: Option<i64>,
     /// The used part of the CommitLog's disk, from 0 to 1.
     pub commit_log_disk_ratio: Option<f64>,
-    /// When the oldest message was stored, in milliseconds; −1 if there is none.
+    /// When the oldest message was stored, in milliseconds since the epoch; −1 if there is no
+    /// message.
     pub earliest_message_timestamp: Option<i64>,
     /// The number of transactions that are neither committed nor rolled back. Only our brokers
     /// report it.
@@ -53,7 +54,8 @@ pub struct DailyMessageCounts {
 }
 
 impl BrokerRuntimeInfo {
-    /// The broker's pod, with control characters escaped. Apache's brokers do not report it.
+    /// The name of the broker's pod, with control characters escaped. Apache's brokers do not
+    /// report it.
     pub fn pod_name(&self) -> Option<String> {
         let pod = self.raw_table.get("podName")?;
         Some(pod.escape_debug().to_string())
@@ -69,8 +71,8 @@ impl BrokerRuntimeInfo {
     }
 }
 
-/// Parses the first word of a value. A rate has three words: the averages over ten seconds, one
-/// minute and ten minutes.
+/// Parses the first word of the value for `key`. The value of a rate has three words: the averages
+/// over ten seconds, one minute and ten minutes.
 fn parse<T: FromStr>(raw: &BTreeMap<String, String>, key: &str) -> Option<T> {
     raw.get(key)?.split_whitespace().next()?.parse().ok()
 }

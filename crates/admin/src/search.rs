@@ -20,7 +20,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of messages per pull request.
 const BATCH: i64 = 32;
 
-/// The number of messages that the first requests to all queues read together.
+/// The total number of messages that a search reads in its first round of requests, across all
+/// queues.
 const FIRST_READ_TOTAL: i64 = 512;
 
 /// The limits at which a search stops early.
@@ -49,7 +50,8 @@ pub enum MessageSearchEndReason {
     Limit,
     /// [`MessageSearchLimits::timeout`] has expired.
     Time,
-    /// The index has returned as many messages as were requested.
+    /// The index has returned the maximum number of messages that was requested, so there may be
+    /// more.
     Most,
 }
 
@@ -64,8 +66,8 @@ pub struct MessageSearchCriteria {
     pub from_ms: i64,
     /// The latest store time, inclusive, in milliseconds.
     pub to_ms: i64,
-    /// The number of messages stored at exactly `to_ms` to skip, because an earlier part of the
-    /// search has read them.
+    /// How many of the messages with a store time of exactly `to_ms` are skipped. An earlier part
+    /// of the search has already read them.
     pub already_read_count_at_to_ms: usize,
 }
 
@@ -102,7 +104,7 @@ pub struct MessageSearchResults<T> {
     /// Where to resume the search: the `to_ms` and the `already_read_count_at_to_ms` of the next
     /// [`MessageSearchCriteria`].
     pub next: Option<(i64, usize)>,
-    /// Brokers whose messages may be missing.
+    /// The brokers that did not respond, so that their messages may be missing from the results.
     #[serde(flatten)]
     pub missing: UnresponsiveBrokers,
 }
@@ -201,7 +203,7 @@ impl ReverseQueueCursor {
         Ok(())
     }
 
-    /// The sort key of the cursor's next message, which is greatest for the newest message. The
+    /// Returns the sort key of the cursor's next message. Newer messages have greater keys. The
     /// queue and the offset break ties, so that the order is the same in every search.
     fn rank(&self) -> Option<(i64, &MessageQueue, i64)> {
         let head = self.buffered.last()?;
@@ -410,8 +412,8 @@ impl AdminClient {
             return Ok(None);
         };
 
-        // A unique id can look like an offset id with a random address, so connect to the address
-        // only if it belongs to a broker of the route.
+        // A unique id can be mistaken for an offset id, and then decodes to a random address. So
+        // connect to the address only if it belongs to a broker of the route.
         let host = id.host.to_string();
         let has_host = |broker: &BrokerData| broker.broker_addrs.values().any(|a| *a == host);
         if !route.broker_datas.iter().any(has_host) {

@@ -19,7 +19,8 @@ const TOPICS: PagedTableSpec = PagedTableSpec {
     total_rows_header_key: "totalTopicNum",
 };
 
-/// What happens to the entries of other brokers in an ordered topic's `orderConf`.
+/// How an update of an ordered topic's `orderConf` treats the entries of brokers that are not part
+/// of the update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderConfUpdateMode {
     /// The entries of other brokers are removed, because the change applies to the whole cluster.
@@ -32,15 +33,15 @@ pub enum OrderConfUpdateMode {
 #[derive(Debug)]
 #[must_use]
 pub struct TopicChangeResultsByServer<T> {
-    /// One result for each broker, in the order in which they were given.
+    /// One result for each broker, in the order in which the caller listed the brokers.
     pub broker_results: Vec<Result<()>>,
-    /// The result of updating the name servers. It is `None` if they need no change, or if a broker
-    /// has failed.
+    /// The result of updating the name servers. It is `None` if the name servers need no change, or
+    /// if the change has failed on a broker.
     pub name_server_result: Option<Result<T>>,
 }
 
 impl<T> TopicChangeResultsByServer<T> {
-    /// The result of the name servers, for callers that stop at a failure.
+    /// Returns the result of updating the name servers, provided that no server has failed.
     ///
     /// # Errors
     ///
@@ -54,9 +55,9 @@ impl<T> TopicChangeResultsByServer<T> {
 impl AdminClient {
     /// Creates or changes a topic on these masters.
     ///
-    /// For an ordered topic, it then writes the masters' `orderConf` entries to the name servers,
-    /// and returns those entries, such as `broker-a:4;broker-b:4`. `attributes` lists attribute
-    /// changes as for [`AdminClient::change_topic`].
+    /// For an ordered topic, this function then writes the masters' `orderConf` entries to the name
+    /// servers, and returns those entries, such as `broker-a:4;broker-b:4`. `attributes` lists
+    /// attribute changes as for [`AdminClient::change_topic`].
     pub async fn apply_topic(
         &self,
         masters: &[String],
@@ -148,8 +149,9 @@ impl AdminClient {
         Ok(new_entries_text)
     }
 
-    /// Deletes a topic on these masters. If they all succeed, it then deletes the topic's route for
-    /// one cluster or for all. In the reverse order, a broker would register the topic again.
+    /// Deletes a topic on these masters. If that succeeds on all of them, deletes the topic's route
+    /// from the name servers, for one cluster or for all clusters. If the route were deleted first,
+    /// a broker would register the topic again.
     pub async fn delete_topic(
         &self,
         masters: impl IntoIterator<Item = &String>,
@@ -244,7 +246,7 @@ impl AdminClient {
         known_version: Option<DataVersion>,
     ) -> Result<Option<TopicConfigSerializeWrapper>> {
         let split_page = |mut page: TopicConfigSerializeWrapper| {
-            // Apache's brokers have the mappings of static topics in a table of their own.
+            // Apache's brokers return the mappings of static topics in a separate table.
             for (name, mapping) in page.topic_queue_mapping_detail_map.unwrap_or_default() {
                 if let Some(topic) = page.topic_config_table.get_mut(&name) {
                     topic.mapping_detail = Some(Box::new(mapping));
@@ -281,7 +283,7 @@ impl AdminClient {
         }
     }
 
-    /// The topics that the broker makes itself.
+    /// Returns the system topics, which the broker creates itself.
     pub async fn system_topics(&self, broker: &str) -> Result<TopicList> {
         let code = request_code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER;
         self.json(broker, RemotingCommand::request(code)).await

@@ -11,15 +11,15 @@ use crate::client::AdminClient;
 use crate::error::{AdminError, Result};
 use crate::topic::{OrderConfUpdateMode, TopicChangeResultsByServer, attribute_changes};
 
-/// The settings of a topic that a user has given. The default changes nothing.
+/// The settings that a user wants to change in a topic. The default value changes nothing.
 #[derive(Clone, Debug, Default)]
 pub struct TopicConfigPatch {
     /// The number of queues that consumers read.
     pub read_queues: Option<i32>,
     /// The number of queues that producers write to.
     pub write_queues: Option<i32>,
-    /// Whether an existing topic keeps at least its current read queues, so that its messages can
-    /// still be consumed.
+    /// Whether the patch is prevented from reducing the number of read queues of an existing topic.
+    /// This keeps the messages in all current queues consumable.
     pub never_shrinks_read_queues: bool,
     /// [`PERM_READ`], [`PERM_WRITE`] or both. The other permission bits are kept.
     pub perm: Option<i32>,
@@ -37,7 +37,7 @@ pub struct BrokerTopicConfigDiff {
     /// The topic's current config, or `None` if the patch creates the topic on this broker.
     pub before: Option<TopicConfig>,
     after: TopicConfig,
-    /// Whether the broker's entry in the topic's `orderConf` is written.
+    /// Whether applying this change also writes the broker's entry in the topic's `orderConf`.
     writes_order_conf: bool,
 }
 
@@ -95,7 +95,8 @@ impl TopicConfigPatch {
 }
 
 impl BrokerTopicConfigDiff {
-    /// Returns the reason if this change would make some messages unreadable for consumers.
+    /// If this change would make some messages unreadable for consumers, returns an explanation of
+    /// why.
     pub fn hiding_reason(&self) -> Option<String> {
         let empty_config = TopicConfig::new("", 0, 0);
         let after = &self.after;
@@ -184,9 +185,9 @@ impl AdminClient {
         Ok(affected_masters.map(diff_for_master).collect())
     }
 
-    /// Applies the changes from [`AdminClient::plan_topic_patch`]. A broker that is down keeps its
-    /// entry in the `orderConf` of an ordered topic, because keys would otherwise move to other
-    /// queues.
+    /// Applies the changes from [`AdminClient::plan_topic_patch`]. For an ordered topic, the
+    /// `orderConf` entry of a broker that is down is kept. Removing the entry would map the
+    /// producers' sharding keys to other queues.
     pub async fn apply_topic_changes(
         &self,
         changes: &[BrokerTopicConfigDiff],

@@ -1,4 +1,5 @@
-//! What the offsets of a consumer group say over time: its rates, and whether it keeps up.
+//! Derives trends from samples of a consumer group's offsets: the group's rates, and whether it
+//! keeps up with its producers.
 //!
 //! "Consumed" always means that the offset is committed. Brokers count the messages that they
 //! deliver, but a client prefetches thousands of messages, so the delivery rate hides a slow
@@ -11,10 +12,11 @@ use protocol::body::{ConsumeStats, MessageQueue, TopicStatsTable};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use serde::Serialize;
 
-/// The interval at which clients commit their offsets. A sample may miss this much of their work.
+/// The interval at which clients commit their offsets. A sample may not yet reflect the messages
+/// that clients have consumed within this interval.
 pub const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum time that samples must span to determine a [`ConsumerPace`]. Even a consumer that
-/// keeps up may need two commit intervals for a message.
+/// The minimum time that samples must span to determine a [`ConsumerPace`]. Even if a consumer
+/// keeps up, it may take two commit intervals until a message's offset is committed.
 pub const MIN_PACE_WINDOW: Duration = Duration::from_secs(12);
 /// The minimum time between two samples. A sample that arrives sooner is dropped.
 const MIN_SAMPLE_SPACING_MS: i64 = 2_000;
@@ -24,8 +26,8 @@ const RATE_WINDOW_MS: i64 = 30_000;
 const MAX_WINDOW_MS: i64 = 120_000;
 /// The minimum lag, in messages, at which a group is reported as slow or stalled.
 pub const MIN_LAG: i64 = 10;
-/// A group is failing if its retries are at least this share of what it consumes, and number at
-/// least [`MIN_RETRIES`].
+/// A group counts as failing if the ratio of its retried to its consumed messages reaches this
+/// value, and it has at least [`MIN_RETRIES`] retries.
 const FAILING_RETRY_RATIO: f64 = 0.1;
 const MIN_RETRIES: i64 = 3;
 /// How long a group is reported as failing after its last dead letter.
@@ -48,8 +50,9 @@ pub enum ConsumerPace {
     Stalled,
 }
 
-/// The rates of a group, in messages per second. They are `None` until there are two samples, and
-/// for groups of lite consumers, whose offsets brokers do not list.
+/// The rates of a consumer group, in messages per second. The rates are `None` until there are two
+/// samples. They are also `None` for groups of lite consumers, because brokers do not list the
+/// offsets of such groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsumerGroupTrend {
@@ -131,8 +134,9 @@ struct OffsetChange {
 }
 
 impl OffsetChange {
-    /// Whether the backlog from the start of the window has not been cleared by its end. This
-    /// ignores a burst within the window, and the lag that builds up between two commits.
+    /// Whether the backlog that existed at the start of the window is still not cleared at the end
+    /// of the window. This test ignores a burst within the window, and the lag that builds up
+    /// between two commits.
     fn is_behind(&self) -> bool {
         self.consumed < self.lag_before && self.lag_after >= MIN_LAG
     }
@@ -197,8 +201,8 @@ impl ConsumerGroupHistory {
         self.samples.push_back(sample);
     }
 
-    /// Returns the earlier samples, newest first, each with its distance from the last sample in
-    /// milliseconds.
+    /// Returns all samples before the last one, newest first. Each comes with the time from that
+    /// sample to the last one, in milliseconds.
     fn windows(&self) -> impl Iterator<Item = (i64, &[QueueSample])> {
         let last = self.samples.back().map_or(&[][..], Vec::as_slice);
         let earlier = self.samples.iter().rev().skip(1);
@@ -324,10 +328,11 @@ impl ConsumerGroupHistory {
 
     /// Sums up the offset changes since `before`, ignoring retries and queues whose offset is held.
     ///
-    /// An offset is held if messages were delivered but none was committed. A single unacknowledged
-    /// message has that effect, however fast the other messages are consumed. But if most new
-    /// messages arrive in such queues, the more likely cause is a slow consumer that has only
-    /// prefetched them, so all queues are included.
+    /// A queue's offset is *held* if messages were delivered but none was committed. A single
+    /// unacknowledged message has that effect, however fast the other messages are consumed. There
+    /// is one exception: if most new messages arrive in queues with a held offset, all queues are
+    /// included. The more likely cause is then a slow consumer that has only prefetched the
+    /// messages.
     fn flowing_change_since(&self, before: &[QueueSample]) -> OffsetChange {
         let overall = self.change_since(before, |queue, _, _| !is_retry(queue));
         let moving = self.change_since(before, |queue, old, new| {
@@ -348,7 +353,8 @@ mod tests {
     use super::ConsumerPace::{CatchingUp, KeepingUp, Slow, Stalled, Unknown};
     use super::*;
 
-    /// Topic, end, delivered and committed offset of each queue.
+    /// Builds statistics from one tuple per queue: the topic, the end offset, the delivered offset
+    /// and the committed offset.
     fn stats(queues: &[(&str, i64, i64, i64)]) -> ConsumeStats {
         let rows = (0..).zip(queues).map(|(id, (topic, end, pulled, done))| {
             let offsets = OffsetWrapper {
@@ -365,7 +371,7 @@ mod tests {
         }
     }
 
-    /// Samples for three minutes, and returns the trend after each sample. `at` returns the
+    /// Takes samples for three minutes, and returns the trend after each sample. `at` returns the
     /// statistics for a time in seconds.
     fn trends(every: usize, at: impl Fn(i64) -> ConsumeStats) -> Vec<ConsumerGroupTrend> {
         let mut history = ConsumerGroupHistory::default();

@@ -25,8 +25,8 @@ fn user_request(request: i32, user: &UserInfo) -> RemotingCommand {
         .json_body(user)
 }
 
-/// Adds a field unless its value is empty. Apache's brokers would take an empty value literally,
-/// instead of treating the field as absent.
+/// Adds an ext field to `request`, unless `value` is empty. Apache's brokers would take an empty
+/// value literally, instead of treating the field as absent.
 fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> RemotingCommand {
     match value {
         "" => request,
@@ -56,7 +56,8 @@ impl AdminClient {
 
     /// Whether a broker accepts this client's user.
     pub async fn is_accepted(&self, broker: &str) -> Result<bool> {
-        // A heartbeat without groups needs a user, but no permission, and it changes nothing.
+        // Send a heartbeat without groups. It requires valid credentials but no permission, and it
+        // changes nothing.
         let request =
             RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
         match self.call(broker, request).await {
@@ -82,7 +83,7 @@ impl AdminClient {
             .await
     }
 
-    /// Deletes a user with all permissions.
+    /// Deletes a user together with all of the user's permissions.
     pub async fn delete_user(&self, broker: &str, name: &str) -> Result<()> {
         let request = RemotingCommand::request(code::AUTH_DELETE_USER).with_ext("username", name);
         self.call_unit(broker, request).await
@@ -115,9 +116,10 @@ impl AdminClient {
         self.update_user(to, user).await
     }
 
-    /// Copies the users that the broker `to` lacks from the broker `from`, with their permissions.
-    /// Returns the number of copied users and the total number on `from`. Users whose password
-    /// could not be decrypted during a restore are skipped.
+    /// Copies users and their permissions from the broker `from` to the broker `to`. Users that
+    /// already exist on `to` are skipped, and so are users whose password could not be decrypted
+    /// during a restore. Returns the number of copied users, and the total number of users on
+    /// `from`.
     pub async fn copy_missing_users(&self, from: &str, to: &str) -> Result<(usize, usize)> {
         let users = self.users(from, "").await?;
         let acls = self.acls(from, "", "").await?;

@@ -262,15 +262,17 @@ keys! {
     AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "At every startup, creates a user for each account in plain_acl.yml that does not have one yet.";
 }
 
-/// A header field that only RocketCluster uses. In a registration, it carries the broker's gRPC
-/// port. In a route request, it asks for the brokers' gRPC ports, which the response returns in
-/// fields that are named after the brokers' addresses.
+/// The name of a header field that only RocketCluster uses. In a broker's registration, the field
+/// carries the broker's gRPC port. In a route request, the field asks for the gRPC ports of the
+/// brokers. The route response then has one field per broker, with the broker's address as its name
+/// and the port as its value.
 pub const GRPC_PORT_FIELD: &str = "grpcServerPort";
 
 /// Renamed keys, as `(old name, new name)`.
 ///
 /// `mapedFileSize…` is deliberately missing. No Apache release since 4.6 reads that spelling. If we
-/// honored it, we would write files of a size that Apache's broker rejects after a rollback.
+/// honored it, our files would have a different size than Apache's broker expects, and that broker
+/// would reject them after a rollback.
 const RENAMED_KEYS: &[(&str, &str)] = &[("haSlaveFallbehindMax", "haMaxGapNotInSync")];
 
 const NO_PLUG_INS: &str = "plug-ins for authentication and authorization are not supported; use the broker's built-in users";
@@ -470,8 +472,8 @@ pub const TUNING: &[&str] = &[
     "writeBufferLowWaterMark",
 ];
 
-/// Upstream's keys that have no effect here, with the reason. They cause no warning, so that
-/// existing files work unchanged.
+/// Upstream's keys that have no effect in this broker, each with the reason. Setting such a key
+/// causes no warning, so that existing configuration files work unchanged.
 pub const NOT_APPLICABLE: &[(&str, &str)] = &[
     (
         "storePathConsumeQueue",
@@ -886,7 +888,7 @@ pub enum ConfigError {
     Syntax {
         /// The file.
         path: PathBuf,
-        /// Line and reason.
+        /// The line that contains the syntax error, and what is wrong with it.
         source: properties::PropertiesParseError,
     },
     /// The value has the wrong type.
@@ -925,7 +927,8 @@ pub struct BrokerConfigWarning {
     pub key: String,
     /// The most similar known key.
     pub similar_key: Option<&'static str>,
-    /// For a known key, a message that says what happens instead of what was configured.
+    /// If the key is known, a message that says what the broker does instead of the configured
+    /// behavior.
     pub actual_effect: Option<String>,
 }
 
@@ -945,7 +948,7 @@ impl fmt::Display for BrokerConfigWarning {
 /// The result of setting one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetConfigKeyOutcome {
-    /// The key was set. The field is its current name, even if it was set under an old one.
+    /// The key was set. Holds the key's current name, even if the key was set under an old name.
     Set(&'static str),
     /// Upstream knows the key, but it has no effect here.
     NotApplicable,
@@ -974,7 +977,7 @@ pub fn line_of(text: &[u8], key: &str) -> Option<usize> {
         .last()
 }
 
-/// Keys whose values are clamped to their range, as upstream does, instead of being rejected.
+/// Keys for which an out-of-range value is clamped instead of rejected, as in upstream.
 pub const CLAMPED_KEYS: &[&str] = &[
     "diskMaxUsedSpaceRatio",
     "diskSpaceCleanForciblyRatio",
@@ -982,20 +985,22 @@ pub const CLAMPED_KEYS: &[&str] = &[
     "timerPrecisionMs",
     "timerRollWindowSlot",
     "mappedFileSizeTimerLog",
-    // Upstream has no limit for this key, but a larger message does not fit into its frames either.
+    // Upstream does not limit this key, but a message above our limit would not fit into upstream's
+    // frames either.
     "maxMessageSize",
 ];
 
-/// Security switches. An invalid value is an error for these keys, instead of meaning `false`.
+/// The keys that switch security features on. For these keys, an invalid value is an error, and is
+/// not read as `false`.
 const PROTECTION_KEYS: &[&str] = &["aclEnable", "authenticationEnabled", "authorizationEnabled"];
 
 impl ConfigKeyDefinition<BrokerConfig> {
     /// Returns the value to use in place of `invalid_value`, or `None` if `invalid_value` must be
     /// rejected.
     ///
-    /// Upstream silently uses the default, or `false` for a boolean (`MixAll.properties2Object`).
-    /// Existing files therefore contain invalid values, often because of a trailing comment. Our
-    /// own keys and the security switches get no such fallback.
+    /// For an invalid value, upstream silently uses the default, or `false` for a boolean
+    /// (`MixAll.properties2Object`). Existing files therefore contain invalid values, often because
+    /// of a trailing comment. Our own keys and the security switches get no such fallback.
     fn fallback_for(&self, invalid_value: &str) -> Option<String> {
         if self.description.contains(EXTENSION_KEY_MARKER) || PROTECTION_KEYS.contains(&self.name) {
             return None;
@@ -1005,8 +1010,8 @@ impl ConfigKeyDefinition<BrokerConfig> {
         match self.type_name {
             "int" | "long" => Some(default),
             "boolean" => Some("false".to_owned()),
-            // Silently using a different port or flush mode would be dangerous, so fall back only
-            // if the first word of the value is the default anyway.
+            // Silently using a different port or flush mode would be dangerous. So fall back to the
+            // default only if the first word of the invalid value equals the default.
             _ => (invalid_value.split_whitespace().next() == Some(default.as_str()))
                 .then_some(default),
         }
@@ -1143,8 +1148,8 @@ impl BrokerConfig {
         Ok(())
     }
 
-    /// Whether the accounts of `plain_acl.yml` are in effect. With `authenticationEnabled`, the
-    /// users that RocketMQ 5.3 introduced replace these accounts.
+    /// Whether the accounts of `plain_acl.yml` are in effect. If `authenticationEnabled` is set,
+    /// they are not: the broker then uses the user model of RocketMQ 5.3 instead.
     pub fn uses_plain_acl(&self) -> bool {
         self.acl_enable && !self.authentication_enabled
     }
@@ -1200,7 +1205,8 @@ fn check_ineffective_key(name: &str, value: &str) -> Result<SetConfigKeyOutcome,
     }
 }
 
-/// Builds the warning for an unknown key, which is either one of upstream's or perhaps misspelled.
+/// Builds the warning for an unknown key. The key may be an upstream key that this broker does not
+/// have, or a misspelling.
 fn unknown_key_warning(source: ConfigValueOrigin, key: &str) -> BrokerConfigWarning {
     if UPSTREAM_DEFAULTS.iter().any(|(name, _)| *name == key) {
         return BrokerConfigWarning {

@@ -2,9 +2,9 @@
 //! scripts, compose files and manifests.
 //!
 //! Apache's `mqnamesrv` and `mqbroker` are shell scripts that start a JVM, and both ignore
-//! arguments that are not options. So their command lines also start our servers, with a warning
-//! for each argument without effect. An unknown option is still an error, because it may be a
-//! misspelled `-c`.
+//! arguments that are not options. Our servers accept the same command lines, and warn about each
+//! argument that has no effect. An unknown option is still an error, because it may be a misspelled
+//! `-c`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -23,21 +23,22 @@ pub enum CommandLineError {
     JvmOptions(#[from] JvmOptionsError),
 }
 
-/// The arguments for the program's own options, and warnings for the user.
+/// A parsed command line: the arguments that the program parses itself, the settings meant for the
+/// JVM or the proxy, and warnings for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LauncherArgs {
     /// The program's name and its options.
     pub args: Vec<OsString>,
-    /// A sentence for each argument without effect.
+    /// One warning for each argument that has no effect.
     pub warnings: Vec<String>,
     /// The `-D` options from the environment and the command line. The command line takes
     /// precedence.
     pub properties: JvmSystemProperties,
-    /// Whether upstream would run its proxy.
+    /// Whether Apache RocketMQ would run its proxy if it were started with this command line.
     pub is_proxy_enabled: bool,
     /// The proxy's config file, if an option names one.
     pub proxy_config: Option<PathBuf>,
-    /// The start script that the line names.
+    /// The Apache start script, such as `mqbroker`, if the command line contains one.
     pub script: Option<&'static str>,
     /// The mode of the proxy, if an option names one.
     pub proxy_mode: Option<String>,
@@ -137,7 +138,7 @@ const LONG_OPTIONS: &[&str] = &[
     "printImportantConfig",
     "help",
 ];
-/// The options with which Apache's proxy, which can embed a broker, names the broker's config file.
+/// The options of Apache's proxy that specify the config file of its embedded broker.
 const BROKER_CONFIG_OPTIONS: &[&str] = &["-bc", "--brokerConfigPath"];
 /// The options that apply only to the proxy: its config file and its mode.
 const PROXY_OPTIONS: &[&str] = &["-pc", "--proxyConfigPath", "-pm", "--proxyMode"];
@@ -263,7 +264,8 @@ fn split_option_value(word: OsString) -> Vec<OsString> {
     vec![word]
 }
 
-/// Removes quotes that no shell has removed.
+/// Removes the quotes around `word`. They are still there if no shell has processed the command
+/// line.
 fn unquoted(word: OsString) -> OsString {
     let Some(text) = word.to_str().map(str::trim) else {
         return word;

@@ -1,13 +1,13 @@
-//! Typed configuration keys. Each server declares one table of keys, which is used to read files,
-//! to print the configuration (`-p`), to generate the documentation, and to serve the requests that
-//! read or update the configuration.
+//! Typed configuration keys. Each server declares one table of keys. The table is used to read
+//! configuration files, to print the configuration (`-p`) and to generate the documentation. It
+//! also serves the requests that read or update the configuration.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// The minimum of `electionTimeoutMs`. The shortest lease is a quarter of that timeout, and must
-/// outlast two heartbeats.
+/// The minimum of `electionTimeoutMs`. The timeout cannot be lower because the shortest lease lasts
+/// a quarter of the timeout, and a lease must outlast two heartbeats.
 pub const MIN_ELECTION_TIMEOUT_MS: i64 = 1_000;
 /// The maximum of `electionTimeoutMs`.
 pub const MAX_ELECTION_TIMEOUT_MS: i64 = 600_000;
@@ -20,7 +20,8 @@ pub(crate) trait ConfigValue: Sized {
     const EXPECTED: &'static str;
     fn read(text: &str) -> Option<Self>;
     fn show(&self) -> String;
-    /// The value, if it is a number whose range is checked.
+    /// Returns the value as `i64` if this is a numeric type whose range is checked, and `None`
+    /// otherwise.
     fn number(&self) -> Option<i64> {
         None
     }
@@ -149,15 +150,15 @@ pub enum ConfigKeyMutability {
     AtStart,
     /// A request can change the value, and it takes effect immediately.
     Dynamic,
-    /// The value takes effect immediately, but only a super user can change it, because it decides
-    /// where clients and servers connect.
+    /// The value takes effect immediately. Only a super user can change the value, because the key
+    /// decides where clients and servers connect.
     Privileged,
 }
 
 /// A row of the table of keys.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfigKeyDefinition<C> {
-    /// Upstream's name.
+    /// The key's name, as upstream spells it.
     pub name: &'static str,
     /// `int`, `long`, `boolean`, `string`, `enum`, `port`.
     pub type_name: &'static str,
@@ -185,9 +186,10 @@ pub(crate) const fn bounds(range: RangeInclusive<i64>) -> (i64, i64) {
 
 /// Declares a config struct, its `Default`, and the table `KEYS`.
 ///
-/// Each row has the key's mutability, optionally `important`, its name, and its field with type and
-/// default. A number may have a `=> range` and a `unit:`. The description for users comes last. The
-/// braces after the struct's name declare additional fields, which are not keys.
+/// Each row declares one key. It gives the key's mutability, the optional marker `important`, the
+/// key's name, and the struct field with its type and default. A numeric key may also have a
+/// `=> range` and a `unit:`. The description for users comes last. The braces after the struct's
+/// name declare additional fields, which are not keys.
 macro_rules! keys {
     ($config:ident { $($(#[$doc:meta])* $extra:ident: $extra_type:ty,)* }
      $( $change:ident $($important:ident)? $name:literal $field:ident: $type:ty = $default:expr $(=> $range:expr)?, $(unit: $unit:literal,)? $meaning:literal; )*) => {
@@ -268,7 +270,8 @@ impl<C: Default> ConfigKeyDefinition<C> {
         self.value(&C::default())
     }
 
-    /// The default configuration with this key set to `text`; `None` if it has the wrong type.
+    /// Returns the default configuration with this key set to `text`, or `None` if `text` is not a
+    /// value of the key's type.
     pub fn parse(&self, text: &str) -> Option<C> {
         let mut config = C::default();
         (self.set)(&mut config, text.trim()).then_some(config)

@@ -19,7 +19,8 @@ pub struct ExternalListener {
     pub requires_tls: Option<bool>,
 }
 
-/// The lowest remoting port that has room for the VIP channel port.
+/// The lowest valid remoting port. The VIP channel port is two below the remoting port, and must be
+/// at least 1.
 const MIN_PORT: u16 = 3;
 
 impl ExternalListener {
@@ -59,13 +60,14 @@ impl fmt::Display for ExternalListener {
     }
 }
 
-/// The value of the key: entries with different names, separated by `;`.
+/// The value of `externalListeners`: a list of entries that are separated by `;`. Each entry has a
+/// unique name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalListeners(pub Vec<ExternalListener>);
 
 impl ExternalListeners {
-    /// Parses the value of the key. Returns `None` if an entry is malformed or a name is used
-    /// twice.
+    /// Parses the value of `externalListeners`. Returns `None` if an entry is malformed or a name
+    /// is used twice.
     pub fn parse(text: &str) -> Option<Self> {
         let entries = text.split(';').filter(|entry| !entry.trim().is_empty());
         let listeners: Vec<_> = entries

@@ -44,8 +44,8 @@ pub const IGNORED_KEYS: &[&str] = &[
     "isProcessReadEvent",
     "notifyBrokerRoleChanged",
     "scanInactiveMasterInterval",
-    // The response to GET_NAMESRV_CONFIG (319) contains this key, so an update contains it too if a
-    // user edits that response and sends it back.
+    // The response to GET_NAMESRV_CONFIG (319) contains `configHash`. If a user edits that response
+    // and sends it back as an update, the update contains the key too.
     "configHash",
 ];
 
@@ -70,7 +70,7 @@ const SECRET_KEYS: [&str; 2] = [
     "otherInnerClientAuthenticationCredentials",
 ];
 
-/// A value that a key does not accept, as a message for the user.
+/// The error for a value that a key does not accept. It is displayed as a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: expected {expected}, found `{found}`")]
 pub struct InvalidConfigValue {
@@ -93,7 +93,7 @@ pub enum ConfigUpdateError {
         "{0} takes effect only at startup: change it in the config file and restart the name server"
     )]
     Static(String),
-    /// A key does not accept its value.
+    /// The new value of a key is invalid.
     #[error(transparent)]
     Invalid(#[from] InvalidConfigValue),
 }
@@ -102,8 +102,8 @@ keys! {
     NamesrvConfig {
         /// The hash of the config file, or empty if there is no file. It cannot be set by a key.
         config_hash: String,
-        /// Whether `httpPort` was left unset, in which case the port is released if another server
-        /// needs it.
+        /// Whether `httpPort` was left unset. If so, the name server gives up the default HTTP port
+        /// when another server needs that port.
         http_port_by_default: bool,
         /// TLS settings from the command line; they override `tlsConfigFile`.
         tls_options: Vec<(String, String)>,
@@ -166,7 +166,7 @@ fn find_key(name: &str) -> Option<&'static ConfigKeyDefinition<NamesrvConfig>> {
     KEYS.iter().find(|key| key.name == name)
 }
 
-/// Default paths below the home directory.
+/// The default path of the key-value config file, relative to the home directory.
 const KV_CONFIG: &str = "namesrv/kvConfig.json";
 const CONFIG_STORE: &str = "namesrv/namesrv.properties";
 
@@ -421,12 +421,13 @@ impl NamesrvConfig {
         properties::write(entries.iter().map(|(k, v)| (*k, v.as_str())))
     }
 
-    /// Returns the text that replaces the config file `old` after an update by request. Secrets are
-    /// copied from `old`, so a secret from the environment is never written to the file.
+    /// Returns the new text of the config file after an update request. `old` is the file's current
+    /// content. Secrets are copied from `old`, so a secret from the environment is never written to
+    /// the file.
     ///
     /// # Errors
     ///
-    /// If `old` cannot be parsed, because its secrets would be lost.
+    /// If `old` cannot be parsed. Replacing the file would then lose the secrets in it.
     pub fn to_file(&self, old: &[u8]) -> Result<String, PropertiesParseError> {
         let old = Properties::parse(old)?;
         let mut entries: BTreeMap<_, _> = self.entries().into_iter().collect();

@@ -1,14 +1,15 @@
 //! Reads Java properties, the format of `broker.conf` and `namesrv.conf`: `key = value`, comments
 //! with `#` and `!`, escapes with `\`, and lines that continue after a `\` at their end.
 //!
-//! There is one difference to Java: spaces at the end of a value are dropped. They have no meaning
-//! for any of our keys and often cause errors such as "not a number". Bytes that are not valid
-//! UTF-8 are read as ISO-8859-1, as by Java's own loader.
+//! Unlike Java, this parser drops spaces at the end of a value. Such spaces have no meaning for any
+//! of our keys, and often cause errors such as "not a number". Bytes that are not valid UTF-8 are
+//! read as ISO-8859-1, as Java's own loader does.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// A `key = value` with the number of its first line (counted from 1), for error messages.
+/// One `key = value` entry. It includes the number of its first line (counted from 1), for error
+/// messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Property {
     /// The text before the separator, with escapes resolved.
@@ -230,8 +231,8 @@ fn escape_into(out: &mut String, text: &str, is_key: bool) {
     }
 }
 
-/// The line that divides a config file. The keys below it can be changed while the server runs, so
-/// changing them needs no restart.
+/// The line that divides a config file into static and dynamic keys. The keys below this line can
+/// be changed while the server runs, without a restart.
 pub const DYNAMIC_MARK: &str = "# dynamic";
 
 /// Computes the `configHash` that a server reports, as 16 hexadecimal digits.
@@ -313,7 +314,8 @@ pub fn from_environment<'a>(
             let name = environment_name(key);
             let value = environment(&name)?;
 
-            // A `…_NAME` variable is a link only if the same alias also has a `…_PORT` link.
+            // A `…_NAME` variable counts as a service link only if there is also a `…_PORT` link
+            // variable with the same prefix.
             let is_link = match name.rsplit_once('_') {
                 Some((_, "PORT")) => is_url(&value),
                 Some((alias, "NAME")) => {

@@ -16,10 +16,10 @@ const SCRIPTS: &[&str] = &[
     "mqshutdown",
 ];
 const SHELLS: &[&str] = &["sh", "bash"];
-/// Commands that run their arguments.
+/// Commands that run their arguments as another command.
 const WRAPPERS: &[&str] = &["nohup", "exec"];
-/// Commands that can be skipped, because our servers wait for their name servers, create their
-/// directories, and stay in the foreground by themselves.
+/// Shell commands that can be skipped. Our servers do not need them: they wait for the name
+/// servers, create their own directories, and stay in the foreground.
 const SKIPPABLE_COMMANDS: &[&str] = &["sleep", "cd", "mkdir", "set", "echo", "tail", "wait"];
 
 /// Why a command cannot start one of our programs. Each message includes the remedy.
@@ -30,7 +30,7 @@ pub enum StartCommandError {
         "cannot run `{0}`, because the image has no shell. Start only the program: set keys in a file (-c) or in variables such as ROCKETMQ_BROKER_IP1, and wait with `depends_on`. If this is a `healthcheck`, remove it: the image has its own"
     )]
     NeedsShell(String),
-    /// A shell script has more than one start script.
+    /// The shell command runs more than one start script.
     #[error(
         "the command starts several programs: give each a container of its own, or use `standalone` of the image rocketctl"
     )]
@@ -72,8 +72,8 @@ pub fn script(word: &OsStr) -> Option<&'static str> {
 /// Strips shells and wrappers from a command line, and returns the rest, beginning with the start
 /// script. `variable` reads an environment variable.
 ///
-/// The line is returned unchanged unless the program is called as a shell, or its first argument is
-/// a shell, a wrapper or a start script.
+/// The command line is changed in only two cases: if this program was invoked under the name of a
+/// shell, or if the first argument is a shell, a wrapper or a start script.
 ///
 /// # Errors
 ///

@@ -1,12 +1,14 @@
 //! The system properties (`-Dname=value`) that upstream's JVM would have.
 //!
-//! A property that enables security, or that names a directory or the name servers, either takes
-//! effect or makes the startup fail. All other JVM options are ignored with a warning.
+//! Some properties enable security, or name a directory or the name servers. Such a property is
+//! never ignored: if it cannot take effect, the startup fails. All other JVM options are ignored
+//! with a warning.
 
 use std::collections::BTreeMap;
 
-/// Environment variables with JVM options; a later one wins. Upstream's start scripts pass on
-/// `JAVA_OPT` and `JAVA_OPT_EXT`, and the JVM reads the others itself.
+/// The environment variables that hold JVM options. If several set the same property, the one that
+/// comes later in this list wins. Upstream's start scripts pass on `JAVA_OPT` and `JAVA_OPT_EXT`,
+/// and the JVM reads the other variables itself.
 pub const VARIABLES: [&str; 5] = [
     "JAVA_TOOL_OPTIONS",
     "JDK_JAVA_OPTIONS",
@@ -43,14 +45,15 @@ const OVERRIDES: [(&str, &str); 3] = [
 ];
 const TLS_PREFIX: &str = "tls.";
 
-/// JVM options that cannot be read, and so might hide a property that must take effect.
+/// Why JVM options cannot be read. This is an error because the unread options might include a
+/// property that must take effect.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JvmOptionsError {
     /// The named variable has an unclosed quote.
     #[error("{0} has a quote that is not closed")]
     Quote(&'static str),
-    /// An option refers to a file of further options. The fields are where the option was set, and
-    /// the option itself.
+    /// An option refers to a file with further options. The first field says where the option was
+    /// set, and the second field is the option itself.
     #[error(
         "{0}: {1}: files with JVM options are not read; put their -D options into JAVA_OPT_EXT"
     )]
@@ -176,7 +179,8 @@ impl JvmSystemProperties {
 /// Splits text into options like a shell, except that `#` does not start a comment. Returns `None`
 /// if a quote is not closed.
 fn split(text: &str) -> Option<Vec<String>> {
-    // Hide `#` from the splitter as NUL, which no environment variable can contain.
+    // Replace `#` with NUL while splitting, so that `shlex` does not see a comment. No environment
+    // variable can contain NUL.
     let words = shlex::split(&text.replace('#', "\0"))?;
     Some(
         words

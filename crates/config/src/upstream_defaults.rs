@@ -1,6 +1,7 @@
-//! The keys of upstream's broker that none of this crate's other key tables lists, with their
-//! defaults in 4.9.7, 5.3.3 and 5.5.0. They can appear in a `broker.conf` although nobody set them,
-//! because Apache's broker writes all keys into its file when a request changes its config.
+//! The configuration keys of upstream's broker that are in no other key table of this crate, with
+//! their defaults in 4.9.7, 5.3.3 and 5.5.0. These keys can appear in a `broker.conf` although
+//! nobody set them, because Apache's broker writes all keys into that file when a request changes
+//! its configuration.
 
 /// `(key, default)`. A key whose default differs between the versions has several rows.
 pub(crate) const UPSTREAM_DEFAULTS: &[(&str, &str)] = &[

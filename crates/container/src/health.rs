@@ -1,9 +1,9 @@
 //! The `HEALTHCHECK` of the images.
 //!
-//! The check is a second process in the container, and knows neither the server's ports nor its
-//! certificates. The server therefore responds on an abstract Unix socket, which needs no writable
-//! directory. Containers that share a network also share these sockets, so the socket is named
-//! after the mount namespace.
+//! The check runs as a second process in the container, and knows neither the server's ports nor
+//! the server's certificates. The server therefore answers the check on an abstract Unix socket,
+//! which needs no writable directory. Containers that share a network namespace also share abstract
+//! sockets. To keep them apart, the socket is named after the mount namespace.
 
 use std::fmt::Display;
 use std::io::{self, Read as _, Write as _};
@@ -21,9 +21,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const HEALTHY: &str = "ok";
 
-/// The answer of the container's main process.
+/// The status with which the container's main process answers the health check.
 struct Status {
-    /// The name server in that process's container, as `host:port`; empty if there is none.
+    /// The address (`host:port`) of the name server that runs in this container. Empty if there is
+    /// none.
     name_server: String,
     /// [`HEALTHY`], or the reason why the server is unhealthy.
     verdict: String,

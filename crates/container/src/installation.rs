@@ -1,7 +1,8 @@
-//! Paths that were written for Apache's image.
+//! Support for paths in commands and configurations that were written for Apache's container image.
 //!
-//! That image has RocketMQ in `/home/rocketmq/rocketmq-VERSION`, and starts in its directory `bin`.
-//! In our images, this directory exists only if files are mounted into it.
+//! Apache's image has RocketMQ in `/home/rocketmq/rocketmq-VERSION`, and its working directory is
+//! the subdirectory `bin`. In our images, the installation directory exists only if files are
+//! mounted into it.
 
 use std::path::{Path, PathBuf};
 

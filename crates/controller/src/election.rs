@@ -1,12 +1,13 @@
 //! What the controller's leader decides from the heartbeats of the members.
 //!
-//! For a heartbeat, the leader calls [`Controller::record`], commits what [`Controller::decide`]
-//! returns, and only then sends [`Controller::response`]. While the outcome of a change is unknown,
-//! no heartbeat of its group may be answered.
+//! For each heartbeat, the leader calls [`Controller::record`], commits the change that
+//! [`Controller::decide`] returns, and only then sends [`Controller::response`]. While the leader
+//! does not know whether a change was committed, it must not answer any heartbeat from the affected
+//! broker group.
 //!
-//! In synchronous mode, no acknowledged message is lost as long as the winner comes from the
-//! in-sync set. Timeouts decide only when an election takes place, so safety does not depend on
-//! them.
+//! In synchronous mode, no acknowledged message is lost as long as the new master is elected from
+//! the in-sync set. Timeouts decide only when an election takes place, so safety does not depend on
+//! timeouts.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +23,13 @@ use crate::{MAX_GROUPS, MAX_MEMBERS};
 
 /// A requested switchover that has not begun within this time is dropped.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A master that is silent for this many election timeouts is replaced even if its slaves still
-/// reach it, because it cannot register with the name servers either.
+/// If the controller hears nothing from a master for this many election timeouts, the master is
+/// replaced even if its slaves can still reach it. Such a master cannot register with the name
+/// servers either.
 const CUT_OFF_TIMEOUTS: u32 = 2;
-/// A forced election skips this many epochs and versions if a member has not reported. That member
-/// may have seen newer ones, which the name servers have lost, and the new ones must exceed those
-/// too. Compare `--bump-revision` of etcd's restore.
+/// How many epochs and versions a forced election skips if a member has not reported. That member
+/// may have seen higher numbers that the name servers have since lost. The gap makes the new epoch
+/// and version exceed those numbers too. Compare `--bump-revision` of etcd's restore.
 const FORCED_ELECTION_GAP: u64 = 100_000;
 /// Maximum length of a name or an address in a heartbeat.
 const MAX_TEXT_BYTES: usize = 300;
@@ -49,10 +51,10 @@ pub enum HeartbeatRejectionReason {
         /// The address of the process that had the id first.
         address: String,
     },
-    /// Two clusters have a group of this name.
+    /// Two clusters have a broker group with the same name.
     #[error("the cluster {0} has a group of this name: choose another brokerName")]
     OtherCluster(String),
-    /// A bound is exceeded.
+    /// The heartbeat exceeds one of the controller's limits.
     #[error("the report exceeds the limit of {0}")]
     Limit(&'static str),
     /// A newer heartbeat of this member has already arrived.
@@ -63,7 +65,7 @@ pub enum HeartbeatRejectionReason {
 /// Why a request of an administrator is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControllerAdminError {
-    /// Neither the table nor a heartbeat names the group.
+    /// The group has no committed state, and none of its members has sent a heartbeat.
     #[error("the controller knows no group {0}")]
     UnknownGroup(String),
     /// The member sends no heartbeats.
@@ -94,17 +96,17 @@ pub enum ControllerAdminError {
         /// How much of the log would be lost.
         loss: ForcedElectionLostBytes,
     },
-    /// No member was named, and none could take over.
+    /// The request names no member to promote, and no member is able to take over as master.
     #[error("the group has no other member that is running")]
     NoSuccessor,
-    /// The member is still needed.
+    /// The member cannot be removed, because it is still needed.
     #[error("member {0} is running or in sync: stop it first")]
     InUse(ReplicaId),
 }
 
-/// The estimated loss of a forced election: by how many bytes the longest log exceeded the
-/// winner's, according to the last heartbeats. It is `None` if an in-sync member has not reported
-/// to this leader.
+/// The estimated loss of a forced election: the number of bytes by which the longest log exceeds
+/// the log of the elected member, according to the last heartbeats. It is `None` if an in-sync
+/// member has not reported to the controller's current leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForcedElectionLostBytes(pub Option<u64>);
 
@@ -123,7 +125,7 @@ impl std::fmt::Display for ForcedElectionLostBytes {
 /// The result of [`Controller::promote`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MasterPromotionOutcome {
-    /// This member is the master, or will be elected by the next heartbeats.
+    /// This member is already the master, or will be elected when the next heartbeats arrive.
     Awaited(ReplicaId),
     /// The election is forced, with this estimated loss. The caller must commit the change.
     Forced(Box<GroupStateChange>, ForcedElectionLostBytes),
@@ -163,8 +165,8 @@ struct GroupSessions {
     switchover: Option<PendingMasterSwitchover>,
 }
 
-/// The heartbeats that the controller's leader has received in its term, and the decisions based on
-/// them. All times are on the leader's monotonic clock.
+/// The controller leader's state for its current term: the heartbeats that it has received, from
+/// which it decides on elections. All times are on the leader's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Controller {
     controller_leader_since: Duration,
@@ -270,8 +272,9 @@ impl Controller {
         Ok(id)
     }
 
-    /// Checks that the group `broker_name` fits within [`MAX_GROUPS`]. At the limit, first drops
-    /// the sessions of groups that have neither a committed state nor a live member.
+    /// Checks that there is room for the group `broker_name` within [`MAX_GROUPS`]. If the limit is
+    /// reached, first drops the sessions of groups that have neither a committed state nor a live
+    /// member.
     fn make_room_for_group(
         &mut self,
         table: &BrokerGroupStateTable,
@@ -320,8 +323,9 @@ impl Controller {
         }
     }
 
-    /// Returns the change of state that the heartbeats of a group call for, if any: an election, or
-    /// else an update of its members and in-sync set. `now_ms` is the Unix time in milliseconds.
+    /// Decides from a group's heartbeats whether the group's state must change, and returns the
+    /// change. An election takes priority over an update of the group's members and in-sync set.
+    /// `now_ms` is the Unix time in milliseconds.
     pub fn decide(
         &self,
         table: &BrokerGroupStateTable,
@@ -504,7 +508,8 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// If a member to remove is running, or if it is in sync and the group itself is kept.
+    /// If a member that is to be removed is still running, or if it is in sync and the group is not
+    /// removed with it.
     pub fn forget(
         &self,
         table: &BrokerGroupStateTable,
@@ -571,8 +576,8 @@ fn check_limits(report: &ReplicaHeartbeat) -> Result<(), HeartbeatRejectionReaso
     }
 }
 
-/// Whether the member can be elected without losing a confirmed message: it is in the in-sync set,
-/// is sure to have lost nothing, and has the group's log.
+/// Whether the member can be elected without losing a confirmed message. The member must be in the
+/// in-sync set, must be sure that it has lost no data, and must have the group's log.
 fn is_eligible(row: &BrokerGroupState, report: &ReplicaHeartbeat) -> bool {
     row.in_sync.contains(&report.id) && report.is_trusted && report.log_id == Some(row.log_id)
 }
@@ -596,9 +601,9 @@ impl<'a> BrokerGroupElectionView<'a> {
             .map(|m| &m.last_heartbeat)
     }
 
-    /// The committed state, or `None` if there is none or it is outdated. It is outdated if a live
-    /// member has seen a newer state, which happens when the name servers were restored from old
-    /// volumes.
+    /// Returns the group's committed state, or `None` if that state is missing or outdated. The
+    /// state is outdated if a live member has seen a newer one, which happens when the name servers
+    /// were restored from old volumes.
     fn current_state(&self) -> Option<&'a BrokerGroupState> {
         self.committed_state.filter(|row| {
             !self.live_heartbeats().any(|report| {
@@ -608,8 +613,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         })
     }
 
-    /// The last heartbeat of the master in `current_state`, if that master is running and has not
-    /// resigned.
+    /// Returns the last heartbeat of the master that `row` names, if that master is running and has
+    /// not resigned.
     fn master(&self, row: &BrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
         let report = self
             .live_heartbeats()
@@ -617,7 +622,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         self.vacancy_reason(row).is_none().then_some(report)
     }
 
-    /// Returns the reason if the master is known to have stopped serving in this epoch.
+    /// If the master is known to have stopped serving in the current epoch, returns the reason.
     fn vacancy_reason(&self, row: &BrokerGroupState) -> Option<ElectionReason> {
         let report = &self.sessions.replicas.get(&row.master)?.last_heartbeat;
         if report.session != row.master_session {
@@ -627,8 +632,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             .then_some(ElectionReason::MasterResigned)
     }
 
-    /// Whether the only eligible member is unable to serve as master, so that no other member can
-    /// catch up.
+    /// Whether the group is stuck: its master is unable to serve, but is the only eligible member,
+    /// and no other member can catch up with it.
     fn is_master_stuck(&self) -> bool {
         self.current_state().is_some_and(|row| {
             let could_take_over = |report: &ReplicaHeartbeat| {
@@ -645,8 +650,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         })
     }
 
-    /// How long this leader has not heard from the master. Without any heartbeat from the master,
-    /// the silence began when this leader took office.
+    /// How long the controller's leader has not heard from the master. If the leader has never
+    /// received a heartbeat from the master, the time is counted from the leader's own election.
     fn master_silence(&self, row: &BrokerGroupState) -> Duration {
         let master = self.sessions.replicas.get(&row.master);
         let heard_at = master.map_or(self.controller_leader_since, |master| {
@@ -655,7 +660,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         self.now.saturating_sub(heard_at)
     }
 
-    /// Whether both this slave and the controller have lost the master.
+    /// Whether both this slave and the controller have lost contact with the master.
     fn has_lost_master(&self, row: &BrokerGroupState, slave: &ReplicaHeartbeat) -> bool {
         let master = self.sessions.replicas.get(&row.master);
         let is_silent = self.master_silence(row) >= row.election_timeout.duration();
@@ -678,8 +683,9 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// A sort key that is greatest for the member with the most complete log. The lower id wins a
     /// tie.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
-        // A master ranks above the slaves of its epoch whatever the offsets: it goes on appending,
-        // so a slave's newer heartbeat may report a longer log than the master's.
+        // A master ranks above the slaves of its epoch, whatever offsets they report. The master
+        // keeps appending, so a slave's newer heartbeat may report a longer log than the master's
+        // older heartbeat.
         let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
         let epoch = if is_leading {
             report.seen_epoch
@@ -899,15 +905,15 @@ impl<'a> BrokerGroupElectionView<'a> {
         if state.in_sync.len() >= replicas {
             ids.rfind(is_surplus)
         } else {
-            // While the in-sync set is incomplete, a missing member may just be down. Only the one
-            // with the highest id is taken to be surplus.
+            // While the in-sync set is incomplete, a member that is not running may only be down
+            // temporarily. So only the member with the highest id can be considered surplus.
             ids.next_back().filter(is_surplus)
         }
     }
 
-    /// The member in whose favour the master should resign, if any: an eligible slave that follows
-    /// the master and can serve. The master hands over only if it cannot serve any longer, or if a
-    /// switchover to that slave was requested.
+    /// Returns the slave to which the master should hand over its role, if any. The slave must be
+    /// eligible, follow the master, and be able to serve. The master hands over only if it can no
+    /// longer serve, or if a switchover to that slave was requested.
     fn successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
         let master = self.master(row)?;
         let requested = self.requested_successor(row);
@@ -922,13 +928,14 @@ impl<'a> BrokerGroupElectionView<'a> {
         Some(best.id)
     }
 
-    /// Whether this leader is so new that members may not have found it yet.
+    /// Whether the controller's leader was elected so recently that some members may not have found
+    /// it yet.
     fn is_new_leader(&self, row: &BrokerGroupState) -> bool {
         self.now.saturating_sub(self.controller_leader_since) < row.election_timeout.duration()
     }
 
-    /// Whether an in-sync slave is alive and able to succeed the master, or may still report to
-    /// this new leader.
+    /// Whether an in-sync slave is alive and able to succeed the master. While the controller's
+    /// leader is new, an in-sync slave that has not reported yet also counts.
     fn has_candidate(&self, row: &BrokerGroupState) -> bool {
         let mut slaves = row.in_sync.iter().filter(|id| **id != row.master);
         slaves.any(|id| match self.sessions.replicas.get(id) {

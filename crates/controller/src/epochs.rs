@@ -12,7 +12,7 @@ pub struct MasterEpochStartOffset {
     pub start_offset: u64,
 }
 
-/// The text is not a valid result of [`MasterEpochHistory::encode`].
+/// The error for a text that is not in the format that [`MasterEpochHistory::encode`] writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its count, checksum or order is wrong")]
 pub struct EpochHistoryParseError;
@@ -76,7 +76,8 @@ impl MasterEpochHistory {
         self.0.last().map_or(0, |last| last.start_offset)
     }
 
-    /// The epochs of a log that ends at `end`, each with its own end.
+    /// Returns each epoch of a log that ends at `end`, together with the offset at which the epoch
+    /// ends.
     pub fn ranges(
         &self,
         end: u64,
@@ -93,8 +94,8 @@ impl MasterEpochHistory {
         self.ranges(end).next_back().map_or(0, |(e, _)| e.epoch)
     }
 
-    /// Begins `epoch` at the end of the log, whose retained offsets are `log`. Earlier epochs
-    /// without messages in that range are dropped.
+    /// Begins `epoch` at the end of the log. `log` is the range of offsets that the log still has.
+    /// Earlier epochs without messages in that range are dropped.
     pub fn begin(&mut self, epoch: u64, log: std::ops::Range<u64>) {
         let has_messages =
             |(entry, end): &(MasterEpochStartOffset, u64)| *end > entry.start_offset.max(log.start);
@@ -107,9 +108,9 @@ impl MasterEpochHistory {
         self.0 = kept.map(|(entry, _)| entry).chain([next]).collect();
     }
 
-    /// Returns the offset up to which this log and another one are equal: the end of their last
-    /// common epoch, in the log where that epoch is shorter. Returns `None` if they have no epoch
-    /// in common.
+    /// Returns the offset up to which this log and another one are equal. That offset is the end of
+    /// the last epoch that both logs have. If the epoch ends at different offsets in the two logs,
+    /// the lower offset counts. Returns `None` if the logs have no epoch in common.
     pub fn common_end(&self, end: u64, other: &Self, other_end: u64) -> Option<u64> {
         self.ranges(end).rev().find_map(|(entry, end)| {
             let (_, other_end) = other.ranges(other_end).find(|(other, _)| *other == entry)?;
@@ -117,8 +118,8 @@ impl MasterEpochHistory {
         })
     }
 
-    /// Where the first epoch begins in a log that ends at `end`; `end` if no epoch has begun by
-    /// then.
+    /// Returns the offset at which the first epoch begins, in a log that ends at `end`. Returns
+    /// `end` if no epoch begins before that offset.
     pub fn first_start(&self, end: u64) -> u64 {
         self.0
             .first()

@@ -1,17 +1,22 @@
-//! A master's view of its slaves in one epoch: for whom it waits, and what it proposes.
+//! A master's view of its slaves in one epoch: which slaves it waits for, and which changes to the
+//! in-sync set it proposes.
 //!
-//! The master waits for the acknowledgement of every member that the controller could elect. It
-//! therefore starts waiting for a joining slave before it proposes that slave, and keeps waiting
-//! for a leaving slave until the controller has committed the removal. This fences a former master
-//! without a clock, because its successor no longer acknowledges its messages.
+//! The master waits for the acknowledgement of every member that the controller could elect. So the
+//! master starts waiting for a joining slave before it proposes adding that slave to the in-sync
+//! set. Likewise, it keeps waiting for a leaving slave until the controller has committed the
+//! removal.
+//!
+//! This rule fences a former master without relying on a clock. The former master still waits for
+//! the member that has replaced it, and that member no longer sends acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use protocol::controller::{ElectionTimeout, ReplicaId};
 
-/// The master starts waiting for a slave outside of the in-sync set once it lags by at most this
-/// much. Some lag must be allowed, because under load a slave never has the whole log.
+/// When a slave outside the in-sync set lags by at most this time, the master starts waiting for
+/// that slave's acknowledgements. Some lag must be allowed, because under load a slave never has
+/// the whole log.
 const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 
 /// One replication connection of a slave.
@@ -24,7 +29,8 @@ pub struct SlaveConnectionId {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SlaveProgress {
-    /// How many connections the slave has opened in this epoch. Identifies the current one.
+    /// How many connections the slave has opened in this epoch. This number identifies the slave's
+    /// current connection.
     connection_serial: u64,
     is_connection_closed: bool,
     is_joining_sync_state_set: bool,
@@ -35,12 +41,12 @@ struct SlaveProgress {
     catch_up_target_time: Duration,
     /// The end of the master's log at `catch_up_target_time`.
     catch_up_target_offset: u64,
-    /// When the master sent the last heartbeat that the slave has confirmed.
+    /// The time at which the master sent the most recent heartbeat that the slave has confirmed.
     lease_confirmed_at: Option<Duration>,
 }
 
 impl SlaveProgress {
-    /// Whether the slave is connected, and had caught up with the master less than `lag` ago.
+    /// Whether the slave is connected, and was last caught up with the master less than `lag` ago.
     fn lags_less_than(&self, lag: Duration, now: Duration) -> bool {
         let is_recent = |at| now.saturating_sub(at) < lag;
         !self.is_connection_closed && self.caught_up_at.is_some_and(is_recent)
@@ -50,12 +56,12 @@ impl SlaveProgress {
 /// The limits on what a master may deliver to consumers and acknowledge to producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MasterWatermarks {
-    /// Every member that could be elected has the log up to this offset; `u64::MAX` if the master
-    /// is the only such member. Consumers see nothing past it.
+    /// Every member that could be elected has the log up to this offset. The value is `u64::MAX` if
+    /// the master is the only such member. Consumers see no messages past this offset.
     pub confirm_offset: u64,
-    /// The lowest offset that the members which could be elected have acknowledged, or 0 if there
-    /// are fewer of them than required. A message is acknowledged only when both this and
-    /// `confirm_offset` cover it.
+    /// The lowest offset acknowledged by any member that could be elected, or 0 if there are fewer
+    /// such members than required. A message is acknowledged to its producer only when both this
+    /// offset and `confirm_offset` cover the message.
     pub min_replicas_acked_offset: u64,
     /// Whether enough members are in sync to accept sends.
     pub has_enough_in_sync_replicas: bool,
@@ -69,15 +75,17 @@ pub struct MasterWatermarks {
 #[derive(Clone, Debug)]
 pub struct SyncStateSetTracker {
     master: ReplicaId,
-    /// A slave leaves the in-sync set when it is this far behind.
+    /// The election timeout. A slave that lags behind the master by this much time leaves the
+    /// in-sync set.
     election_timeout: ElectionTimeout,
     committed_set: BTreeSet<ReplicaId>,
-    /// The in-sync set that awaits the controller's decision. Until the group's state has a new
-    /// version, the master must allow for both outcomes: committed and rejected.
+    /// The proposed in-sync set, which awaits the controller's decision. Until the group's state
+    /// has a new version, the master must assume that the proposal may be either committed or
+    /// rejected.
     proposed_set: Option<BTreeSet<ReplicaId>>,
     slaves: BTreeMap<ReplicaId, SlaveProgress>,
-    /// The highest offset confirmed so far, which never decreases. It is stale while the master
-    /// waits for no slave.
+    /// The highest offset confirmed so far. It never decreases. The value is stale while there is
+    /// no slave that the master waits for.
     confirm_offset: u64,
     lease_confirmed_by_controller_at: Option<Duration>,
 }
@@ -105,7 +113,8 @@ impl SyncStateSetTracker {
         }
     }
 
-    /// Makes the next proposal omit this slave, unless it connects first.
+    /// Makes the next proposed in-sync set omit the slave `member`, unless that slave connects
+    /// before then.
     pub(crate) fn give_up(&mut self, member: ReplicaId) {
         self.slaves.insert(member, SlaveProgress::default());
     }
@@ -131,8 +140,9 @@ impl SyncStateSetTracker {
             self.lease_confirmed_by_controller_at.max(Some(sent_at));
     }
 
-    /// Records a new connection of a slave, which replaces its previous one. The slave's log ends
-    /// at `position` and is a prefix of the master's log, which ends at `end`.
+    /// Records a new connection of a slave, which replaces the slave's previous connection. The
+    /// slave's log ends at `position`, and is a prefix of the master's log. The master's log ends
+    /// at `end`.
     pub fn connect(
         &mut self,
         replica_id: ReplicaId,
@@ -176,7 +186,8 @@ impl SyncStateSetTracker {
         slave.acked_offset = position;
 
         // Under load, a slave never reaches the current end of the log. Its lag is therefore
-        // measured against a target: an earlier end, which moves on once the slave has reached it.
+        // measured against a target, which is an earlier end of the log. The target advances each
+        // time the slave reaches it.
         if position >= slave.catch_up_target_offset {
             let caught_up_at = if position >= end {
                 now
@@ -277,7 +288,9 @@ impl SyncStateSetTracker {
         self.proposed_set.is_some()
     }
 
-    /// Whether an awaited slave is lost, and the lease ended more than an election timeout ago.
+    /// Whether this master seems to be cut off from its group: a slave that it waits for is
+    /// disconnected or lags by an election timeout, and the master's lease ended more than an
+    /// election timeout ago.
     pub(crate) fn is_isolated(&mut self, now: Duration) -> bool {
         let timeout = self.election_timeout.duration();
         let has_lost_slave = self
@@ -346,13 +359,15 @@ mod tests {
             SyncStateSetTracker::new(1, &BTreeSet::from([1]), ElectionTimeout::default(), now);
         assert_eq!(tracker.marks(1).confirm_offset, u64::MAX);
         let slave = tracker.connect(2, 100, 100, now);
-        // Meanwhile, the master has confirmed more on its own.
+        // While the slave was connecting, the master has confirmed up to offset 150 on its own, so
+        // the slave is not proposed yet.
         assert!(!tracker.review(now, || 150));
         assert_eq!(tracker.marks(1).confirm_offset, 150);
         tracker.report(slave, 150, 200, now);
         assert!(tracker.review(now, || unreachable!()));
         assert_eq!(tracker.proposed_set(), Some(&BTreeSet::from([1, 2])));
-        // The proposal may be committed, so the master goes on waiting.
+        // The controller may still commit the proposal, so the master keeps waiting for the slave
+        // even after it disconnects.
         tracker.disconnect(slave);
         tracker.review(now, || unreachable!());
         assert_eq!(tracker.marks(1).confirm_offset, 150);

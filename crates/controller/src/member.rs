@@ -14,11 +14,12 @@ use crate::MAX_MEMBERS;
 use crate::epochs::MasterEpochHistory;
 use crate::in_sync::SyncStateSetTracker;
 
-/// An elected member resigns if it has not begun its epoch after this many election timeouts,
-/// because its disk may be hanging.
+/// An elected member resigns if it has not begun its epoch after this many election timeouts. Such
+/// a delay may mean that the member's disk is hanging.
 const BEGIN_EPOCH_TIMEOUTS: f64 = 2.5;
 
-/// What a member keeps on its volume, besides its id and its epochs. Backups leave it out.
+/// The state that a member stores on its volume, besides its id and its epochs. Backups do not
+/// include this state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PersistentReplicaState {
@@ -51,19 +52,22 @@ pub enum AssignedReplicaRole {
 /// controller's responses. All times are on the member's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct ReplicaStateMachine {
-    /// The last heartbeat. It also holds the member's identity and its current activity.
+    /// The last heartbeat that was sent to the controller. It also holds the member's identity and
+    /// current activity.
     last_sent_heartbeat: ReplicaHeartbeat,
     persisted_state: PersistentReplicaState,
     epochs: MasterEpochHistory,
     broker_group_state: Option<BrokerGroupState>,
     switchover_successor: Option<ReplicaId>,
-    /// Why the controller has no master for the group, or why its state does not fit this log.
+    /// Why the controller has no master for the group, or why the controller's group state does not
+    /// fit this member's log.
     no_master_reason: Option<String>,
-    /// When the member learned of the current epoch, or last heard from its master.
+    /// When this member last heard from its master, or when it learned of the current epoch.
     last_heard_from_master_at: Duration,
-    /// Whether the controller may hold our report that the master is lost, and may act on it.
+    /// Whether this member has reported the master as lost, and the controller may still act on
+    /// that report.
     has_reported_master_lost: bool,
-    /// When the controller last said that it does not hear the master.
+    /// When the controller last reported that it gets no heartbeats from the master.
     controller_lost_master_at: Option<Duration>,
     sync_state_set_tracker: Option<SyncStateSetTracker>,
 }
@@ -90,7 +94,7 @@ impl ReplicaStateMachine {
         }
     }
 
-    /// The member's id; 0 until the group has a state that lists it.
+    /// The member's id. It is 0 until a group state lists this member.
     pub fn id(&self) -> ReplicaId {
         self.last_sent_heartbeat.id
     }
@@ -115,7 +119,8 @@ impl ReplicaStateMachine {
         self.broker_group_state.as_ref()
     }
 
-    /// The group's election timeout, or the member's own while it knows of no master.
+    /// The group's election timeout. While the member knows of no master, its own configured
+    /// timeout is returned instead.
     pub fn election_timeout(&self) -> ElectionTimeout {
         self.broker_group_state
             .as_ref()
@@ -184,8 +189,9 @@ impl ReplicaStateMachine {
         self.last_sent_heartbeat.clone()
     }
 
-    /// Changes the activity if this member has failed to begin its epoch in time, or if its master
-    /// has been silent for an election timeout.
+    /// Changes the activity that this member reports in its heartbeats when a timeout has expired.
+    /// That happens if the member has failed to begin its epoch in time, or if its master has been
+    /// silent for an election timeout.
     fn apply_timeouts(&mut self, now: Duration) {
         use ReplicaActivityInEpoch::{Following, Leading, MasterSilent, Resigned, Waiting};
 
@@ -306,8 +312,9 @@ impl ReplicaStateMachine {
         self.broker_group_state = Some(state);
     }
 
-    /// Adopts the state that another member has seen, if it has a later epoch with another master.
-    /// A member that cannot reach the controller can then still follow, and forward its clients.
+    /// Adopts a group state that another member has seen, if that state has a later epoch and its
+    /// master is not this member. This lets a member that cannot reach the controller still follow
+    /// the new master, and forward client requests to it.
     pub fn learn(&mut self, state: BrokerGroupState, now: Duration) {
         let is_later =
             |known: &BrokerGroupState| known.log_id == state.log_id && known.epoch < state.epoch;
@@ -321,7 +328,8 @@ impl ReplicaStateMachine {
         }
     }
 
-    /// Whether this is a master that can confirm nothing, and may have been replaced.
+    /// Whether this member is an isolated master, which cannot confirm any message and may already
+    /// have been replaced.
     pub fn is_isolated(&mut self, now: Duration) -> bool {
         self.sync_state_set_tracker
             .as_mut()
@@ -344,8 +352,9 @@ impl ReplicaStateMachine {
         }
     }
 
-    /// Adds the epoch to the history of an elected member, whose log must be flushed and end with a
-    /// whole record. Returns false if the assignment has changed.
+    /// Adds `epoch` to the epoch history of an elected member. The member's log must be flushed,
+    /// and must end with a whole record. Returns false if the member's assigned role has changed
+    /// meanwhile.
     ///
     /// The caller then saves [`Self::epochs`] and [`Self::stored`], and calls [`Self::lead`].
     pub fn begin_epoch(&mut self, epoch: u64, log: Range<u64>) -> bool {
@@ -388,7 +397,8 @@ impl ReplicaStateMachine {
         self.sync_state_set_tracker.as_mut()
     }
 
-    /// Whether this is the master of the epoch, and nobody can have replaced it before `time`.
+    /// Whether this member is the master of `epoch`, and no other member can have replaced it
+    /// before `time`.
     pub fn has_led_at(&mut self, epoch: u64, time: Duration) -> bool {
         let marks = self.tracker(epoch).map(|tracker| tracker.marks(1));
         marks.is_some_and(|marks| {
@@ -416,11 +426,12 @@ impl ReplicaStateMachine {
         is_replicated
     }
 
-    /// Returns the offset up to which this log, which ends at `end`, equals the master's. Without a
-    /// common epoch, only the part before the first epoch of either log is equal.
+    /// Returns the offset up to which this member's log equals the master's log. `end` is the end
+    /// of this member's log. If the logs have no epoch in common, they are equal only up to the
+    /// point where the first epoch of either log starts.
     ///
-    /// Returns `None` if the log has another origin, where the same epochs may have had other
-    /// messages.
+    /// Returns `None` if this member's log has another log id than the group. The same epochs may
+    /// then have held different messages.
     pub fn common_end(
         &self,
         end: u64,
@@ -456,9 +467,10 @@ impl ReplicaStateMachine {
 
     /// Whether messages that the master lacks may be truncated.
     ///
-    /// They may if this log has an id, which means that it was written in controller mode. A log
-    /// without an id may hold acknowledged messages that the master never saw, so it is truncated
-    /// only after an unclean election, which has compared it with the master's log.
+    /// Truncation is allowed if this log has an id, which means that the log was written in
+    /// controller mode. A log without an id may hold acknowledged messages that the master never
+    /// saw. Such a log is truncated only after an unclean election, because that election has
+    /// compared it with the master's log.
     pub fn may_truncate(&self) -> bool {
         let was_compared = |state: &BrokerGroupState| !state.election.reason.is_clean();
         self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
@@ -476,9 +488,9 @@ impl ReplicaStateMachine {
         self.state().is_some_and(is_current)
     }
 
-    /// Whether this slave treats the master as silent, because the controller has recently said
-    /// that it is cut off from the master. The slave then confirms no heartbeats, so the master's
-    /// lease expires.
+    /// Whether this slave treats the master as silent, because the controller has recently reported
+    /// that it has lost contact with the master. The slave then confirms none of the master's
+    /// heartbeats, so the master's lease expires.
     fn has_given_up_master(&self, now: Duration) -> bool {
         let timeout = self.election_timeout().duration();
         self.controller_lost_master_at
@@ -494,8 +506,8 @@ impl ReplicaStateMachine {
         }
     }
 
-    /// Records a heartbeat of the master of this epoch. Returns whether the slave may confirm it,
-    /// which extends the master's lease.
+    /// Records a heartbeat from the master of `epoch`. Returns whether the slave may confirm the
+    /// heartbeat. A confirmation extends the master's lease.
     pub fn master_heard(&mut self, epoch: u64, now: Duration) -> bool {
         if self.has_given_up_master(now) {
             return false;

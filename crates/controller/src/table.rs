@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::controller::BrokerGroupState;
 use serde::{Deserialize, Serialize};
 
-/// The content of a Raft entry: it replaces a whole row.
+/// The content of a Raft entry: a change that replaces the whole row of one broker group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupStateChange {
@@ -33,8 +33,8 @@ impl BrokerGroupStateTable {
         self.0.values()
     }
 
-    /// Applies a committed change. Returns false, and does nothing, if the row has changed since
-    /// the change was decided.
+    /// Applies a committed change. If the row's current version is not the change's
+    /// `expected_version`, does nothing and returns false.
     pub fn apply(&mut self, change: GroupStateChange) -> bool {
         if self.get(&change.broker_name).map(|row| row.version) != change.expected_version {
             return false;

@@ -9,7 +9,8 @@
 pub fn configure() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        /// Larger than the buffers that are allocated constantly, such as those of replication.
+        /// The size from which glibc gives a buffer its own memory mapping. It is larger than the
+        /// buffers that are allocated all the time, such as replication buffers.
         const MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
         /// The trim threshold that glibc itself would derive from the mmap threshold.
         const TRIM_THRESHOLD_BYTES: i32 = 2 * MMAP_THRESHOLD_BYTES;
@@ -21,7 +22,8 @@ pub fn configure() {
     }
 }
 
-/// Returns the free pages between smaller allocations to the system. May take milliseconds.
+/// Gives free pages back to the operating system, including pages that lie between small
+/// allocations. May take milliseconds.
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // SAFETY: The call locks the allocator like any allocation, and changes only unused memory.

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-/// Where container runtimes and systemd mount the hierarchies.
+/// The directory in which container runtimes and systemd mount the cgroup hierarchies.
 const ROOT: &str = "/sys/fs/cgroup";
-/// Limits from this value up mean "no limit", which cgroup v1 expresses as a number near 2^63.
+/// A limit at or above this value means "no limit". cgroup v1 expresses "no limit" as a number near
+/// 2^63.
 const NO_LIMIT_FROM: u64 = 1 << 60;
 
 /// The lowest limit of this process's control group and its ancestors, in bytes.
@@ -15,9 +16,9 @@ pub fn memory_limit() -> Option<u64> {
 
 /// Returns the lowest memory limit of the given control groups and their ancestors.
 ///
-/// `groups` has lines of the form `id:controllers:path`. A container may see its own group at the
-/// root although the path is the host's. Its limit is still found, because the root is an ancestor
-/// of every path.
+/// `groups` has lines of the form `id:controllers:path`. Inside a container, `path` may be the
+/// host's path, while the container's own group is mounted at the root. The container's limit is
+/// still found, because the root is an ancestor of every path.
 fn lowest_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;

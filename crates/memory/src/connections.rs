@@ -6,12 +6,14 @@ use std::fmt;
 use runtime::descriptors::{self, ClientPermit};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
-/// A port with fewer connections than this may use the reserve of file descriptors, so that the
-/// clients of other ports cannot lock out all clients of this one.
+/// A port with fewer connections than this may use the reserved file descriptors. This guarantees
+/// each port a few connections, even if the clients of other ports have used up all other
+/// descriptors.
 const GUARANTEED_CONNECTIONS: usize = 8;
 
-/// The tasks of a port's connections. Peers that do not identify themselves cannot lock out others:
-/// when a limit is reached, the oldest such connection is closed to make room for a new one.
+/// The tasks that serve a port's connections. When a limit is reached, the oldest connection whose
+/// peer has not identified itself is closed to make room for a new connection. So unidentified
+/// peers cannot lock out other peers.
 pub struct ConnectionTaskSet {
     tasks: JoinSet<()>,
     max_connections: usize,
@@ -26,7 +28,8 @@ pub struct ConnectionTaskSet {
 
 type IsPeerIdentifiedFn = Box<dyn Fn() -> bool + Send>;
 
-/// The room for one connection. Its task must keep this as long as the socket is open.
+/// A slot that permits one connection. The connection's task must hold the slot as long as the
+/// socket is open.
 #[derive(Debug)]
 #[must_use]
 pub struct ConnectionSlot {
@@ -36,7 +39,7 @@ pub struct ConnectionSlot {
 /// The limit that caused a connection to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionLimit {
-    /// The number of connections of the port.
+    /// The maximum number of connections on the port.
     Port,
     /// The share of the process's file descriptors that clients may have.
     OpenFiles,
@@ -54,8 +57,8 @@ impl fmt::Display for ConnectionLimit {
 }
 
 impl ConnectionTaskSet {
-    /// An empty set for at most `limit` connections of clients, and fewer if the process has too
-    /// few file descriptors.
+    /// Creates an empty set for at most `limit` client connections. The effective limit is lower if
+    /// the process has too few file descriptors.
     pub fn for_clients(limit: usize) -> Self {
         Self {
             tasks: JoinSet::new(),
@@ -66,8 +69,8 @@ impl ConnectionTaskSet {
         }
     }
 
-    /// An empty set for at most `limit` connections of other servers. Their descriptors come from
-    /// the reserve, which clients cannot use up.
+    /// Creates an empty set for at most `limit` connections from other servers. These connections
+    /// use the reserved file descriptors, which clients cannot use up.
     pub fn for_servers(limit: usize) -> Self {
         Self {
             is_for_clients: false,
@@ -79,7 +82,7 @@ impl ConnectionTaskSet {
     ///
     /// # Errors
     ///
-    /// The limit that is reached, if no connection can be replaced.
+    /// Returns the limit that was reached, if no existing connection can be closed to make room.
     pub fn make_room(&mut self) -> Result<ConnectionSlot, ConnectionLimit> {
         let is_port_full = self.tasks.len() >= self.max_connections;
         if is_port_full && !self.replace_unidentified() {
@@ -89,9 +92,9 @@ impl ConnectionTaskSet {
             return Ok(ConnectionSlot { _permit: None });
         }
 
-        // Without a free permit, borrow one from the reserve if the port has only a few
-        // connections, or if the new connection replaces another, which returns its permit a moment
-        // later. A full port has already replaced one above.
+        // If no permit is free, borrow one from the reserve in two cases: the port has only a few
+        // connections, or the new connection replaces an old one. The old connection returns its
+        // permit a moment later. If the port is full, a connection has already been replaced above.
         let mut permit = ClientPermit::acquire();
         if permit.is_none() {
             let is_guaranteed = self.tasks.len() < GUARANTEED_CONNECTIONS;
@@ -117,7 +120,7 @@ impl ConnectionTaskSet {
         false
     }
 
-    /// Runs the task of a new connection, which must own the slot from [`Self::make_room`].
+    /// Spawns the task of a new connection. The task must own the slot from [`Self::make_room`].
     pub fn spawn(
         &mut self,
         is_identified: impl Fn() -> bool + Send + 'static,
@@ -132,8 +135,9 @@ impl ConnectionTaskSet {
             .push_back((task, Box::new(is_identified)));
     }
 
-    /// Lets a replaced task close its socket. Call it before the next `accept`, or a burst of
-    /// connections would hold more descriptors than the limit allows.
+    /// Gives a task that was aborted to make room a chance to close its socket. Call this before
+    /// the next `accept`. Otherwise a burst of connections would hold more descriptors than the
+    /// limit allows.
     pub async fn let_replaced_close(&mut self) {
         if std::mem::take(&mut self.has_replaced_task) {
             tokio::task::yield_now().await;

@@ -1,10 +1,13 @@
-//! The memory that a server spends on its peers: requests that arrive or wait, and responses that
-//! are not sent yet.
+//! Limits the memory that a server uses for its peers. That memory holds requests that are being
+//! received or wait to be processed, and responses that have not been sent yet.
 //!
-//! A process has one [`MemoryBudget`] for all its ports. It is divided into [`MemoryPool`]s, so
-//! that no kind of work waits for memory that another kind holds: a response never waits for
-//! requests, and an administrator waits for neither. Buffers of up to [`SMALL_BYTES`] are not
-//! counted, so small messages have no overhead, and small requests are read under any pressure.
+//! A process has one [`MemoryBudget`] for all its ports. The budget is divided into
+//! [`MemoryPool`]s, so that one kind of work never waits for memory that another kind holds. A
+//! response never waits for memory that requests hold, and an administrator's request waits for
+//! neither ordinary requests nor responses.
+//!
+//! Buffers of up to [`SMALL_BYTES`] are not counted. Small messages therefore have no accounting
+//! overhead, and small requests are read even when the pools are full.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs)]
@@ -25,37 +28,42 @@ pub use shared::SendBufferInterner;
 
 /// A connection may have one buffer of this size in each direction without a reservation.
 pub const SMALL_BYTES: usize = 16 * 1024;
-/// Reservations above this size are granted in order, and leave room for smaller ones. The value is
-/// upstream's limit for the messages of one pull.
+/// A reservation of more than this many bytes counts as large. Large reservations are granted in
+/// order, and must leave room in the pool for smaller ones. The value equals upstream's size limit
+/// for the messages of one pull.
 pub const LARGE_BYTES: usize = 256 * 1024;
 
-/// While others wait for memory, a peer that holds some must transfer [`MIN_PROGRESS_BYTES`] within
-/// this time, or it is disconnected. The timeout outlasts a client's garbage collection pauses.
+/// The time within which a peer that holds memory must transfer [`MIN_PROGRESS_BYTES`]. A slower
+/// peer is disconnected if other peers are waiting for memory. The timeout is longer than a
+/// client's garbage collection pauses.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much a peer must transfer per [`STALL_TIMEOUT`]. At this rate, a stock client would have
-/// timed out on a large message long ago.
+/// The number of bytes that a peer must transfer per [`STALL_TIMEOUT`]. This rate is very low: a
+/// stock client would time out long before it had transferred a large message at this rate.
 pub const MIN_PROGRESS_BYTES: usize = 256 * 1024;
 
-/// The budget is the container's limit divided by this. The rest is for the newest part of the log,
-/// tables, replication, and the page cache, which counts towards the limit too.
+/// The memory budget is the container's memory limit divided by this number. The remaining memory
+/// is for the newest part of the log, tables, replication and the page cache. The page cache also
+/// counts towards the container's limit.
 const LIMIT_PER_BUDGET: u64 = 4;
 /// The minimum budget. With less, a pool could not hold one message of upstream's maximum size.
 const MIN_BUDGET_BYTES: usize = 16 << 20;
 
-/// The pools of one process. Clones share them.
+/// The memory pools of one process. Clones of a budget share the same pools.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     /// Requests that are being received, or wait for a thread. Gets 3/8 of the budget.
     pub requests: MemoryPool,
     /// Responses that their peers have not read yet. Gets 3/8 of the budget.
     pub responses: MemoryPool,
-    /// Data that arrives before admission: requests of peers that have yet to authenticate, and the
-    /// beginning of gRPC calls that wait for `requests`. Gets 1/8 of the budget.
+    /// The pool for data that arrives before its request is admitted. It covers requests from peers
+    /// that have not authenticated yet, and the first bytes of gRPC calls that wait for room in the
+    /// `requests` pool. Gets 1/8 of the budget.
     pub pre_admission_requests: MemoryPool,
-    /// Requests that wait for a thread while `requests` has no room. Gets 1/8 of the budget, half
-    /// of which is reserved for administrators and other servers.
+    /// The pool for requests that wait for a thread while the `requests` pool is full. Gets 1/8 of
+    /// the budget. Half of this pool is reserved for administrators and other servers.
     pub request_overflow: MemoryPool,
-    /// The filters and other request data that long polls retain. Gets 1/4 on top of the budget.
+    /// The pool for the filters and other request data that long polls retain. Its size is 1/4 of
+    /// the budget, and is not deducted from the budget.
     pub long_polls: MemoryPool,
 }
 
@@ -77,13 +85,14 @@ impl MemoryBudget {
         Self::new(usize::MAX / 2)
     }
 
-    /// The budget of a process with this limit in bytes, see [`cgroup::memory_limit`].
+    /// Creates the budget for a process whose memory limit is `limit` bytes. See
+    /// [`cgroup::memory_limit`].
     pub fn within(limit: u64) -> Self {
         let bytes = usize::try_from(limit / LIMIT_PER_BUDGET).unwrap_or(usize::MAX / 2);
         Self::new(bytes.max(MIN_BUDGET_BYTES))
     }
 
-    /// The pools with their names in metrics.
+    /// Returns each pool with the name that it has in the metrics.
     pub fn pools(&self) -> [(&'static str, &MemoryPool); 5] {
         [
             ("requests", &self.requests),
@@ -94,10 +103,10 @@ impl MemoryBudget {
         ]
     }
 
-    /// Whether a pool was more than half full since the last call, and all are nearly empty now.
-    /// This is the right moment to call [`allocator::trim`].
+    /// Whether all pools are nearly empty now, after some pool was more than half full since the
+    /// last call. That is the right moment to call [`allocator::trim`].
     pub fn has_calmed_down(&self) -> bool {
-        // Omit `long_polls`: polls also wait while the server is idle.
+        // Omit `long_polls`, because long polls hold memory even while the server is idle.
         let pools = [
             &self.requests,
             &self.responses,

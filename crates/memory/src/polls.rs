@@ -6,14 +6,15 @@ use runtime::sync::Mutex;
 
 use crate::{MemoryBudget, MemoryReservation};
 
-/// A poll may retain this much without a reservation. The total is bounded, because the number of
-/// waiting polls is limited.
+/// The number of bytes that a poll may retain without a reservation. The total for all polls is
+/// still bounded, because the number of waiting polls is limited.
 const SMALL_POLL_BYTES: usize = 1024;
-/// Polls that retain more than this may use only half of the pool, which leaves the rest to filters
-/// of ordinary size.
+/// Polls that retain more than this many bytes may use only half of the memory pool. The other half
+/// stays available for polls with filters of ordinary size.
 const LARGE_POLL_BYTES: usize = 64 * 1024;
 
-/// A poll's share of [`MemoryBudget::long_polls`], which is released on drop. The default is empty.
+/// The memory that a poll has reserved in [`MemoryBudget::long_polls`]. It is released on drop. The
+/// default value reserves nothing.
 #[derive(Debug, Default)]
 pub struct LongPollReservation(Option<Arc<MemoryReservation>>);
 
@@ -34,7 +35,8 @@ impl MemoryBudget {
     }
 }
 
-/// Memory that several polls share. It is counted once, as long as any of them holds a reservation.
+/// Memory that several polls share. It is counted against the budget only once, for as long as any
+/// of the polls holds a reservation.
 #[derive(Debug)]
 pub struct SharedLongPollReservation {
     bytes: usize,

@@ -1,11 +1,14 @@
-//! Counts bytes against a limit, and lets tasks wait for them.
+//! A memory pool, which counts the bytes in use against a limit, and lets tasks wait until bytes
+//! are free.
 //!
-//! A semaphore is not enough: output that already exists must be counted even beyond the limit, and
-//! a frame that is longer than the limit must still get its turn.
+//! A semaphore is not enough, for two reasons. Output that is already in memory must be counted
+//! even if that exceeds the limit. And a frame that is larger than the whole limit must still be
+//! granted its memory eventually.
 //!
-//! Invariant: a waiting task holds only *spare* memory of the same pool, all spare memory is at
-//! most half of the pool, and any size is granted while at most half is used. Waiting tasks
-//! therefore never deadlock.
+//! Waiting tasks never deadlock, because of three invariants. While a task waits for a pool, it
+//! holds only *spare* memory of that pool, which is memory reserved with `try_reserve_spare`. All
+//! spare memory together is at most half of the pool. A request of any size is granted while at
+//! most half of the pool is used.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -16,11 +19,11 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::LARGE_BYTES;
 
-/// The longest frame of the protocol, and so the most by which one reservation can exceed the
-/// limit.
+/// The maximum length of a protocol frame. This is also the most by which a single reservation can
+/// exceed the pool's limit.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// A part of the [`crate::MemoryBudget`]. Clones share it. All sizes are in bytes.
+/// One part of the [`crate::MemoryBudget`]. Clones refer to the same pool. All sizes are in bytes.
 #[derive(Clone, Debug)]
 pub struct MemoryPool(Arc<MemoryPoolState>);
 
@@ -74,12 +77,12 @@ impl MemoryPool {
         self.0.eviction_count.load(Relaxed)
     }
 
-    /// Counts a peer that was disconnected because it held memory of this pool.
+    /// Records that a peer was disconnected because it held memory of this pool.
     pub fn count_eviction(&self) {
         self.0.eviction_count.fetch_add(1, Relaxed);
     }
 
-    /// Whether there is enough room to keep buffers merely as an optimization.
+    /// Whether the pool has enough room for callers to keep buffers that are only an optimization.
     #[inline]
     pub fn has_spare(&self) -> bool {
         self.used() <= self.limit() / 2 && self.waiting() == 0
@@ -91,14 +94,15 @@ impl MemoryPool {
         self.used() > self.limit() / 4 * 3 || self.waiting() > 0
     }
 
-    /// Whether the pool is full or has waiters, so that the holders of its memory block other work.
+    /// Whether the pool is full or tasks are waiting for it. In that state, whoever holds memory of
+    /// the pool blocks other work.
     pub fn is_exhausted(&self) -> bool {
         self.used() >= self.limit() || self.waiting() > 0
     }
 
-    /// Whether so much is charged beyond the limit that even work which cannot reserve its memory
-    /// must pause. Reservations that wait for room never reach this level, even if each of their
-    /// buffers is also copied once.
+    /// Whether the pool's usage is so far beyond its limit that all work must pause, including work
+    /// that cannot reserve its memory in advance. Reservations that wait for room never push the
+    /// usage this high, even if each reserved buffer is also copied once.
     pub fn is_overdrawn(&self) -> bool {
         self.used() / 2 > self.limit() + MAX_MESSAGE_BYTES
     }
@@ -110,7 +114,8 @@ impl MemoryPool {
         reservation
     }
 
-    /// Reserves memory that is only nice to have, within the first half of the pool.
+    /// Reserves spare memory, which is memory that the caller can do without. Succeeds only if the
+    /// pool stays at most half full.
     pub fn try_reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
         self.take(bytes, |used| {
             used + bytes <= self.limit() / 2 && self.waiting() == 0
@@ -125,8 +130,9 @@ impl MemoryPool {
         self.take(bytes, |used| self.fits(used, bytes))
     }
 
-    /// Waits for memory, in the order of the calls. The caller must keep polling the future or drop
-    /// it, because all later callers queue up after it.
+    /// Reserves memory, waiting until there is room. Callers are served in the order of their
+    /// calls. The caller must keep polling the future or drop it, because all later callers wait
+    /// behind it.
     pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
         if let Some(reservation) = self.try_reserve(bytes) {
             return reservation;
@@ -186,7 +192,7 @@ impl Drop for WaiterCountGuard<'_> {
     }
 }
 
-/// Bytes of a [`MemoryPool`]. They are free again when this is dropped.
+/// A number of bytes that are reserved in a [`MemoryPool`]. Dropping the reservation frees them.
 #[derive(Debug)]
 #[must_use]
 pub struct MemoryReservation {
@@ -225,8 +231,8 @@ impl MemoryReservation {
         }
     }
 
-    /// Grows the reservation to at least `bytes` if the pool has room now. Returns whether it is
-    /// now that large.
+    /// Grows the reservation to at least `bytes` if the pool has room now. Returns whether the
+    /// reservation has at least that size afterwards.
     #[must_use]
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes {
@@ -238,8 +244,8 @@ impl MemoryReservation {
         true
     }
 
-    /// Ties the reservation to a buffer. It is released when the last reference to the returned
-    /// bytes is dropped.
+    /// Ties the reservation to `buffer`. The reservation is released when the last reference to the
+    /// returned `Bytes` is dropped.
     pub fn attach(self, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         Bytes::from_owner(ReservedBuffer {
             buffer,

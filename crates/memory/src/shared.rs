@@ -1,4 +1,4 @@
-//! One copy of a large response for all peers that get it.
+//! Lets all peers that receive the same large response share one copy of it.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -7,8 +7,8 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use runtime::sync::Mutex;
 
-/// The key is only a hint. Contents are compared, so a stale key that now stands for other bytes
-/// does no harm.
+/// A table of shared send buffers. The key is only a hint: a lookup also compares the buffer's
+/// content. So a stale key, whose buffer has different bytes, does no harm.
 #[derive(Debug, Default)]
 pub struct SendBufferInterner<K>(Mutex<HashMap<K, Weak<Bytes>>>);
 
@@ -27,7 +27,8 @@ impl<K: Eq + Hash> SendBufferInterner<K> {
         (**buffer == *content).then(|| Bytes::from_owner(InternedSendBuffer(buffer)))
     }
 
-    /// Makes a buffer available to [`Self::find`] for as long as any reference to it is alive.
+    /// Makes a buffer available to [`Self::find`] for as long as any reference to the buffer is
+    /// alive.
     pub fn insert(&self, key: K, buffer: Bytes) -> Bytes {
         let buffer = Arc::new(buffer);
         let mut buffers = self.0.lock();

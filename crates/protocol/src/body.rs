@@ -1,5 +1,6 @@
-//! JSON bodies with upstream's names. Read them with [`super::json::from_slice`], which accepts
-//! fastjson's dialect and treats `null` as missing. Every field has a default, as in Java.
+//! The JSON bodies of requests and responses, with upstream's names. Read a body with
+//! [`super::json::from_slice`], which accepts fastjson's dialect and treats `null` as a missing
+//! field. Every field has a default, as in Java.
 //!
 //! Maps with message queues as keys have the type [`MessageQueueMap`]. The caller of
 //! [`super::json::to_vec`] decides how their keys are written.
@@ -27,8 +28,9 @@ macro_rules! bodies {
     };
 }
 
-/// Enums that are strings in JSON. An unknown name becomes `Unknown` and does not make a body
-/// unreadable. The variants have upstream's order, because some clients send the ordinal.
+/// Defines enums that are written as strings in JSON. An unknown string is read as `Unknown`, so it
+/// does not make the whole body unreadable. The variants are in upstream's order, because some
+/// clients send a variant's ordinal instead of its name.
 macro_rules! names {
     ($($(#[$meta:meta])* $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $text:literal),* $(,)? })*) => {
         $(
@@ -36,7 +38,7 @@ macro_rules! names {
             #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
             pub enum $name {
                 $($(#[$variant_meta])* #[serde(rename = $text)] $variant,)*
-                /// A name that this version does not know.
+                /// A name that this version of the crate does not know.
                 #[serde(rename = "UNKNOWN", other)]
                 Unknown,
             }
@@ -47,7 +49,7 @@ macro_rules! names {
                     match self { $(Self::$variant => $text,)* Self::Unknown => "UNKNOWN" }
                 }
 
-                /// The value with this name, in any letter case.
+                /// Returns the variant with this name, ignoring case.
                 pub fn from_name(name: &str) -> Self {
                     $(if name.eq_ignore_ascii_case($text) { return Self::$variant; })*
                     Self::Unknown
@@ -63,14 +65,17 @@ macro_rules! names {
     };
 }
 
-/// A user of 5.3 (requests 3001 to 3005). Fields that are missing in an update stay as they are.
+/// A user account, as in RocketMQ 5.3 (requests 3001 to 3005). If an update omits a field, the
+/// field keeps its current value.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UserInfo {
-    /// The password in clear text, because it is also the key of request signatures.
+    /// The password. It is in clear text, because it is also the key with which requests are
+    /// signed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
-    /// Our own extension. An update replaces all limits, so an empty quota removes them.
+    /// The user's quota. Upstream does not have this field. A quota in an update replaces all
+    /// limits of the user, so an empty quota removes all limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<crate::quota::Quota>,
     /// `enable` or `disable`.
@@ -90,11 +95,11 @@ impl fmt::Debug for UserInfo {
 }
 
 bodies! {
-    /// The permissions of a user of 5.3 (requests 3006 to 3010).
+    /// The permissions of a user, as in RocketMQ 5.3 (requests 3006 to 3010).
     AclInfo {
         /// One policy for each policy type.
         policies: Vec<PolicyInfo>,
-        /// `User:` and a user's name.
+        /// The user who has these permissions, in the form `User:<name>`.
         #[serde(skip_serializing_if = "Option::is_none")]
         subject: Option<String>,
     }
@@ -103,18 +108,21 @@ bodies! {
     PolicyInfo {
         /// One rule for each resource.
         entries: Vec<PolicyEntryInfo>,
-        /// `Custom`, or `Default` for entries that apply only if no custom entry matches.
+        /// `Custom` or `Default`. The entries of a `Default` policy apply only if no entry of the
+        /// `Custom` policy matches.
         #[serde(skip_serializing_if = "Option::is_none")]
         policy_type: Option<String>,
     }
 
     /// A rule that allows or denies actions on a resource.
     PolicyEntryInfo {
-        /// `All`, `Pub`, `Sub`, `Create`, `Update`, `Delete`, `Get`, `List`.
+        /// The actions to which the rule applies: any of `All`, `Pub`, `Sub`, `Create`, `Update`,
+        /// `Delete`, `Get` and `List`.
         actions: Vec<String>,
         /// `Allow` or `Deny`.
         decision: String,
-        /// For example `Topic:orders`, `Group:team-*` or `*`.
+        /// The resource to which the rule applies, for example `Topic:orders`, `Group:team-*` or
+        /// `*`.
         resource: String,
         /// The source addresses and networks to which the entry applies; empty means all.
         #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -152,9 +160,10 @@ names! {
         MultiTag = "MULTI_TAG",
     }
 
-    /// Where a group without a stored offset starts.
+    /// Where a consumer group starts to read a queue for which it has no stored offset.
     ConsumeFromWhere {
-        /// At the end; but at 0 for retry topics, and while message 0 is still in memory.
+        /// Start at the end of the queue. As an exception, start at offset 0 if the topic is a
+        /// retry topic, or if the message at offset 0 is still in memory.
         #[default]
         ConsumeFromLastOffset = "CONSUME_FROM_LAST_OFFSET",
         /// Deprecated; clients treat it like `ConsumeFromLastOffset`.
@@ -170,7 +179,8 @@ names! {
     }
 }
 
-/// Identifies a queue. The order is upstream's: by topic, broker name and queue id.
+/// Identifies a queue. Queues are sorted as upstream sorts them: by topic, then broker name, then
+/// queue id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MessageQueue {
@@ -183,7 +193,7 @@ pub struct MessageQueue {
 }
 
 impl MessageQueue {
-    /// Names a queue, without checking that it exists.
+    /// Creates the identifier of a queue. Does not check that the queue exists.
     pub fn new(topic: impl Into<String>, broker_name: impl Into<String>, queue_id: i32) -> Self {
         Self {
             topic: topic.into(),
@@ -203,8 +213,8 @@ impl MessageQueue {
     }
 }
 
-/// A map with message queues as keys. In JSON the keys are objects, or strings that contain an
-/// object, see [`json::MessageQueueJsonKeyStyle`].
+/// A map with message queues as keys. In JSON, each key is either an object or a string that
+/// contains the object's JSON text. See [`json::MessageQueueJsonKeyStyle`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageQueueMap<V>(pub BTreeMap<MessageQueue, V>);
 
@@ -281,7 +291,8 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
 
 // Versions, topics and groups.
 
-/// Version of a table. Upstream compares all three fields; 4.9 does not send `stateVersion`.
+/// The version of a metadata table, such as the table of topics. Upstream compares versions by all
+/// three fields. RocketMQ 4.9 does not send `stateVersion`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DataVersion {
@@ -294,14 +305,14 @@ pub struct DataVersion {
 }
 
 impl DataVersion {
-    /// Sets the version for a change made at `now_ms`.
+    /// Advances the version after a change to the table at the time `now_ms`.
     pub fn next_version(&mut self, now_ms: i64) {
         self.timestamp = now_ms;
         self.counter += 1;
     }
 }
 
-/// Permission bit of a topic that serves as a template: automatically created topics inherit its
+/// Permission bit of a topic: the topic is a template, and automatically created topics inherit its
 /// settings.
 pub const PERM_INHERIT: i32 = 1;
 /// Permission bit of a topic: producers may send to it.
@@ -313,7 +324,8 @@ pub const PERM_READ: i32 = 4;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TopicConfig {
-    /// Attributes of 5.x, such as `message.type`; in updates, `+key` sets and `-key` removes.
+    /// The topic's attributes (since 5.x), such as `message.type`. In an update, `+key` sets an
+    /// attribute and `-key` removes it.
     pub attributes: BTreeMap<String, String>,
     /// The logical queues of a static topic, as in upstream's `TopicConfigAndQueueMapping`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -328,7 +340,8 @@ pub struct TopicConfig {
     pub topic_filter_type: TopicFilterType,
     /// Full topic name, including any namespace or retry prefix.
     pub topic_name: String,
-    /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
+    /// Bits of upstream's `TopicSysFlag`: 1 marks a unit topic, and 2 marks a topic with a unit
+    /// subscription.
     pub topic_sys_flag: i32,
     /// Producers send to the queues with ids below this number.
     pub write_queue_nums: i32,
@@ -351,7 +364,8 @@ impl Default for TopicConfig {
 }
 
 impl TopicConfig {
-    /// A topic with `queue_nums` read and write queues, and otherwise the defaults.
+    /// Creates the settings of a topic with `queue_nums` read queues and as many write queues.
+    /// Settings without a parameter get their defaults.
     pub fn new(topic_name: impl Into<String>, queue_nums: i32, perm: i32) -> Self {
         Self {
             topic_name: topic_name.into(),
@@ -386,15 +400,17 @@ impl TopicConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscriptionGroupConfig {
-    /// Attributes of 5.x; in updates, `+key` sets and `-key` removes.
+    /// The group's attributes (since 5.x). In an update, `+key` sets an attribute and `-key`
+    /// removes it.
     pub attributes: BTreeMap<String, String>,
-    /// The broker to pull from while the group keeps up; 0 is the master.
+    /// Id of the broker from which the group pulls as long as it does not lag far behind. 0 is the
+    /// master.
     pub broker_id: i64,
     /// Whether members may consume in broadcasting mode.
     pub consume_broadcast_enable: bool,
     /// If false, the group's pulls are refused.
     pub consume_enable: bool,
-    /// Legacy switch of upstream for starting at the oldest message.
+    /// Upstream's legacy setting for starting consumption at the oldest message.
     pub consume_from_min_enable: bool,
     /// Whether the group consumes in FIFO order (5.x).
     pub consume_message_orderly: bool,
@@ -406,7 +422,7 @@ pub struct SubscriptionGroupConfig {
     pub group_retry_policy: serde_json::Value,
     /// Flag bits of the consumer group (5.x); usually 0.
     pub group_sys_flag: i32,
-    /// Whether members are told to rebalance when one joins or leaves.
+    /// Whether the group's members are told to rebalance when a member joins or leaves.
     pub notify_consumer_ids_changed_enable: bool,
     /// Retries before a message goes to the dead-letter queue.
     pub retry_max_times: i32,
@@ -452,8 +468,8 @@ impl SubscriptionGroupConfig {
 }
 
 bodies! {
-    /// Response to GET_ALL_TOPIC_CONFIG (21), content of `topics.json`, and a part of every
-    /// registration.
+    /// The topics of a broker. This is the response to GET_ALL_TOPIC_CONFIG (21), the content of
+    /// `topics.json`, and a part of every broker registration.
     TopicConfigSerializeWrapper {
         /// Version of the table, by which a reader detects changes.
         data_version: DataVersion,
@@ -462,8 +478,8 @@ bodies! {
         mapping_data_version: Option<DataVersion>,
         /// Keyed by topic name.
         topic_config_table: BTreeMap<String, TopicConfig>,
-        /// The mappings, keyed by static topic. Our brokers keep them in the topic's settings
-        /// instead.
+        /// The queue mappings of static topics, keyed by topic name. Our brokers do not use this
+        /// table: they keep each mapping in the settings of its topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_detail_map: Option<BTreeMap<String, TopicQueueMappingDetail>>,
         /// Keyed by the name of the static topic.
@@ -473,7 +489,7 @@ bodies! {
 
     /// Body of UPDATE_AND_CREATE_TOPIC_LIST (18).
     CreateTopicListRequestBody {
-        /// Each entry is created, or updated if it exists.
+        /// The topics to create. A topic that already exists is updated.
         topic_config_list: Vec<TopicConfig>,
     }
 
@@ -495,7 +511,7 @@ bodies! {
     SubscriptionGroupWrapper {
         /// Version of the table, by which a reader detects changes.
         data_version: DataVersion,
-        /// Bits of denied permissions, by group and then topic.
+        /// Bit sets of the permissions that are denied, keyed by consumer group and then by topic.
         forbidden_table: BTreeMap<String, BTreeMap<String, i32>>,
         /// Keyed by group name.
         subscription_group_table: BTreeMap<String, SubscriptionGroupConfig>,
@@ -503,7 +519,7 @@ bodies! {
 
     /// Several consumer groups to create or update in one request.
     SubscriptionGroupList {
-        /// Each entry is created, or updated if it exists.
+        /// The consumer groups to create. A group that already exists is updated.
         group_config_list: Vec<SubscriptionGroupConfig>,
     }
 
@@ -516,23 +532,24 @@ bodies! {
         /// The topics in which each group has offsets.
         #[serde(skip_serializing_if = "Option::is_none")]
         group_topic_map: Option<BTreeMap<String, BTreeSet<String>>>,
-        /// Only in `lmqConsumerOffset.json`: the offsets of groups for light queues, which all have
-        /// one queue.
+        /// The consumer offsets in light queues. A light queue has no queue ids, so each key has a
+        /// single offset. Only `lmqConsumerOffset.json` contains this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         lmq_offset_table: Option<BTreeMap<String, i64>>,
         /// Committed offsets by `topic@group` and then queue id.
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
-        /// Only in responses of our own slaves: the queues for which consumers have committed an
-        /// offset to the slave, keyed like `offset_table`. Each value is the offset that the master
-        /// had before that commit.
+        /// The queues for which consumers have committed an offset to a slave, keyed like
+        /// `offset_table`. Each value is the offset that the master had before that commit. Only
+        /// the responses of our own slaves contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
-        /// Only in the files of our own slaves: the queue offset of the first state record that may
-        /// supersede entries of `slave_commit_table`.
+        /// The queue offset in the state log up to which a slave has checked `slave_commit_table`
+        /// against the log's records. Records at or after this offset may still supersede entries
+        /// of that table. Only the files of our own slaves contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commits_checked: Option<i64>,
-        /// Only in the files of our own brokers: a queue offset in the state log. Snapshots at or
-        /// after this offset supersede the file.
+        /// A queue offset in the state log. A snapshot at or after this offset supersedes the
+        /// consumer offsets in this file. Only the files of our own brokers contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         state_log: Option<i64>,
     }
@@ -566,20 +583,22 @@ pub struct RegisterBrokerBody {
     pub topic_config_serialize_wrapper: TopicConfigSerializeWrapper,
 }
 
-/// Limit of a registration body after decompression. It is enough for about 400,000 topics.
+/// The maximum size of a registration body after decompression, in bytes. It is enough for about
+/// 400,000 topics.
 const MAX_INFLATED_REGISTRATION: usize = 32 * 1024 * 1024;
 
-/// Since this version of the sender, the body is a [`RegisterBrokerBody`] and not only the wrapper
-/// of topics.
+/// The first broker version whose registration body is a [`RegisterBrokerBody`]. Older brokers send
+/// only a `TopicConfigSerializeWrapper`.
 const VERSION_REGISTER_BODY: i32 = 37;
 
-/// Since this version of the sender, the compressed form ends with the mappings of static topics.
+/// The first broker version whose compressed registration body ends with the mappings of static
+/// topics.
 const VERSION_STATIC_MAPPINGS: i32 = 413;
 
 impl RegisterBrokerBody {
-    /// Reads a registration body in any of its three forms: the bare topic table of very old
-    /// brokers, JSON, or a binary form that is `compressed` with zlib. `version` is the sender's
-    /// version from the request header.
+    /// Decodes a registration body. It has one of three forms: the bare topic table that very old
+    /// brokers send, JSON, or, if `compressed` is true, a binary form compressed with zlib.
+    /// `version` is the sender's version from the request header.
     ///
     /// # Errors
     ///
@@ -692,8 +711,8 @@ impl TopicConfig {
             perm: parts.next()?.parse().ok()?,
             topic_filter_type: TopicFilterType::from_name(parts.next()?),
             attributes: match parts.next() {
-                // Routes need no attributes, so unreadable ones must not fail a registration
-                // (upstream `TopicConfig.decode`).
+                // Routes do not need attributes, so unreadable attributes must not make the
+                // registration fail (upstream `TopicConfig.decode`).
                 Some(attributes) => json::from_slice(attributes.as_bytes()).unwrap_or_default(),
                 None => BTreeMap::new(),
             },
@@ -703,7 +722,7 @@ impl TopicConfig {
 }
 
 bodies! {
-    /// The queues of a topic under one broker name.
+    /// The number of queues and the permissions that a topic has under one broker name.
     QueueData {
         /// The `brokerName` that a master and its slaves share.
         broker_name: String,
@@ -711,7 +730,8 @@ bodies! {
         perm: i32,
         /// Consumers read the queues with ids below this number.
         read_queue_nums: i32,
-        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
+        /// Bits of upstream's `TopicSysFlag`: 1 marks a unit topic, and 2 marks a topic with a unit
+        /// subscription.
         topic_sys_flag: i32,
         /// Producers send to the queues with ids below this number.
         write_queue_nums: i32,
@@ -738,12 +758,12 @@ bodies! {
         broker_datas: Vec<BrokerData>,
         /// Legacy filter servers by broker address.
         filter_server_table: BTreeMap<String, Vec<String>>,
-        /// For ordered topics: `brokerName:queueCount` pairs separated by `;`.
+        /// The queue counts of an ordered topic, as `brokerName:queueCount` pairs separated by `;`.
         #[serde(skip_serializing_if = "Option::is_none")]
         order_topic_conf: Option<String>,
         /// One entry for each broker name that has the topic.
         queue_datas: Vec<QueueData>,
-        /// Only for static topics; keyed by broker name.
+        /// The queue mappings, keyed by broker name. Only static topics have them.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_by_broker: Option<BTreeMap<String, TopicQueueMappingInfo>>,
     }
@@ -768,7 +788,7 @@ bodies! {
 
     /// Response to GET_BROKER_MEMBER_GROUP (901).
     GetBrokerMemberGroupResponseBody {
-        /// The members under the requested broker name.
+        /// The brokers that are registered under the requested broker name.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_member_group: Option<BrokerMemberGroup>,
     }
@@ -790,7 +810,7 @@ bodies! {
 
     /// Response to GET_BROKER_RUNTIME_INFO (28) and GET_KVLIST_BY_NAMESPACE (219).
     KVTable {
-        /// The pairs; numbers are sent as strings too.
+        /// The keys and their values. Numeric values are also sent as strings.
         table: BTreeMap<String, String>,
     }
 }
@@ -865,7 +885,7 @@ bodies! {
     TimerMetric {
         /// Number of pending timer messages.
         count: i64,
-        /// When the number last changed, in milliseconds since 1970.
+        /// When `count` last changed, in milliseconds since 1970.
         time_stamp: i64,
     }
 
@@ -876,7 +896,7 @@ bodies! {
         client_id: String,
         /// One entry for each consumer group in the client.
         consumer_data_set: Vec<ConsumerData>,
-        /// Hash by which 5.x detects unchanged heartbeats; 0 if unused.
+        /// A hash by which a 5.x broker detects that the heartbeat has not changed; 0 if unused.
         heartbeat_fingerprint: i32,
         /// One entry for each producer group in the client.
         producer_data_set: Vec<ProducerData>,
@@ -989,13 +1009,16 @@ bodies! {
         cached_msg_size_in_mib: i64,
         /// Queue offset of the next message that the group will consume.
         commit_offset: i64,
-        /// Whether rebalancing took the queue away (upstream's spelling).
+        /// Whether a rebalance has taken the queue away from this consumer. The misspelled name is
+        /// upstream's.
         droped: bool,
-        /// Time of the last consumption by the client's clock, in milliseconds since the epoch.
+        /// When the client last consumed a message, in milliseconds since the epoch on the client's
+        /// clock.
         last_consume_timestamp: i64,
-        /// When the queue was last locked by the client's clock, in milliseconds since the epoch.
+        /// When the client last locked the queue, in milliseconds since the epoch on the client's
+        /// clock.
         last_lock_timestamp: i64,
-        /// Time of the last pull by the client's clock, in milliseconds since the epoch.
+        /// When the client last pulled, in milliseconds since the epoch on the client's clock.
         last_pull_timestamp: i64,
         /// Whether the client holds the queue's lock for ordered consumption.
         locked: bool,
@@ -1011,9 +1034,10 @@ bodies! {
 
     /// A consumer's local state for a queue that it pops from.
     PopProcessQueueInfo {
-        /// Whether rebalancing took the queue away (upstream's spelling).
+        /// Whether a rebalance has taken the queue away from this consumer. The misspelled name is
+        /// upstream's.
         droped: bool,
-        /// Time of the last pop by the client's clock, in milliseconds since the epoch.
+        /// When the client last popped, in milliseconds since the epoch on the client's clock.
         last_pop_timestamp: i64,
         /// Popped messages that are not yet acknowledged.
         wait_ack_count: i64,
@@ -1077,8 +1101,8 @@ bodies! {
         spent_time_mills: i64,
     }
 
-    /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for all but C++ clients, response to
-    /// INVOKE_BROKER_TO_RESET_OFFSET (222).
+    /// Body of RESET_CONSUMER_CLIENT_OFFSET (220) for all clients except the C++ client. It is also
+    /// the response to INVOKE_BROKER_TO_RESET_OFFSET (222).
     ResetOffsetBody {
         /// The new consumer offset of each queue.
         offset_table: MessageQueueMap<i64>,
@@ -1102,8 +1126,8 @@ bodies! {
         offset_table: Vec<MessageQueueForC>,
     }
 
-    /// Response to GET_CONSUMER_STATUS_FROM_CLIENT (221) (`message_queue_table`) and to
-    /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) (`consumer_table`).
+    /// The response to two requests. GET_CONSUMER_STATUS_FROM_CLIENT (221) uses
+    /// `message_queue_table`, and INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) uses `consumer_table`.
     GetConsumerStatusBody {
         /// Consumer offsets by client id.
         consumer_table: BTreeMap<String, MessageQueueMap<i64>>,
@@ -1113,8 +1137,8 @@ bodies! {
 
     /// Messages of one pop that are acknowledged together.
     BatchAck {
-        /// A bit for each message, as in a Java `BitSet`, in base64. Bit 0 is the message at
-        /// `start_offset`.
+        /// The acknowledged messages, as a Java `BitSet` encoded in base64. Each message has one
+        /// bit, and bit 0 stands for the message at `start_offset`.
         #[serde(rename = "b", alias = "bitSet")]
         bit_set: String,
         /// Name of the consumer group, including any namespace.
@@ -1129,13 +1153,13 @@ bodies! {
         /// Index of the queue within its topic on one broker, from 0.
         #[serde(rename = "q", alias = "queueId")]
         queue_id: i32,
-        /// 0 for the topic, 1 or 2 for a retry topic.
+        /// Where the messages were popped from: 0 for the topic itself, 1 or 2 for a retry topic.
         #[serde(rename = "r", alias = "retry")]
         retry: String,
         /// Queue of the revive topic, as named in the receipt handle.
         #[serde(rename = "rq", alias = "reviveQueueId")]
         revive_queue_id: i32,
-        /// First queue offset of the pop that is acknowledged.
+        /// Queue offset of the first message of the pop that this acknowledgement refers to.
         #[serde(rename = "so", alias = "startOffset")]
         start_offset: i64,
         /// Full topic name, including any namespace or retry prefix.
@@ -1188,8 +1212,8 @@ bodies! {
         consumer_group: String,
         /// `PULL` or `POP`.
         mode: String,
-        /// From how many other members' queues a member pops in addition to its own. With 0 or
-        /// less, it pops from all queues.
+        /// The number of other members whose queues a member shares: it pops from their queues in
+        /// addition to its own. If the number is 0 or less, each member pops from all queues.
         pop_share_queue_num: i32,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
@@ -1204,19 +1228,22 @@ bodies! {
         store_type: String,
         /// The value of the config key `maxLmqConsumeQueueNum`.
         max_lmq_num: i32,
-        /// Number of light queues, those of lite topics included.
+        /// Number of light queues, including the light queues of lite topics.
         current_lmq_num: i32,
         /// Number of subscriptions of all clients.
         lite_subscription_count: i32,
-        /// Number of lite topics with unacknowledged messages, counted for each group.
+        /// Number of lite topics with unacknowledged messages. A lite topic counts once for each
+        /// consumer group that has such messages in it.
         order_info_count: i32,
         /// Number of topics and light queues in the store.
         cq_table_size: i32,
-        /// Number of consumer offsets. Our brokers count only those in light queues.
+        /// Number of consumer offsets. Our brokers count only the offsets in light queues.
         offset_table_size: i32,
-        /// Number of subscriptions whose lite topics may have messages for their clients.
+        /// Number of subscriptions for which the lite topic may have messages ready for the
+        /// subscribed client.
         event_map_size: i32,
-        /// For each parent topic, the expiration of its lite topics in minutes; -1 for none.
+        /// For each parent topic, the time after which its lite topics expire, in minutes; -1 if
+        /// they never expire.
         topic_meta: BTreeMap<String, i32>,
         /// For each parent topic, the groups that are bound to it.
         group_meta: BTreeMap<String, BTreeSet<String>>,
@@ -1226,7 +1253,8 @@ bodies! {
     GetParentTopicInfoResponseBody {
         /// Name of the parent topic.
         topic: String,
-        /// Expiration of its lite topics in minutes; -1 for none.
+        /// The time after which the lite topics of this parent topic expire, in minutes; -1 if they
+        /// never expire.
         ttl: i32,
         /// The consumer groups that are bound to the parent topic.
         groups: BTreeSet<String>,
@@ -1238,7 +1266,7 @@ bodies! {
 
     /// A subscriber of a lite topic.
     ClientGroup {
-        /// The client's id. Upstream has `*` for all clients of a wildcard group.
+        /// The client's id. Upstream uses `*` to stand for all clients of a wildcard group.
         client_id: String,
         /// Name of the consumer group.
         group: String,
@@ -1252,7 +1280,8 @@ bodies! {
         lite_topic: String,
         /// The clients that subscribe to the lite topic.
         subscriber: Vec<ClientGroup>,
-        /// The offsets of the lite topic's queue on this broker; all zero if it has none.
+        /// The offset range of the lite topic's queue on this broker. All fields are zero if this
+        /// broker has no such queue.
         topic_offset: TopicOffset,
         /// Whether new messages of the lite topic go to this broker.
         sharding_to_broker: bool,
@@ -1274,7 +1303,8 @@ bodies! {
         last_consume_time: i64,
         /// Number of the client's subscriptions; -1 if the broker does not know the client.
         lite_topic_count: i32,
-        /// The client's first subscriptions, as names of light queues.
+        /// The lite topics to which the client subscribes, as names of light queues. If there are
+        /// more than the response may list, only the first ones are included.
         lite_topic_set: BTreeSet<String>,
     }
 
@@ -1303,12 +1333,13 @@ bodies! {
         earliest_unconsumed_timestamp: i64,
         /// Number of messages that are not acknowledged; -1 if the lite topic does not exist.
         total_lag_count: i64,
-        /// The group's offsets in the requested lite topic, if it has a consumer offset there.
+        /// The group's progress in the requested lite topic; `None` if the group has no consumer
+        /// offset there.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_topic_offset_wrapper: Option<OffsetWrapper>,
         /// The lite topics with the most lag, beginning with the largest.
         lag_count_top_k: Vec<LiteLagInfo>,
-        /// The lite topics with the oldest lag, beginning with the oldest.
+        /// The lite topics whose unacknowledged messages are oldest, beginning with the oldest.
         lag_timestamp_top_k: Vec<LiteLagInfo>,
     }
 }
@@ -1342,11 +1373,12 @@ bodies! {
         consumer_offset: i64,
         /// Store time of the last consumed message, in milliseconds since the epoch.
         last_timestamp: i64,
-        /// How far the group has pulled, committed or not.
+        /// The queue offset up to which the group has pulled messages, including messages that it
+        /// has not committed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pull_offset: Option<i64>,
-        /// Messages between `consumer_offset` and `broker_offset` that the group's tag filter
-        /// excludes. Upstream does not have this field.
+        /// The number of messages between `consumer_offset` and `broker_offset` that the group's
+        /// tag filter excludes. Upstream does not have this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         filtered_count: Option<i64>,
     }
@@ -1357,8 +1389,8 @@ bodies! {
         consume_tps: f64,
         /// One entry for each queue.
         offset_table: MessageQueueMap<OffsetWrapper>,
-        /// For a group of lite consumers: the messages of its lite topics that are not
-        /// acknowledged. Upstream does not have this field.
+        /// The number of unacknowledged messages in the group's lite topics, if the group consumes
+        /// lite topics. Upstream does not have this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_lag: Option<i64>,
         /// The age of the oldest unacknowledged message in the group's lite topics, in
@@ -1376,7 +1408,8 @@ bodies! {
         /// The broker's `host:port` for clients.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_addr: Option<String>,
-        /// Maps from a group's name to its statistics for each topic.
+        /// A list of maps. Each map has group names as keys, and the group's statistics for each
+        /// topic as values.
         consume_stats_list: Vec<BTreeMap<String, Vec<ConsumeStats>>>,
         /// Sum of all lags, in messages.
         total_diff: i64,
@@ -1384,7 +1417,8 @@ bodies! {
         total_inflight_diff: i64,
     }
 
-    /// The period that a queue covers, and a group's position in it.
+    /// The store times of a queue's oldest and newest messages, and of the message that a consumer
+    /// group has last consumed.
     QueueTimeSpan {
         /// Store time of the last consumed message, in milliseconds since the epoch.
         consume_time_stamp: i64,
@@ -1437,14 +1471,14 @@ bodies! {
 
     /// Response to QUERY_CONSUME_QUEUE (321).
     QueryConsumeQueueResponseBody {
-        /// Description of the group's filter, or why there is none.
+        /// A description of the group's filter, or the reason why the group has no filter.
         #[serde(skip_serializing_if = "Option::is_none")]
         filter_data: Option<String>,
         /// Offset after the newest message of the queue.
         max_queue_index: i64,
         /// Offset of the oldest message that the queue still has.
         min_queue_index: i64,
-        /// The units from the requested offset on.
+        /// The units of the consume queue, starting at the requested offset.
         #[serde(skip_serializing_if = "Option::is_none")]
         queue_data: Option<Vec<ConsumeQueueData>>,
         /// The group's filter for the topic.
@@ -1501,9 +1535,11 @@ bodies! {
 
     /// A slave's view of its replication connection.
     HAClientRuntimeInfo {
-        /// Time of the last read by the slave's clock, in milliseconds since the epoch.
+        /// When the slave last read from the connection, in milliseconds since the epoch on the
+        /// slave's clock.
         last_read_timestamp: i64,
-        /// Time of the last write by the slave's clock, in milliseconds since the epoch.
+        /// When the slave last wrote to the connection, in milliseconds since the epoch on the
+        /// slave's clock.
         last_write_timestamp: i64,
         /// The address that the slave replicates from.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1536,7 +1572,7 @@ bodies! {
     HARuntimeInfo {
         /// A slave's view of its replication connection.
         ha_client_runtime_info: HAClientRuntimeInfo,
-        /// On a master, one for each connected slave.
+        /// One entry for each connected slave, if the responding broker is a master.
         ha_connection_info: Vec<HAConnectionRuntimeInfo>,
         /// Slaves whose lag is within the allowed limit.
         in_sync_slave_nums: i32,
@@ -1556,7 +1592,8 @@ bodies! {
         online: bool,
     }
 
-    /// Response to GET_UNREAD_MESSAGES (20201): what would be missing if the broker were removed.
+    /// Response to GET_UNREAD_MESSAGES (20201). It counts the messages that would be lost if the
+    /// broker were removed.
     UnreadMessages {
         /// Messages that are not due yet.
         delayed: i64,
@@ -1564,19 +1601,21 @@ bodies! {
         half: i64,
         /// The backlog by consumer group.
         groups: Vec<UnreadByGroup>,
-        /// How long no message has arrived since the broker stopped accepting new ones, in
-        /// milliseconds. The value is capped at ten minutes.
+        /// The time since the broker last stored a message, in milliseconds. Only the time after
+        /// the broker stopped accepting new messages counts. The value is capped at ten minutes.
         quiet_ms: i64,
-        /// Messages of topics that no consumer group reads, such as dead letters, by topic.
+        /// The number of messages in each topic that no consumer group reads, such as a dead-letter
+        /// topic.
         topics: BTreeMap<String, i64>,
     }
 
-    /// A member of a dledger group, as the leader reports it. A follower reports only ids and
-    /// addresses.
+    /// The status of one member of a dledger group. Only the leader reports all fields; a follower
+    /// reports only `id` and `address`.
     DLedgerMember {
-        /// `host:port` for the other members.
+        /// The `host:port` at which the other members reach this member.
         address: String,
-        /// `flushDiskType`, which says whether an acknowledged entry is on disk; empty if unknown.
+        /// The member's `flushDiskType`; empty if unknown. It tells whether an entry that the
+        /// member has acknowledged is already on its disk.
         flush_disk_type: String,
         /// The member's `dLegerSelfId`, such as `n0`.
         id: String,
@@ -1584,20 +1623,21 @@ bodies! {
         lag_bytes: i64,
         /// Last entry that the member is known to have.
         match_index: i64,
-        /// Whether the leadership may be transferred to the member. False while its disk accepts no
-        /// writes, or when it is about to stop.
+        /// Whether the leadership may be transferred to the member. False if the member's disk
+        /// accepts no writes, or if the member is about to stop.
         may_lead: bool,
         /// Whether the leader has heard from the member within an election timeout; true for the
         /// leader itself.
         recently_active: bool,
-        /// Whether the member may vote and acknowledge entries. False while it might lack entries
-        /// that it acknowledged earlier.
+        /// Whether the member is sure that it still has every entry that it has acknowledged. Only
+        /// then may it vote and acknowledge new entries.
         sure: bool,
         /// Whether the member is a voter; false for a learner, which only copies the log.
         voter: bool,
     }
 
-    /// Response to DLEDGER_STATUS (20101), from any member, with or without a leader.
+    /// Response to DLEDGER_STATUS (20101). Any member can respond, even while the group has no
+    /// leader.
     DLedgerStatus {
         /// Last entry that has taken effect on this member.
         applied_index: i64,
@@ -1605,15 +1645,15 @@ bodies! {
         commit_index: i64,
         /// End of the committed part of the log, in bytes.
         commit_offset: i64,
-        /// `dLegerGroup`.
+        /// The name of the dledger group (`dLegerGroup`).
         group: String,
         /// Last entry in this member's log.
         last_index: i64,
         /// End of the log, in bytes.
         last_offset: i64,
-        /// Empty while there is no leader.
+        /// The id of the leader; empty while the group has no leader.
         leader_id: String,
-        /// The group as this member knows it.
+        /// The members of the group, as the responding member knows them.
         members: Vec<DLedgerMember>,
         /// The responding member's `dLegerSelfId`.
         self_id: String,

@@ -1,4 +1,5 @@
-//! A frame with header and body, in both header formats.
+//! A remoting frame with its header and body. Both the JSON and the binary header format are
+//! supported.
 
 use std::sync::atomic::{AtomicI32, Ordering};
 
@@ -15,7 +16,7 @@ use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
 /// The parts of a request that its response must repeat.
 pub trait RequestCorrelationFields {
-    /// Request id within a connection, which the response repeats.
+    /// The id that identifies the request within its connection. The response carries the same id.
     fn opaque(&self) -> i32;
     /// Header format of the request, which the response uses too.
     fn serialize_type(&self) -> SerializeType;
@@ -40,7 +41,7 @@ impl RequestCorrelationFields for RemotingCommand {
 /// An owned copy of a request's [`RequestCorrelationFields`], for responses that are sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnedCorrelationFields {
-    /// Request id within a connection, which the response repeats.
+    /// The id that identifies the request within its connection. The response carries the same id.
     pub opaque: i32,
     /// Header format of the request, which the response uses too.
     pub serialize_type: SerializeType,
@@ -71,13 +72,13 @@ pub struct RemotingCommand {
     pub language: LanguageCode,
     /// The sender's release as a number; see [`crate::version_name`].
     pub version: i32,
-    /// Request id within a connection, which the response repeats.
+    /// The id that identifies the request within its connection. The response carries the same id.
     pub opaque: i32,
     /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
     /// Free text, usually the reason for an error.
     pub remark: Option<String>,
-    /// The header fields that are specific to the code, as strings.
+    /// The header fields that are specific to the request or response code, as strings.
     pub ext_fields: ExtFields,
     /// The bytes after the header; may be empty.
     pub body: Bytes,
@@ -102,7 +103,8 @@ impl Default for RemotingCommand {
 }
 
 impl RemotingCommand {
-    /// A request with a new opaque, which is unique in this process until the counter wraps.
+    /// Creates a request with a new `opaque` id. The id is unique in this process until its counter
+    /// wraps around.
     pub fn request(code: i32) -> Self {
         static NEXT: AtomicI32 = AtomicI32::new(0);
         Self {
@@ -129,8 +131,8 @@ impl RemotingCommand {
         }
     }
 
-    /// Upstream's response to an unknown request code. The leading space in the remark is also
-    /// upstream's.
+    /// Creates the response that upstream gives to an unknown request code. The remark starts with
+    /// a space, as it does in upstream.
     pub fn not_supported(code: i32) -> Self {
         Self::error(
             response_code::REQUEST_CODE_NOT_SUPPORTED,
@@ -152,7 +154,8 @@ impl RemotingCommand {
         self
     }
 
-    /// Marks the request as addressing a physical queue, even if its topic is static.
+    /// Marks the request as addressing a physical queue. Even if the topic is a static topic, the
+    /// queue id is then not treated as a logical one.
     #[must_use]
     pub fn for_physical_queue(self) -> Self {
         self.with_ext(crate::static_topic::LOGICAL_FIELD, "false")
@@ -165,24 +168,24 @@ impl RemotingCommand {
         self
     }
 
-    /// Replaces the free text of the header.
+    /// Replaces the remark, which is the header's free text.
     #[must_use]
     pub fn with_remark(mut self, remark: impl Into<String>) -> Self {
         self.remark = Some(remark.into());
         self
     }
 
-    /// Sets a compact JSON body. Message queues as keys are written as strings; for the other form
-    /// see [`super::json::to_vec`].
+    /// Sets the body to compact JSON. If a map has message queues as keys, these keys are written
+    /// as strings. To write them as objects, use [`super::json::to_vec`].
     #[must_use]
     pub fn json_body<T: Serialize>(self, body: &T) -> Self {
         let text = super::json::to_vec(body, super::json::MessageQueueJsonKeyStyle::Escaped);
         self.with_body(text)
     }
 
-    /// Makes this the response to `request`, with the request's opaque and header format. The
-    /// response to a oneway request keeps the oneway bit, so that `Connection::send` drops it even
-    /// if a handler returns one.
+    /// Makes this command the response to `request`, by copying the request's `opaque` and header
+    /// format. If the request is oneway, the oneway bit is copied too. `Connection::send` then
+    /// drops the response, so nothing is sent even if a handler returns a response.
     #[must_use]
     pub fn reply_to(mut self, request: &impl RequestCorrelationFields) -> Self {
         self.opaque = request.opaque();
@@ -242,7 +245,7 @@ impl RemotingCommand {
         )
     }
 
-    /// The body as JSON, also in fastjson's dialect.
+    /// Parses the body as JSON. The dialect that fastjson writes is accepted too.
     ///
     /// # Errors
     ///
@@ -251,7 +254,8 @@ impl RemotingCommand {
         super::json::from_slice(&self.body)
     }
 
-    /// Decodes a frame without its length field. Copies header and body.
+    /// Decodes a frame whose length field has already been removed. The header and the body are
+    /// copied.
     ///
     /// # Errors
     ///
@@ -289,9 +293,9 @@ impl RemotingCommand {
         }
     }
 
-    /// The header format in which this frame is written. The binary header has 16 bits for the code
-    /// and for lengths of keys. If the values do not fit, JSON is used, which every receiver
-    /// understands.
+    /// Returns the header format in which this frame is written. The binary header has only 16 bits
+    /// for the code and for the length of each key. If the code or a key length does not fit, the
+    /// header is written as JSON, which every receiver understands.
     fn effective_serialize_type(&self) -> SerializeType {
         let fits_binary_header = i16::try_from(self.code).is_ok()
             && self
@@ -305,14 +309,14 @@ impl RemotingCommand {
         }
     }
 
-    /// Whether the body is too long for a frame. The receiver would close the connection without an
-    /// error message.
+    /// Whether the body is too long for a frame. If such a frame were sent, the receiver would
+    /// close the connection without an error message.
     pub fn is_too_long(&self) -> bool {
         self.body.len() > MAX_BODY
     }
 
-    /// Appends the frame with its length field. If a response is too long for a frame, an error
-    /// that says so is written instead.
+    /// Appends the frame, including its length field, to `out`. If this is a response that is too
+    /// long for a frame, an error response that reports the problem is written instead.
     pub fn encode(&self, out: &mut BytesMut) {
         if self.is_response() && self.is_too_long() {
             let remark = format!(

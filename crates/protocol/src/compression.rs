@@ -6,9 +6,10 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use super::message::sys_flag::COMPRESSION_MASK;
 
-/// The initial capacity for decompressed content, which doubles whenever it is full.
+/// The initial capacity of the buffer for decompressed content. The capacity doubles whenever the
+/// buffer is full.
 const FIRST_CAPACITY: usize = 4 * 1024;
-/// Ends a ZSTD frame: the header of an empty last block, and room for a checksum.
+/// The bytes that end a ZSTD frame: the header of an empty last block, and room for a checksum.
 const ZSTD_END: [u8; 7] = [1, 0, 0, 0, 0, 0, 0];
 
 /// Why a body cannot be decompressed.
@@ -47,11 +48,11 @@ pub fn decompress(sys_flag: i32, body: &[u8], limit: u64) -> Result<Vec<u8>, Dec
     content.ok_or(DecompressError::Damaged)
 }
 
-/// Decodes the blocks that contain the first `limit` bytes, and returns the decoder to read them
-/// from, or `None` if the body is damaged.
+/// Decodes the ZSTD blocks that contain the first `limit` bytes of the content. Returns the decoder
+/// from which those bytes can be read, or `None` if the body is damaged.
 ///
-/// The decoder releases its most recent output (its window) only when the frame ends, so a longer
-/// frame is terminated early with [`ZSTD_END`].
+/// The decoder holds back its most recent output (its window) until the frame ends. If the frame
+/// has more than `limit` bytes, it is therefore terminated early with [`ZSTD_END`].
 fn decode_zstd(mut body: &[u8], limit: usize) -> Option<FrameDecoder> {
     let mut decoder = FrameDecoder::new();
     decoder.init(&mut body).ok()?;

@@ -4,8 +4,9 @@
 pub const MASTER_ID: i64 = 0;
 /// The name server's KV namespace that lists the queues of ordered topics.
 pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
-/// Our own topic attribute for ordered messages of gRPC clients. Each message group is assigned to
-/// one queue, and this attribute selects the set of queues to choose from.
+/// A topic attribute for the ordered messages of gRPC clients. It does not exist in upstream. Each
+/// message group is assigned to one queue, and this attribute selects the set of queues to choose
+/// from.
 pub const ORDER_PLACEMENT: &str = "order.placement";
 /// Value of [`ORDER_PLACEMENT`]: the queues of all broker groups, as with upstream's proxy in
 /// cluster mode.
@@ -13,18 +14,20 @@ pub const PLACEMENT_CLUSTER: &str = "cluster";
 /// Value of [`ORDER_PLACEMENT`]: the queues of the broker that the client chooses, as with
 /// upstream's proxy in local mode.
 pub const PLACEMENT_BROKER: &str = "broker";
-/// The topic whose configuration automatically created topics inherit.
+/// The template topic. Automatically created topics inherit its configuration.
 pub const AUTO_CREATE_TOPIC_KEY_TOPIC: &str = "TBW102";
 /// Prefix of a consumer group's retry topic.
 pub const RETRY_GROUP_TOPIC_PREFIX: &str = "%RETRY%";
 /// Prefix of a consumer group's dead-letter topic.
 pub const DLQ_GROUP_TOPIC_PREFIX: &str = "%DLQ%";
-/// The name server's KV namespace of external addresses, for clients that cannot reach the
-/// addresses that brokers register. It maps an [`external_address_key`] to `host:port`.
+/// The name server's KV namespace for external addresses. These addresses are for clients that
+/// cannot reach a broker at its registered address. The namespace maps an [`external_address_key`]
+/// to `host:port`.
 pub const EXTERNAL_ADDRESSES: &str = "EXTERNAL_ADDRESSES";
 
-/// The key in [`EXTERNAL_ADDRESSES`] for the clients of a listener. `address` is the `host:port`
-/// that a broker registers, or that of its `grpcServerPort`.
+/// Returns the key in [`EXTERNAL_ADDRESSES`] under which a broker's external address for `listener`
+/// is stored. `address` is the broker's registered `host:port`, or the `host:port` of its
+/// `grpcServerPort`.
 pub fn external_address_key(listener: &str, address: &str) -> String {
     format!("{listener}/{address}")
 }
@@ -33,6 +36,6 @@ pub fn external_address_key(listener: &str, address: &str) -> String {
 /// created.
 pub const AUTO_CREATE_FIELD: &str = "autoCreate";
 /// Our own ext field of GET_ALL_CONSUMER_OFFSET (43), for paging when the offsets do not fit into
-/// one frame. A request asks for the keys after the field's value. A response has the field if
-/// another page follows.
+/// one frame. In a request, the field holds the key after which the page starts. In a response, the
+/// field holds the last key of the page, and is present only if another page follows.
 pub const OFFSETS_AFTER_FIELD: &str = "offsetsAfter";

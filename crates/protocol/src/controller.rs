@@ -1,6 +1,6 @@
-//! Bodies of our own requests in controller mode, in which name servers elect the master of each
-//! broker group (`docs/adr/0010-failover.md`). All of them are JSON. Upstream's brokers and
-//! controllers do not know them.
+//! The bodies of our own requests in controller mode. In this mode, name servers elect the master
+//! of each broker group (`docs/adr/0010-failover.md`). All bodies are JSON. Upstream's brokers and
+//! controllers do not know these requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,11 +15,13 @@ pub mod admin;
 /// controller elect a member that may lack acknowledged messages.
 pub const ACCEPT_LOSS: &str = "acceptLoss";
 
-/// A field of CONTROLLER_MEMBER_HEARTBEAT: the id in `controllerDLegerPeers` of a leader that the
-/// member cannot reach. A name server that follows this leader forwards the heartbeat to it.
+/// A field of CONTROLLER_MEMBER_HEARTBEAT that a member sets if it cannot reach the controller's
+/// leader. The value is the leader's id in `controllerDLegerPeers`. A name server that follows this
+/// leader forwards the heartbeat to the leader.
 pub const FORWARD_TO: &str = "forwardTo";
 
-/// The id of a member in its group, from 1. It is also its `brokerId` while it is a slave.
+/// The id of a member in its group, counted from 1. While the member is a slave, this id is also
+/// its `brokerId`.
 pub type ReplicaId = u64;
 
 /// `electionTimeoutMs`: how long a master or leader may be silent before another one is elected.
@@ -44,18 +46,19 @@ impl ElectionTimeout {
         Duration::from_millis(self.0 as u64)
     }
 
-    /// The lease of the controller's leader. It responds to heartbeats only if a majority has
-    /// confirmed its leadership within this time.
+    /// The lease duration of the controller's leader. The leader responds to heartbeats only if a
+    /// majority has confirmed its leadership within this time.
     pub fn leader_lease(self) -> Duration {
         self.duration() / 4
     }
 
-    /// The lease of an asynchronous master: for this long after sending a heartbeat that was
-    /// confirmed, it may acknowledge messages without its slaves.
+    /// The lease duration of an asynchronous master. The lease begins when the master sends a
+    /// heartbeat that the controller then confirms. During the lease, the master may acknowledge
+    /// messages without waiting for its slaves.
     ///
-    /// A deposed controller leader may still confirm heartbeats for its own [`Self::leader_lease`].
-    /// That time is subtracted, so that the master's lease expires before the next leader can elect
-    /// another master.
+    /// A deposed controller leader may still confirm heartbeats until its own
+    /// [`Self::leader_lease`] ends. The master's lease is shortened by that time, so that it
+    /// expires before the next leader can elect another master.
     pub fn master_lease(self) -> Duration {
         self.duration() - self.leader_lease()
     }
@@ -65,13 +68,13 @@ impl ElectionTimeout {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaAddresses {
-    /// The registered address, with `brokerIP1`.
+    /// The address that is registered with the name servers. Its host is `brokerIP1`.
     pub for_clients: String,
-    /// The address with `brokerIP2`.
+    /// The address that other brokers use. Its host is `brokerIP2`.
     pub for_brokers: String,
-    /// The replication port, with `brokerIP2`.
+    /// The address of the replication port. Its host is `brokerIP2`.
     pub replication: String,
-    /// The name of the member's pod, or empty if it does not run in one.
+    /// The name of the member's pod, or empty if the member does not run in a pod.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pod: String,
 }
@@ -90,7 +93,8 @@ impl ReplicaAddresses {
 /// Why a group got its current master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ElectionReason {
-    /// The controller did not know the group, and all members have reported their logs.
+    /// The group was new to the controller. The election was held once all members had reported
+    /// their logs.
     Created,
     /// The master stopped responding.
     MasterLost,
@@ -146,18 +150,21 @@ pub struct BrokerGroupState {
     pub log_id: u64,
     /// Grows with every election.
     pub epoch: u64,
-    /// The master of this epoch. It may be gone: see [`BrokerGroupFailoverStatus::problem`].
+    /// The master of this epoch. That member may be down: see
+    /// [`BrokerGroupFailoverStatus::problem`].
     pub master: ReplicaId,
-    /// The [`ReplicaHeartbeat::session`] that was elected. A restarted master needs a new epoch.
+    /// The [`ReplicaHeartbeat::session`] that the master had when it was elected. A restarted
+    /// master has another session, so it needs a new epoch.
     pub master_session: u64,
     /// The master's election timeout. The controller and the slaves use it too, so the master's
     /// lease is safe even while the members have different settings.
     pub election_timeout: ElectionTimeout,
-    /// The members for which the master waits, including itself. Only these are elected.
+    /// The in-sync set: the master, and the slaves whose acknowledgements it waits for. Only these
+    /// members can be elected.
     pub in_sync: BTreeSet<ReplicaId>,
-    /// The in-sync members that were gone or untrusted at the election. They stay in `in_sync`
-    /// until the new master has begun its epoch and proposes a set without them, so that they can
-    /// still be elected if the new master fails before then.
+    /// The in-sync members that were down or untrusted at the time of the election. They stay in
+    /// `in_sync` until the new master has begun its epoch and proposes a set without them. That way
+    /// they can still be elected if the new master fails before then.
     #[serde(rename = "leaving")]
     pub leaving_in_sync: BTreeSet<ReplicaId>,
     /// All members.
@@ -173,7 +180,7 @@ impl BrokerGroupState {
         self.members.get(&id).unwrap_or(&unknown).member_name(id)
     }
 
-    /// The names of the members in the in-sync set, as in a sentence.
+    /// The names of the members in the in-sync set, as a list such as `a, b and c`.
     pub fn in_sync_names(&self) -> String {
         crate::wording::and_list(self.in_sync.iter().map(|id| self.member_name(*id)))
     }
@@ -182,7 +189,7 @@ impl BrokerGroupState {
 /// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaActivityInEpoch {
-    /// The member has no master, and has not given up on one.
+    /// The member has no master, and does not report a failed one.
     #[default]
     Waiting,
     /// The member replicates the master's log.
@@ -208,9 +215,9 @@ pub struct ReplicaHeartbeat {
     pub broker_name: String,
     /// The member's id, or 0 to ask the controller for one.
     pub id: ReplicaId,
-    /// A random number for each start of the process.
+    /// A random number that is chosen anew each time the member's process starts.
     pub session: u64,
-    /// Grows with each report of a session.
+    /// A counter that increases with each heartbeat of a session.
     pub sequence: u64,
     /// Where the member listens.
     pub addresses: ReplicaAddresses,
@@ -229,8 +236,8 @@ pub struct ReplicaHeartbeat {
     /// Whether the member is sure to have everything that it acknowledged. After a power cut or a
     /// start with an empty volume, this is false until the member has caught up.
     pub is_trusted: bool,
-    /// Whether the member could serve as master. False while it is stopping, its disk is full or
-    /// hangs, or no name server registers it.
+    /// Whether the member could serve as master. This is false while the member is stopping, while
+    /// its disk is full or hangs, and while it is not registered with any name server.
     pub may_lead: bool,
     /// The highest epoch that the member knows of.
     pub seen_epoch: u64,
@@ -239,7 +246,8 @@ pub struct ReplicaHeartbeat {
     pub seen_state_version: u64,
     /// What the member is doing in `seen_epoch`.
     pub activity: ReplicaActivityInEpoch,
-    /// Only from a master: the proposed replacement for the in-sync set of `seen_state_version`.
+    /// The in-sync set that the master proposes. It would replace the set in the group state with
+    /// the version `seen_state_version`. Only a master sets this field.
     #[serde(rename = "proposal")]
     pub proposed_in_sync: Option<BTreeSet<ReplicaId>>,
 }
@@ -254,8 +262,8 @@ pub struct ReplicaHeartbeatResponse {
     pub state: Option<BrokerGroupState>,
     /// If set, the master should resign so that the member with this id can be elected.
     pub successor: Option<ReplicaId>,
-    /// Whether an in-sync slave may soon be able to succeed the master. A stopping master should
-    /// then wait for the handover.
+    /// Whether an in-sync slave may soon be able to take over from the master. If so, a master that
+    /// is stopping should wait for the handover.
     pub has_candidate: bool,
     /// Whether the master has been out of contact with the controller for so long that its slaves
     /// should give up on it.
@@ -302,10 +310,11 @@ pub struct ReplicaFailoverStatus {
     pub state: Option<BrokerGroupState>,
     /// Whether the broker serves as master.
     pub is_master: bool,
-    /// Whether the controller has answered within the timeout. If not, nobody can be elected.
+    /// Whether the controller has answered within the timeout. If it has not, no new master can be
+    /// elected.
     pub has_controller: bool,
     /// On a master: whether it refuses sends, because too few members are in sync.
     pub refuses_sends: bool,
-    /// Why the broker neither leads nor follows, and the remedy.
+    /// Why the broker is neither the master nor following one, and the remedy.
     pub problem: Option<String>,
 }

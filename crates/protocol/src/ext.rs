@@ -62,7 +62,7 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
         return parse_lenient_int(text);
     }
 
-    // At most 18 digits cannot overflow an `i64`.
+    // A number with at most 18 digits cannot overflow an `i64`.
     let mut value = 0i64;
     for byte in digits {
         let digit = byte.wrapping_sub(b'0');

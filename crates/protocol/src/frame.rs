@@ -7,7 +7,7 @@ use super::LanguageCode;
 /// Largest value of a frame's length field. This is upstream's default limit.
 pub const MAX_FRAME: usize = 16 * 1024 * 1024;
 
-/// Longest body of a frame. The rest is room for its header.
+/// The maximum length of a frame's body. The remainder of `MAX_FRAME` is left for the header.
 pub const MAX_BODY: usize = MAX_FRAME - 64 * 1024;
 
 /// Bit of `flag` that marks a response.
@@ -17,7 +17,7 @@ pub const FLAG_RESPONSE: i32 = 1;
 /// not be sent; see [`super::RemotingCommand::reply_to`].
 pub const FLAG_ONEWAY: i32 = 2;
 
-/// Longest header of a frame; its length field has 24 bits.
+/// The maximum length of a frame's header. The field that holds this length has 24 bits.
 const MAX_HEADER: usize = (1 << 24) - 1;
 
 /// Why a frame or a stored message cannot be read. After a malformed frame the connection is
@@ -45,7 +45,8 @@ pub enum DecodeError {
     /// A record has neither of the two magic numbers of messages.
     #[error("unknown record magic {0:#x}")]
     Magic(i32),
-    /// The fields of a record do not add up to this declared size.
+    /// The fields of a record do not add up to the record's declared size, which is the contained
+    /// value.
     #[error("record of {0} bytes has fields of another length")]
     RecordSize(usize),
 }
@@ -90,7 +91,8 @@ pub fn split_frame(frame: &[u8]) -> Result<(SerializeType, &[u8], &[u8]), Decode
     Ok((serialize_type, header, body))
 }
 
-/// Reserves room for both length fields. Returns the beginning of the frame.
+/// Reserves room for the frame length and the header length. Returns the position in `out` at which
+/// the frame begins.
 pub(super) fn begin_frame(out: &mut BytesMut) -> usize {
     let start = out.len();
     out.reserve(256);
@@ -98,9 +100,11 @@ pub(super) fn begin_frame(out: &mut BytesMut) -> usize {
     start
 }
 
-/// Fills in the length fields of the frame that begins at `start`, and whose header ends at the end
-/// of `out`. They are 4 bytes for the length of the rest of the frame, 1 byte for the header
-/// format, and 3 bytes for the header's length.
+/// Fills in the length fields of the frame that begins at `start`. The frame's header must end at
+/// the end of `out`.
+///
+/// A frame begins with 4 bytes for the length of the rest of the frame, 1 byte for the header
+/// format, and 3 bytes for the length of the header.
 pub(super) fn end_frame(
     out: &mut BytesMut,
     start: usize,

@@ -8,11 +8,12 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Our own field of a registration (103). Our brokers register a large topic table in several
-/// frames, ordered by topic name. A frame contains every topic whose name is after this field's
-/// value, up to that of [`TABLE_UP_TO`].
+/// An ext field of REGISTER_BROKER (103) that upstream does not have. Our brokers register a large
+/// topic table in several frames, ordered by topic name. A frame contains every topic whose name
+/// sorts after the value of this field, up to and including the value of [`TABLE_UP_TO`].
 pub const TABLE_AFTER: &str = "tableAfter";
-/// Our own field of a registration (103): the last topic name that the frame covers. See
+/// An ext field of REGISTER_BROKER (103) that upstream does not have. When a topic table is
+/// registered in several frames, this field holds the last topic name that the frame covers. See
 /// [`TABLE_AFTER`].
 pub const TABLE_UP_TO: &str = "tableUpTo";
 
@@ -35,7 +36,8 @@ headers! {
         producer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// Template for creating the topic automatically, normally `TBW102`.
+        /// The topic that serves as a template if `topic` is created automatically, normally
+        /// `TBW102`.
         default_topic: String,
         /// Number of queues requested for an automatically created topic.
         default_topic_queue_nums: i32,
@@ -53,7 +55,8 @@ headers! {
         reconsume_times: Option<i32>,
         /// The client's `unitMode` setting.
         unit_mode: Option<bool>,
-        /// The client's limit of retries before the dead-letter queue.
+        /// The maximum number of retries before the message goes to the dead-letter queue, as set
+        /// by the client.
         max_reconsume_times: Option<i32>,
         /// Whether the body holds several messages.
         batch: Option<bool>,
@@ -62,8 +65,9 @@ headers! {
         broker_name: Option<String>,
     }
 
-    /// Header of SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320) and SEND_REPLY_MESSAGE_V2 (325):
-    /// the same fields with single letters as names.
+    /// Header of SEND_MESSAGE_V2 (310), SEND_BATCH_MESSAGE (320) and SEND_REPLY_MESSAGE_V2 (325).
+    /// It has the same fields as `SendMessageRequestHeader`, but their names on the wire are single
+    /// letters.
     SendMessageRequestHeaderV2 {
         /// Name of the producer group, including any namespace.
         #[serde(rename = "a")]
@@ -71,7 +75,8 @@ headers! {
         /// Full topic name, including any namespace or retry prefix.
         #[serde(rename = "b")]
         topic: String,
-        /// Template for creating the topic automatically, normally `TBW102`.
+        /// The topic that serves as a template if `topic` is created automatically, normally
+        /// `TBW102`.
         #[serde(rename = "c")]
         default_topic: String,
         /// Number of queues requested for an automatically created topic.
@@ -98,7 +103,8 @@ headers! {
         /// The client's `unitMode` setting.
         #[serde(rename = "k")]
         unit_mode: Option<bool>,
-        /// The client's limit of retries before the dead-letter queue.
+        /// The maximum number of retries before the message goes to the dead-letter queue, as set
+        /// by the client.
         #[serde(rename = "l")]
         max_reconsume_times: Option<i32>,
         /// Whether the body holds several messages.
@@ -152,22 +158,24 @@ headers! {
         suspend_timeout_millis: i64,
         /// Filter expression, used if the `SUBSCRIPTION` bit is set.
         subscription: Option<String>,
-        /// Version of the subscription: the client's time in milliseconds since the epoch.
+        /// Version of the subscription, which is a timestamp from the client's clock in
+        /// milliseconds since the epoch.
         #[serde(default)]
         sub_version: i64,
         /// `TAG` or `SQL92`; `None` means `TAG`.
         expression_type: Option<String>,
         /// Size limit for the returned messages; older clients send none.
         max_msg_bytes: Option<i32>,
-        /// Number of upstream's `RequestSource`, set by a proxy.
+        /// The numeric value of upstream's enum `RequestSource`. A proxy sets this field.
         request_source: Option<i32>,
-        /// The client for which a proxy pulls (upstream's spelling).
+        /// The id of the client on whose behalf a proxy pulls. The misspelled field name is
+        /// upstream's.
         proxy_froward_client_id: Option<String>,
     }
 
     /// Ext fields of the response to a [`PullMessageRequestHeader`].
     PullMessageResponseHeader {
-        /// The broker to pull from next; 0 is the master.
+        /// The id of the broker that the consumer should pull from next; 0 is the master.
         #[serde(default)]
         suggest_which_broker_id: i64,
         /// Queue offset at which the next read should start.
@@ -178,7 +186,8 @@ headers! {
         max_offset: i64,
         /// For static topics: the difference between logical and physical offsets.
         offset_delta: Option<i64>,
-        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
+        /// Bits of upstream's `TopicSysFlag`: 1 marks a unit topic, and 2 marks a topic that has a
+        /// unit subscription.
         topic_sys_flag: Option<i32>,
         /// Flag bits of the consumer group (5.x); usually 0.
         group_sys_flag: Option<i32>,
@@ -192,7 +201,8 @@ headers! {
         offset: i64,
         /// Name of the consumer group, including any namespace.
         group: String,
-        /// 0 lets the broker choose; a negative level means the dead-letter queue.
+        /// The delay level of the retry. With 0, the broker chooses the level. A negative level
+        /// sends the message to the dead-letter queue.
         #[serde(default)]
         delay_level: i32,
         /// The client's `msgId` of the failed message.
@@ -201,7 +211,8 @@ headers! {
         origin_topic: Option<String>,
         /// The client's `unitMode` setting.
         unit_mode: Option<bool>,
-        /// The client's limit of retries before the dead-letter queue.
+        /// The maximum number of retries before the message goes to the dead-letter queue, as set
+        /// by the client.
         max_reconsume_times: Option<i32>,
     }
 
@@ -215,9 +226,10 @@ headers! {
         tran_state_table_offset: i64,
         /// Byte position of the record in the commit log.
         commit_log_offset: i64,
-        /// 8 commits, 12 rolls back, 0 leaves the outcome open.
+        /// The outcome of the transaction: 8 for commit, 12 for rollback, and 0 if it is still
+        /// unknown.
         commit_or_rollback: i32,
-        /// Whether a check by the broker caused this request.
+        /// Whether the producer sends this request in reply to a transaction check from the broker.
         #[serde(default)]
         from_transaction_check: bool,
         /// The message id that the producer generated.
@@ -261,7 +273,7 @@ headers! {
         /// Whether `key` is a `UNIQ_KEY`.
         #[serde(rename = "_UNIQUE_KEY_QUERY")]
         unique_key_query: Option<bool>,
-        /// `T` if `key` is a tag (5.4 and newer).
+        /// The kind of index to search (5.4 and newer). It is `T` if `key` is a tag.
         index_type: Option<String>,
         /// The last message of the previous page: `hour@topic@indexType@key@uniqueKey@position`.
         last_key: Option<String>,
@@ -289,7 +301,8 @@ headers! {
         producer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// Template for creating the topic automatically, normally `TBW102`.
+        /// The topic that serves as a template if `topic` is created automatically, normally
+        /// `TBW102`.
         default_topic: String,
         /// Number of queues requested for an automatically created topic.
         default_topic_queue_nums: i32,
@@ -350,11 +363,12 @@ headers! {
         poll_time: i64,
         /// When the client made the request, in milliseconds since the epoch.
         born_time: i64,
-        /// Where a new group begins: 0 at the first message, 1 at the last.
+        /// Where a new consumer group starts to consume: 0 for the start of the queue, 1 for its
+        /// end.
         init_mode: i32,
         /// `TAG` or `SQL92`; `None` means `TAG`.
         exp_type: Option<String>,
-        /// The expression: `*`, tags joined by `||`, or an SQL92 condition.
+        /// The filter expression: `*`, tags joined by `||`, or an SQL92 condition.
         exp: Option<String>,
         /// Whether consumption is in FIFO order.
         order: Option<bool>,
@@ -368,9 +382,9 @@ headers! {
         pop_time: i64,
         /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
-        /// Queue of the revive topic, as named in the receipt handle.
+        /// The id of a queue of the revive topic. The id is part of the receipt handle.
         revive_qid: i32,
-        /// Messages that remain to be popped.
+        /// Number of messages that remain to be popped.
         rest_num: i64,
         /// First popped offset of each queue; entries separated by `;`.
         start_offset_info: Option<String>,
@@ -383,7 +397,8 @@ headers! {
     /// Header of POP_LITE_MESSAGE (200070). The response has a [`PopMessageResponseHeader`], whose
     /// `order_count_info` has one entry for each message.
     PopLiteMessageRequestHeader {
-        /// The client whose subscriptions select the lite topics.
+        /// The id of the client. Messages are popped from the lite topics that this client
+        /// subscribes to.
         client_id: String,
         /// Name of the consumer group, including any namespace.
         consumer_group: String,
@@ -436,7 +451,8 @@ headers! {
         extra_info: String,
         /// Position in the queue, counted in messages.
         offset: i64,
-        /// Set for a message of a lite topic; `offset` is its position there.
+        /// The message's lite topic, if it has one. In that case, `offset` is a position in the
+        /// lite topic.
         lite_topic: Option<String>,
     }
 
@@ -454,7 +470,8 @@ headers! {
         offset: i64,
         /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
-        /// Set for a message of a lite topic; `offset` is its position there.
+        /// The message's lite topic, if it has one. In that case, `offset` is a position in the
+        /// lite topic.
         lite_topic: Option<String>,
         /// If true, the next delivery does not count as a new attempt.
         suspend: Option<bool>,
@@ -466,7 +483,7 @@ headers! {
         pop_time: i64,
         /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
-        /// Queue of the revive topic, as named in the receipt handle.
+        /// The id of a queue of the revive topic. The id is part of the receipt handle.
         revive_qid: i32,
     }
 
@@ -496,7 +513,7 @@ headers! {
     NotificationResponseHeader {
         /// Whether there are messages to pop.
         has_msg: bool,
-        /// Whether the broker can hold no more requests.
+        /// Whether the broker has reached its limit of waiting long-poll requests.
         polling_full: bool,
     }
 
@@ -506,14 +523,14 @@ headers! {
         consumer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// Selects the waiting pops by the queue id in their request; -1 selects those that wait
-        /// for any queue.
+        /// Only pop requests that wait with this queue id are counted. With -1, the requests that
+        /// wait for any queue are counted.
         queue_id: i32,
     }
 
     /// Ext fields of the response to a [`PollingInfoRequestHeader`].
     PollingInfoResponseHeader {
-        /// Number of held pop requests.
+        /// Number of pop requests that are waiting on the broker.
         polling_num: i32,
     }
 }
@@ -521,7 +538,7 @@ headers! {
 /// Ext field of QUERY_MESSAGE (12) that restricts the search to unique keys.
 pub const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
-/// Ext field with the broker's region, which every response to a send has.
+/// Ext field that contains the broker's region. Every response to a send has this field.
 pub const MSG_REGION: &str = "MSG_REGION";
 /// Tells the client whether the broker has message tracing enabled.
 pub const TRACE_ON: &str = "TRACE_ON";
@@ -559,8 +576,8 @@ headers! {
         topic: String,
         /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
-        /// If false, a group without an offset always gets QUERY_NOT_FOUND. Otherwise the broker
-        /// may respond with the offset 0.
+        /// What to answer if the group has no stored offset. If false, the broker always responds
+        /// with QUERY_NOT_FOUND. Otherwise the broker may respond with the offset 0.
         set_zero_if_not_found: Option<bool>,
     }
 
@@ -607,7 +624,7 @@ headers! {
         topic: String,
         /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
-        /// Ignored by brokers.
+        /// A flag that clients may send, but that brokers ignore.
         committed: Option<bool>,
     }
 
@@ -645,7 +662,8 @@ headers! {
         timestamp: i64,
     }
 
-    /// Header of GET_CONSUMER_RUNNING_INFO (307), in both directions.
+    /// Header of GET_CONSUMER_RUNNING_INFO (307), both in the request to the broker and in the
+    /// broker's request to the client.
     GetConsumerRunningInfoRequestHeader {
         /// Name of the consumer group, including any namespace.
         consumer_group: String,
@@ -655,7 +673,8 @@ headers! {
         jstack_enable: Option<bool>,
     }
 
-    /// Header of CONSUME_MESSAGE_DIRECTLY (309), in both directions.
+    /// Header of CONSUME_MESSAGE_DIRECTLY (309), both in the request to the broker and in the
+    /// broker's request to the client.
     ConsumeMessageDirectlyResultRequestHeader {
         /// Name of the consumer group, including any namespace.
         consumer_group: String,
@@ -667,7 +686,8 @@ headers! {
         broker_name: Option<String>,
         /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
-        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
+        /// Bits of upstream's `TopicSysFlag`: 1 marks a unit topic, and 2 marks a topic that has a
+        /// unit subscription.
         topic_sys_flag: Option<i32>,
         /// Flag bits of the consumer group (5.x); usually 0.
         group_sys_flag: Option<i32>,
@@ -698,7 +718,8 @@ headers! {
         topic: String,
         /// Name of the consumer group, including any namespace.
         group: String,
-        /// Despite its name a client id; `None` selects all members.
+        /// The id of the client to query, not an address as the field name suggests. `None` selects
+        /// all members of the group.
         client_addr: Option<String>,
     }
 }
@@ -720,12 +741,14 @@ headers! {
         perm: i32,
         /// `SINGLE_TAG` or `MULTI_TAG`.
         topic_filter_type: Option<String>,
-        /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
+        /// Bits of upstream's `TopicSysFlag`: 1 marks a unit topic, and 2 marks a topic that has a
+        /// unit subscription.
         topic_sys_flag: Option<i32>,
         /// Whether the topic is marked as ordered.
         #[serde(default)]
         order: bool,
-        /// Changes separated by commas: `+key=value` sets, `-key` removes.
+        /// Changes to the topic's attributes, separated by commas. `+key=value` sets an attribute,
+        /// and `-key` removes one.
         attributes: Option<String>,
         /// Upstream's switch for overwriting the mapping of a static topic.
         force: Option<bool>,
@@ -741,7 +764,7 @@ headers! {
     GetAllTopicConfigRequestHeader {
         /// Index of the first entry of the page, from 0.
         topic_seq: Option<i32>,
-        /// Version of the table, by which a reader detects changes.
+        /// Version of the topic table. A client uses it to detect that the table has changed.
         data_version: Option<String>,
         /// Page size in entries.
         max_topic_num: Option<i32>,
@@ -757,7 +780,8 @@ headers! {
     GetAllSubscriptionGroupRequestHeader {
         /// Index of the first entry of the page, from 0.
         group_seq: Option<i32>,
-        /// Version of the table, by which a reader detects changes.
+        /// Version of the table of consumer groups. A client uses it to detect that the table has
+        /// changed.
         data_version: Option<String>,
         /// Page size in entries.
         max_group_num: Option<i32>,
@@ -783,8 +807,8 @@ headers! {
         group: String,
     }
 
-    /// Ext fields of the response to GET_BROKER_CONFIG (26). `config_hash` is our own field: the
-    /// hash of the file with which the broker started.
+    /// Ext fields of the response to GET_BROKER_CONFIG (26). Upstream does not have `config_hash`,
+    /// which is the hash of the configuration file that the broker started with.
     GetBrokerConfigResponseHeader {
         /// The configuration's data version as JSON.
         #[serde(default)]
@@ -793,8 +817,8 @@ headers! {
         config_hash: Option<String>,
     }
 
-    /// Header of DELETE_SUBSCRIPTIONGROUP (207); the field is named `removeOffset` in 4.9 and
-    /// `cleanOffset` in 5.x.
+    /// Header of DELETE_SUBSCRIPTIONGROUP (207). The flag that also deletes the group's offsets is
+    /// named `removeOffset` in 4.9 and `cleanOffset` in 5.x.
     DeleteSubscriptionGroupRequestHeader {
         /// Name of the consumer group, including any namespace.
         group_name: String,
@@ -871,7 +895,8 @@ headers! {
     QueryCorrectionOffsetHeader {
         /// Groups to leave out, separated by commas.
         filter_groups: Option<String>,
-        /// The group whose offsets are compared with the others' minimum.
+        /// The consumer group whose offsets are compared with the lowest offsets that any group has
+        /// in the topic's queues.
         compare_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
@@ -905,7 +930,7 @@ headers! {
         queue_id: i32,
         /// Queue offset of the first message to read.
         index: i64,
-        /// Upper limit for the number of units returned.
+        /// Upper limit for the number of consume queue entries returned.
         count: i32,
         /// Name of the consumer group, including any namespace.
         consumer_group: Option<String>,
@@ -964,13 +989,13 @@ headers! {
 
     /// Header of GET_LITE_CLIENT_INFO (200077).
     GetLiteClientInfoRequestHeader {
-        /// The topic to which the group is bound.
+        /// The parent topic to which the consumer group is bound.
         parent_topic: String,
         /// Name of the consumer group.
         group: String,
-        /// A member of the group.
+        /// The id of a client in the consumer group.
         client_id: String,
-        /// Limit of subscriptions in the response; 1,000 if absent.
+        /// Maximum number of subscriptions in the response; 1,000 if absent.
         max_count: Option<i32>,
     }
 
@@ -978,9 +1003,10 @@ headers! {
     GetLiteGroupInfoRequestHeader {
         /// Name of the consumer group.
         group: String,
-        /// If set, requests the lag in this lite topic only, instead of in all of them.
+        /// If set, the response reports the group's lag in this lite topic only. Otherwise it
+        /// covers all lite topics.
         lite_topic: Option<String>,
-        /// Length of the lists in the response.
+        /// Maximum length of each list of the most lagging lite topics in the response.
         top_k: Option<i32>,
     }
 
@@ -1016,7 +1042,8 @@ headers! {
         ha_server_addr: String,
         /// 0 for a master, above 0 for a slave.
         broker_id: i64,
-        /// Milliseconds of silence after which the broker counts as gone.
+        /// How long the broker may go without a heartbeat before it is considered dead, in
+        /// milliseconds.
         heartbeat_timeout_millis: Option<i64>,
         /// Whether a slave may stand in for an absent master.
         enable_acting_master: Option<bool>,
@@ -1064,7 +1091,8 @@ headers! {
         max_offset: Option<i64>,
         /// Position up to which records are visible to consumers.
         confirm_offset: Option<i64>,
-        /// Milliseconds of silence after which the broker counts as gone.
+        /// How long the broker may go without a heartbeat before it is considered dead, in
+        /// milliseconds.
         heartbeat_timeout_mills: Option<i64>,
         /// Rank in the elections of upstream's controller; lower is preferred.
         election_priority: Option<i32>,
@@ -1085,7 +1113,8 @@ headers! {
 
     /// Ext fields of the response to a [`QueryDataVersionRequestHeader`].
     QueryDataVersionResponseHeader {
-        /// Whether the name server's version differs from the broker's.
+        /// Whether the data version that the name server has stored differs from the one that the
+        /// broker sent.
         changed: bool,
     }
 
@@ -1181,13 +1210,14 @@ headers! {
 
     /// Header of NOTIFY_MIN_BROKER_ID_CHANGE (905), sent to the members of a group.
     NotifyMinBrokerIdChangeRequestHeader {
-        /// The lowest id that is now registered under the broker name.
+        /// The lowest broker id that is now registered under `broker_name`.
         min_broker_id: Option<i64>,
         /// The `brokerName` that a master and its slaves share.
         broker_name: Option<String>,
-        /// Client address of the broker with the lowest id.
+        /// The `host:port` for clients of the broker that has the lowest id.
         min_broker_addr: Option<String>,
-        /// The broker whose departure caused the change, if any.
+        /// The address of the broker that went offline, if that is what changed the lowest broker
+        /// id.
         offline_broker_addr: Option<String>,
         /// Replication address of the broker with the lowest id.
         ha_broker_addr: Option<String>,
@@ -1195,7 +1225,8 @@ headers! {
 
     /// Header of DLEDGER_TRANSFER_LEADERSHIP (20102), which is sent to the leader.
     DLedgerTransferLeadershipRequestHeader {
-        /// The new leader; without it the follower with the most complete log.
+        /// The id of the member that should become the leader. If `None`, the follower with the
+        /// most complete log is chosen.
         target_id: Option<String>,
     }
 
@@ -1204,7 +1235,7 @@ headers! {
     DLedgerAddMemberRequestHeader {
         /// The member's `dLegerSelfId`, such as `n0`.
         id: String,
-        /// `host:port` for the other members.
+        /// The `host:port` at which the other members reach the new member.
         address: String,
     }
 

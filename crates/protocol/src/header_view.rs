@@ -5,7 +5,8 @@
 //! decoder: unknown keys, numbers and booleans as ext values, any order, white space, `null`, and
 //! invalid UTF-8 (which is replaced).
 
-// These modules are nested here because a view may refer to the cached send header that it repeats.
+// The cache modules are submodules of this one, because the view of a repeated send header may
+// refer to the cached copy of that header.
 pub(crate) mod header_cache;
 pub mod send;
 mod send_cache;
@@ -25,7 +26,8 @@ use super::{LanguageCode, json};
 /// Size of a binary header without remark and ext fields.
 const BINARY_FIXED: usize = 21;
 
-/// Maximum number of fields in a [`JsonHeaderFieldIndex`]. A send has 14.
+/// The maximum number of fields in a [`JsonHeaderFieldIndex`]. The header of a send request has 14
+/// fields.
 const MAX_INDEXED_FIELDS: usize = 16;
 
 /// Maximum length of a header that can have a [`JsonHeaderFieldIndex`].
@@ -81,13 +83,14 @@ pub(super) fn is_quoted(header: &[u8], value: HeaderTextSpan) -> bool {
     header[..value.start].ends_with(b"\"") && header[value.end..].starts_with(b"\"")
 }
 
-/// Positions of everything in a JSON header that can change between two requests of a client.
+/// The positions of those parts of a JSON header that can differ between two requests of the same
+/// client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct JsonHeaderFieldIndex {
     key_and_value_spans: [[HeaderTextSpan; 2]; MAX_INDEXED_FIELDS],
     /// Number of fields. If it is higher than [`MAX_INDEXED_FIELDS`], the index cannot be used.
     field_count: usize,
-    /// The position of the opaque's value.
+    /// The position of the value of the header's `opaque` field.
     pub(super) opaque: HeaderTextSpan,
 }
 
@@ -120,13 +123,14 @@ pub struct RemotingHeaderView<'a> {
     pub language: LanguageCode,
     /// The sender's release as a number; see [`crate::version_name`].
     pub version: i32,
-    /// Request id within a connection, which the response repeats.
+    /// The id of a request within its connection. The response carries the same id.
     pub opaque: i32,
     /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
     remark: Option<EscapedHeaderText<'a>>,
     ext: ExtFieldsRepresentation<'a>,
-    /// Set if this header repeats a send header that the connection has cached.
+    /// Set if this header matches a send header that the connection has cached from an earlier
+    /// request.
     send_cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
@@ -187,7 +191,8 @@ impl<'a> RemotingHeaderView<'a> {
         }
     }
 
-    /// The value of `key`; the last one if there are several.
+    /// Returns the value of the ext field `key`. If the key occurs several times, the last value
+    /// wins.
     pub fn ext_get(&self, key: &str) -> Option<Cow<'a, str>> {
         self.ext()
             .filter(|(name, _)| name.eq_bytes(key.as_bytes()))
@@ -207,8 +212,8 @@ impl<'a> RemotingHeaderView<'a> {
         )
     }
 
-    /// Returns this view with its ext fields read through `index`, which holds their positions in
-    /// `header`. Returns the view unchanged if the index cannot be used.
+    /// Returns a view that looks up its ext fields in `index`. The index holds the positions of
+    /// those fields in `header`. If the index cannot be used, the view is returned unchanged.
     pub(super) fn indexed(self, header: &'a [u8], index: &'a JsonHeaderFieldIndex) -> Self {
         match index.fields() {
             Some(fields) => RemotingHeaderView {
@@ -219,8 +224,8 @@ impl<'a> RemotingHeaderView<'a> {
         }
     }
 
-    /// Returns a copy of the view without its ext fields, which no longer borrows from the header.
-    /// Returns `None` if there is a remark, because the remark is borrowed too.
+    /// Returns a copy of the view without the ext fields, so that the copy does not borrow from the
+    /// header. Returns `None` if the header has a remark, because the remark is borrowed too.
     pub(super) fn without_ext(&self) -> Option<RemotingHeaderView<'static>> {
         self.remark.is_none().then_some(RemotingHeaderView {
             code: self.code,
@@ -564,7 +569,8 @@ impl<'a> JsonScanner<'a> {
     /// Reads one ext member in any valid form. Returns `None` if its value is null.
     #[inline]
     fn general_member(&mut self) -> Result<Option<[HeaderTextSpan; 2]>, DecodeError> {
-        // A span excludes the quotes, so it ends one byte before the cursor after a string.
+        // After a string is read, the cursor is past the closing quote. A span excludes the quotes,
+        // so it ends one byte before the cursor.
         self.expect(b'"')?;
         let key = self.string()?;
         let key_span = HeaderTextSpan::of(key, self.position - 1);
@@ -658,7 +664,7 @@ impl<'a> JsonScanner<'a> {
         /// A number with this many digits always fits into an `i32`.
         const SHORT: usize = 9;
 
-        // The fast path: a few digits, directly followed by the end of the member.
+        // Fast path: the value has only a few digits, and the JSON member ends directly after them.
         let start = self.position;
         let mut number = 0;
         for (index, byte) in self.input.iter().skip(start).take(SHORT + 1).enumerate() {
@@ -678,7 +684,8 @@ impl<'a> JsonScanner<'a> {
         self.lenient_int(start)
     }
 
-    /// Reads a number with more digits, with a sign or a fraction, or in quotes.
+    /// The slow path of `int`. Reads a number that is long, has a sign or a fraction, or is in
+    /// quotes.
     #[cold]
     fn lenient_int(&mut self, at: usize) -> Result<i32, DecodeError> {
         let number = match self.value()? {

@@ -1,5 +1,5 @@
-//! The health reports of our servers, which Apache RocketMQ does not have. They are fields in the
-//! headers of standard responses, so other tools do not see them.
+//! The health reports of our servers. Apache RocketMQ has no such reports. They are sent as extra
+//! header fields in standard responses, so other tools ignore them.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// Field in the response to GET_BROKER_RUNTIME_INFO: a [`BrokerHealthReport`] as JSON.
 pub const HEALTH_REPORT_FIELD: &str = "healthReport";
-/// Field in the response to GET_BROKER_CLUSTER_INFO: the names of the broker groups that used to
-/// accept messages and no longer have a registered broker, separated by `;`. Absent if there are
-/// none.
+/// Field in the response to GET_BROKER_CLUSTER_INFO that lists the missing broker groups, separated
+/// by `;`. A group is missing if it used to accept messages and no longer has a registered broker.
+/// The field is absent if no group is missing.
 pub const MISSING_BROKER_GROUPS_FIELD: &str = "missingBrokerGroups";
 
 /// The replicas of a broker group. Each number includes the master.
@@ -18,9 +18,9 @@ pub const MISSING_BROKER_GROUPS_FIELD: &str = "missingBrokerGroups";
 pub struct ReplicaCounts {
     /// The size of the group.
     pub expected: usize,
-    /// How many must be in sync for a send to succeed.
+    /// How many replicas must be in sync for a send to succeed.
     pub required: usize,
-    /// How many are in sync.
+    /// How many replicas are in sync.
     pub in_sync: usize,
 }
 
@@ -34,8 +34,9 @@ impl ReplicaCounts {
         }
     }
 
-    /// Raises `expected` to the number of brokers that the name servers know in the group. The
-    /// master's own count can be too low, because it omits slaves that have never connected.
+    /// Raises `expected` to `brokers`, the number of the group's brokers that are registered with
+    /// the name servers. The master's own count can be too low, because it omits slaves that have
+    /// never connected.
     pub fn with_registered(self, brokers: usize) -> Self {
         Self {
             expected: self.expected.max(brokers),
@@ -54,7 +55,8 @@ impl ReplicaCounts {
     }
 }
 
-/// A limit of a user, a topic or a consumer group that delays or refuses requests.
+/// A quota that is used up, so that requests are delayed or refused. It belongs to a user, a topic
+/// or a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExhaustedQuota {
@@ -68,7 +70,8 @@ pub struct ExhaustedQuota {
     pub limit: u64,
 }
 
-/// What a broker knows about itself and its group. Its metrics have the same values.
+/// What a broker knows about its own health and that of its group. The broker's metrics report the
+/// same values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BrokerHealthReport {
@@ -78,17 +81,19 @@ pub struct BrokerHealthReport {
     pub elects_master: bool,
     /// The group's replica counts. Only a master knows `in_sync`; other members report 0.
     pub replicas: ReplicaCounts,
-    /// In controller mode: whether no master could be elected now, because the controller does not
-    /// answer.
+    /// In controller mode: whether the controller does not answer, so that no master could be
+    /// elected now.
     pub lacks_controller: bool,
-    /// In controller mode: why this member neither leads nor follows, and the remedy.
+    /// In controller mode: why this member is neither a master nor following one, and how to fix
+    /// that.
     pub election_problem: Option<String>,
     /// Why the store accepts no messages.
     pub not_writable_reason: Option<String>,
-    /// The statuses with which send requests have failed in the last half minute, each with its
-    /// count since the broker started. Client errors are omitted.
+    /// The statuses with which send requests have failed in the last half minute. Each status maps
+    /// to the number of such failures since the broker started. Client errors are omitted.
     pub recent_send_failures: BTreeMap<String, u64>,
-    /// Some of the quotas that limit requests now, or did in the last half minute.
+    /// The quotas that are limiting requests now, or have done so in the last half minute. The list
+    /// may be incomplete.
     pub exhausted_quotas: Vec<ExhaustedQuota>,
     /// The number of name servers whose addresses the broker knows.
     pub known_name_servers: usize,

@@ -1,10 +1,11 @@
-//! JSON in fastjson's dialect: integers and objects as keys without quotes, `{"$ref":…}`, and
-//! nulls.
+//! Reads and writes JSON in fastjson's dialect. The dialect allows unquoted integers and objects as
+//! map keys, references (`{"$ref":…}`), and null members.
 //!
-//! Reading converts the dialect to a [`Value`]. An integer key becomes text, and an object as a key
-//! becomes its compact JSON text. Members with `null` are dropped, because missing and null mean
-//! the same. References are replaced by their targets. Comments and additional commas are skipped.
-//! The depth is limited. Then the module `typed` converts the values to the types of the fields.
+//! Reading first converts the dialect to a [`Value`]. An integer key becomes a string, and an
+//! object that is used as a key becomes its compact JSON text. Members with the value `null` are
+//! dropped, because a missing member and a null member mean the same. References are replaced by
+//! their targets. Comments and extra commas are skipped. The nesting depth is limited. The module
+//! `typed` then converts the values to the types of the target's fields.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,7 +15,8 @@ use super::LanguageCode;
 
 mod typed;
 
-/// Deepest nesting. Real bodies have six levels, and the stack has room for many more than this.
+/// The maximum nesting depth. Real bodies have six levels, and the stack has room for many more
+/// levels than this limit.
 const MAX_DEPTH: usize = 64;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -78,7 +80,8 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
     Ok(typed::read(&parse(text)?)?)
 }
 
-/// Parses any value in the dialect. Some editors write a byte order mark in front of it.
+/// Parses any JSON value in fastjson's dialect. A leading byte order mark is skipped, because some
+/// editors write one.
 ///
 /// # Errors
 ///
@@ -106,7 +109,8 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     Ok(value)
 }
 
-/// Writes compact JSON. Integer keys get quotes, and message queues as keys have the form `style`.
+/// Writes compact JSON. Integer keys are quoted. Message queues that are used as map keys are
+/// written in the form that `style` selects.
 pub fn to_vec<T: Serialize>(body: &T, style: MessageQueueJsonKeyStyle) -> Vec<u8> {
     let result = match style {
         MessageQueueJsonKeyStyle::Escaped => serde_json::to_vec(body),
@@ -187,9 +191,9 @@ fn write_plain<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
 /// part could use enormous memory.
 const MAX_REFERENCED: usize = 16 * 1024 * 1024;
 
-/// Replaces the references within `value` by their targets in `root`, and subtracts the size of
-/// each copy from `budget`. A reference without a target, or beyond the budget, is kept and later
-/// handled like any other unexpected value.
+/// Replaces the references within `value` by copies of their targets in `root`, and subtracts the
+/// size of each copy from `budget`. A reference is left in place if it has no target, or if the
+/// copy would exceed the budget. It is later handled like any other unexpected value.
 fn resolve_references(root: &Value, value: &mut Value, budget: &mut usize) {
     match value {
         Value::Object(members) => {
@@ -362,9 +366,8 @@ impl FastjsonParser<'_> {
         Ok(Value::Object(members))
     }
 
-    /// Reads an object that is used as a key, and returns its JSON text. It must not contain
-    /// further objects as keys, because each level of escaping would double the number of
-    /// backslashes.
+    /// Reads an object that is used as a key, and returns its JSON text. The object must not itself
+    /// have objects as keys, because each level of escaping would double the number of backslashes.
     fn object_key(&mut self, depth: usize) -> Result<String, JsonError> {
         if self.is_inside_object_key {
             return Err(self.error("a plain key"));

@@ -1,5 +1,5 @@
-//! The programming language of a peer, which is a name in JSON headers and a byte in binary
-//! headers.
+//! The programming language of a peer. JSON headers encode it as a name, and binary headers as a
+//! byte.
 
 use std::fmt;
 

@@ -46,8 +46,9 @@ pub use header_view::{ExtFieldsIter, RemotingHeaderView, send};
 pub use language::LanguageCode;
 pub use text::EscapedHeaderText;
 
-/// The version number of V4_9_8, which is sent in every frame. Clients use it to find out which
-/// features a broker supports, so it describes the supported features and not our own release.
+/// The version number that is sent in every frame, which stands for V4_9_8. Clients use this number
+/// to find out which features a broker supports. So it is chosen to match the supported features,
+/// and is unrelated to this project's own release number.
 pub const VERSION: i32 = 409;
 
 /// Returns the version number of a release such as `5.3.3`, or `None` if the release has no number.
@@ -58,7 +59,7 @@ pub fn version_number(release: &str) -> Option<i32> {
     let mut next_digit = || parts.next()?.ok().filter(|part| *part < 10).map(i32::from);
     let digits = next_digit()? * 100 + next_digit()? * 10 + next_digit()?;
 
-    // Each release takes two version numbers, because its snapshot has one too.
+    // Each release takes two version numbers: one for its snapshot, and one for the final release.
     (400..600)
         .contains(&digits)
         .then(|| (digits - 400) * 2 + V4_0_0)

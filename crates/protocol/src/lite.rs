@@ -28,8 +28,8 @@ pub const QUEUE_PREFIX: &str = "%LMQ%$";
 
 /// The `message.type` of a parent topic.
 pub const MESSAGE_TYPE: &str = "LITE";
-/// Parent topic attribute: the minutes without a new message after which a lite topic is removed,
-/// or -1 for never.
+/// Parent topic attribute: the number of minutes after its last message at which a lite topic is
+/// removed. With -1, lite topics are never removed.
 pub const EXPIRATION: &str = "lite.topic.expiration";
 /// Highest value of [`EXPIRATION`]: 30 days.
 pub const MAX_EXPIRATION_MINUTES: i64 = 30 * 24 * 60;
@@ -40,8 +40,8 @@ pub const BIND_TOPIC: &str = "lite.bind.topic";
 pub const SUB_MODEL: &str = "lite.sub.model";
 /// The [`SUB_MODEL`] in which several clients of a group may subscribe to the same lite topic.
 pub const SHARED: &str = "Shared";
-/// The [`SUB_MODEL`] in which the newest subscriber of a lite topic replaces the others of its
-/// group.
+/// The [`SUB_MODEL`] in which the newest subscriber of a lite topic replaces the other subscribers
+/// from the same consumer group.
 pub const EXCLUSIVE: &str = "Exclusive";
 /// Group attribute: the maximum number of subscriptions per client, or -1 for no limit.
 pub const CLIENT_QUOTA: &str = "lite.sub.client.quota";
@@ -53,8 +53,8 @@ pub const RESET_OFFSET_EXCLUSIVE: &str = "lite.sub.reset.offset.exclusive";
 /// Group attribute: whether the offset in a lite topic is reset to the start when a client
 /// unsubscribes.
 pub const RESET_OFFSET_UNSUBSCRIBE: &str = "lite.sub.reset.offset.unsubscribe";
-/// Group attribute: if it has any value, the group consumes all lite topics without subscribing to
-/// them.
+/// Group attribute: if it is set, to any value, the group consumes all lite topics without
+/// subscribing to them.
 pub const WILDCARD: &str = "lite.sub.wildcard";
 /// Default of [`CLIENT_QUOTA`].
 pub const DEFAULT_CLIENT_QUOTA: usize = 2_000;
@@ -64,7 +64,8 @@ pub fn queue_name(parent: &str, lite_topic: &str) -> String {
     [QUEUE_PREFIX, parent, "$", lite_topic].concat()
 }
 
-/// The parent and the lite topic of a light queue; `None` for any other name.
+/// Splits the name of a light queue into the parent topic and the lite topic. Returns `None` if the
+/// name does not belong to a lite topic.
 pub fn parse_queue_name(queue: &str) -> Option<(&str, &str)> {
     let (parent, name) = queue.strip_prefix(QUEUE_PREFIX)?.split_once('$')?;
     (!parent.is_empty() && !name.is_empty()).then_some((parent, name))
@@ -145,7 +146,8 @@ pub struct LiteGroupAttributes<'a> {
 }
 
 impl<'a> LiteGroupAttributes<'a> {
-    /// Reads the attributes of a group; `None` if it is bound to no parent.
+    /// Reads the attributes of a consumer group. Returns `None` if the group is not bound to a
+    /// parent topic.
     pub fn of(attributes: &'a BTreeMap<String, String>) -> Option<Self> {
         let get = |name: &str| attributes.get(name).map(String::as_str);
         let is_true = |name: &str| get(name).is_some_and(|text| text.eq_ignore_ascii_case("true"));
@@ -179,7 +181,8 @@ pub struct LiteSubscriptionCtlRequestBody {
 pub struct LiteSubscriptionChange {
     /// Whether the lite topics are subscribed to or unsubscribed from.
     pub action: LiteSubscriptionAction,
-    /// The client, which need not be the sender of the request.
+    /// The id of the client whose subscriptions change. This client need not be the sender of the
+    /// request.
     pub client_id: String,
     /// The client's consumer group.
     pub group: String,
@@ -219,7 +222,7 @@ pub struct LiteOffsetOption {
 }
 
 impl LiteOffsetOption {
-    /// The policy that keeps the group's offset.
+    /// The offset policy that resumes at the consumer group's current offset.
     pub const POLICY_LAST: i64 = 0;
     /// The policy that begins at the first stored message.
     pub const POLICY_MIN: i64 = 1;

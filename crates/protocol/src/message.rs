@@ -15,9 +15,11 @@ pub const MAGIC_V2: i32 = 0xDAA3_20AB_u32 as i32;
 /// Magic number of the blank record that fills the end of a file.
 pub const MAGIC_BLANK: i32 = 0xCBD4_3194_u32 as i32;
 
-/// Longest topic of a V1 record, whose length field is a signed byte.
+/// Maximum length in bytes of the topic name in a V1 record. V1 stores this length in a signed
+/// byte.
 pub const MAX_V1_TOPIC: usize = 127;
-/// Longest properties of a record, whose length field is a signed 16-bit number.
+/// Maximum length in bytes of a record's encoded properties. A record stores this length in a
+/// signed 16-bit field.
 pub const MAX_PROPERTIES: usize = i16::MAX as usize;
 
 /// Bits of `sysFlag`.
@@ -42,8 +44,8 @@ pub mod sys_flag {
     pub const NEED_UNWRAP: i32 = 0x40;
     /// The body holds a whole batch that is stored as one record.
     pub const INNER_BATCH: i32 = 0x80;
-    /// Compression type: 1 LZ4, 2 ZSTD, 3 ZLIB. A compressed body with 0 is ZLIB from an old
-    /// client.
+    /// The bits that hold the compression type: 1 is LZ4, 2 is ZSTD, 3 is ZLIB. Old clients leave
+    /// the type at 0, and compress with ZLIB.
     pub const COMPRESSION_MASK: i32 = 0x700;
 }
 
@@ -55,7 +57,7 @@ pub mod pull_sys_flag {
     pub const SUSPEND: i32 = 2;
     /// The header carries the subscription expression.
     pub const SUBSCRIPTION: i32 = 4;
-    /// The subscription uses a legacy Java filter class.
+    /// The subscription filters messages with a Java class, which is a legacy feature.
     pub const CLASS_FILTER: i32 = 8;
     /// The sender is a lite pull consumer.
     pub const LITE_PULL: i32 = 16;
@@ -87,7 +89,7 @@ pub mod property {
     pub const MAX_OFFSET: &str = "MAX_OFFSET";
     /// Legacy application field of upstream's `Message`.
     pub const BUYER_ID: &str = "BUYER_ID";
-    /// Id that a retried message had at its first delivery.
+    /// The id that a retried message had when it was first delivered.
     pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
     /// Legacy marker that upstream reserves as a system property.
     pub const TRANSFER_FLAG: &str = "TRANSFER_FLAG";
@@ -95,7 +97,8 @@ pub mod property {
     pub const CORRECTION_FLAG: &str = "CORRECTION_FLAG";
     /// Legacy marker that upstream reserves as a system property.
     pub const MQ2_FLAG: &str = "MQ2_FLAG";
-    /// Retry count of a message that a client sends to the retry topic itself.
+    /// The retry count of a message. It is set when the client itself sends the message to the
+    /// retry topic.
     pub const RECONSUME_TIME: &str = "RECONSUME_TIME";
     /// The broker's `regionId`.
     pub const MSG_REGION: &str = "MSG_REGION";
@@ -103,17 +106,19 @@ pub mod property {
     pub const TRACE_ON: &str = "TRACE_ON";
     /// The message id that the producer generated.
     pub const UNIQ_KEY: &str = "UNIQ_KEY";
-    /// The client's limit of retries before the dead-letter queue.
+    /// The maximum number of retries, as set by the client. After that, the message goes to the
+    /// dead-letter queue.
     pub const MAX_RECONSUME_TIMES: &str = "MAX_RECONSUME_TIMES";
     /// When the client began to consume the message, in milliseconds since the epoch.
     pub const CONSUME_START_TIME: &str = "CONSUME_START_TIME";
     /// Queue offset of the first copy of a half message.
     pub const TRAN_PREPARED_QUEUE_OFFSET: &str = "TRAN_PREPARED_QUEUE_OFFSET";
-    /// How often the producer was asked for the state of the transaction.
+    /// The number of times that the broker has asked the producer for the state of the transaction.
     pub const TRANSACTION_CHECK_TIMES: &str = "TRANSACTION_CHECK_TIMES";
-    /// Minimum age of a half message before its first check.
+    /// The minimum age of a half message, in seconds, before the broker first checks the state of
+    /// its transaction.
     pub const CHECK_IMMUNITY_TIME_IN_SECONDS: &str = "CHECK_IMMUNITY_TIME_IN_SECONDS";
-    /// Copy of the unique key, which 5.x adds to half messages.
+    /// A copy of the `UNIQ_KEY` property. RocketMQ 5.x adds it to half messages.
     pub const TRANSACTION_ID: &str = "__transactionId__";
     /// The instance (namespace) that the message belongs to.
     pub const INSTANCE_ID: &str = "INSTANCE_ID";
@@ -151,7 +156,7 @@ pub mod property {
     pub const DLQ_ORIGIN_MESSAGE_ID: &str = "DLQ_ORIGIN_MESSAGE_ID";
 }
 
-/// A record that borrows its bytes.
+/// A decoded message record that borrows its body, topic and properties from the encoded bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageRecordView<'a> {
     /// [`MAGIC_V1`], or [`MAGIC_V2`] if the topic's length takes two bytes.
@@ -178,7 +183,8 @@ pub struct MessageRecordView<'a> {
     pub store_host: SocketAddr,
     /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
-    /// Log position of the half message that this record concludes; otherwise 0.
+    /// If this record commits or rolls back a transaction, the commit log position of the
+    /// transaction's half message. Otherwise 0.
     pub prepared_transaction_offset: i64,
     /// The payload as the producer sent it.
     pub body: &'a [u8],
@@ -208,7 +214,8 @@ impl<'a> BigEndianSliceReader<'a> {
         self.array().map(i64::from_be_bytes)
     }
 
-    /// Reads `length` bytes. `None` stands for a length field that was negative, and is an error.
+    /// Reads `length` bytes. The caller passes `None` if the length field was negative, which
+    /// results in an error.
     fn bytes(&mut self, length: Option<usize>) -> Result<&'a [u8], DecodeError> {
         let (value, rest) = length
             .and_then(|length| self.0.split_at_checked(length))
@@ -361,7 +368,8 @@ pub struct MessageRecord<'a> {
     pub store_host: SocketAddr,
     /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
-    /// Log position of the half message that this record concludes; otherwise 0.
+    /// If this record commits or rolls back a transaction, the commit log position of the
+    /// transaction's half message. Otherwise 0.
     pub prepared_transaction_offset: i64,
     /// The payload as the producer sent it.
     pub body: &'a [u8],
@@ -395,13 +403,14 @@ impl<'a> From<&MessageRecordView<'a>> for MessageRecord<'a> {
 /// Why a message does not fit into a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageRecordEncodeError {
-    /// The topic's length, which exceeds 65,535 bytes.
+    /// The topic name is longer than 65,535 bytes. Holds the length of the name.
     #[error("topic of {0} bytes is too long")]
     Topic(usize),
-    /// The length of the properties, which exceeds 32,767 bytes.
+    /// The encoded properties are longer than 32,767 bytes. Holds their length.
     #[error("properties of {0} bytes are too long")]
     Properties(usize),
-    /// The body's length, with which the total size overflows an `i32`.
+    /// The body is so long that the total size of the record overflows an `i32`. Holds the length
+    /// of the body.
     #[error("body of {0} bytes is too long")]
     Body(usize),
 }
@@ -419,7 +428,8 @@ impl MessageRecord<'_> {
             1
         };
 
-        // The fixed-width fields other than the two hosts and the topic's length take 74 bytes.
+        // The fixed-width fields take 74 bytes, not counting the two host addresses and the length
+        // field of the topic.
         74 + host_len(self.born_host)
             + host_len(self.store_host)
             + self.body.len()
@@ -498,14 +508,15 @@ fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
     out.extend_from_slice(&i32::from(host.port()).to_be_bytes());
 }
 
-/// The CRC of a body, as stored in records and sent in registrations: 31 bits.
+/// Returns the 31-bit CRC of a body. Message records and broker registrations both use this
+/// checksum.
 pub fn body_crc(body: &[u8]) -> i32 {
     (crc32fast::hash(body) & 0x7FFF_FFFF) as i32
 }
 
 /// Separates a property's name from its value.
 pub const NAME_VALUE_SEPARATOR: u8 = 1;
-/// Ends a property. The last property may lack it.
+/// Ends a property. This separator may be missing after the last property.
 pub const PROPERTY_SEPARATOR: u8 = 2;
 
 /// Returns the position of the first separator (byte 1 or 2) at or after `position`, or the length
@@ -556,7 +567,8 @@ pub fn properties(text: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
         })
 }
 
-/// The value of a property; the last one if there are several, as in a Java map.
+/// Returns the value of the property `name`. If the name occurs several times, the last value wins,
+/// as in a Java map.
 pub fn find_property<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
     properties(text)
         .filter(|(entry_name, _)| *entry_name == name.as_bytes())
@@ -583,8 +595,8 @@ impl MessagePropertyFinder {
             let match_start = text.len() - rest.len() + index;
             rest = &rest[index + self.0.needle().len()..];
 
-            // The needle can also match the end of a longer name or a part of a value. Only a match
-            // at the start of an entry is the property.
+            // The search can also match the end of a longer name, or a part of a value. A match is
+            // the wanted property only if it is at the start of an entry.
             let starts_entry = match_start == 0 || text[match_start - 1] == PROPERTY_SEPARATOR;
             if starts_entry {
                 let end = memchr::memchr(PROPERTY_SEPARATOR, rest).unwrap_or(rest.len());
@@ -649,7 +661,8 @@ pub fn java_string_hash(text: &str) -> i32 {
     })
 }
 
-/// The tags code of a ConsumeQueue entry: the hash of the property TAGS, 0 without tags.
+/// Returns the tags code for a ConsumeQueue entry. The code is the hash of the `TAGS` property, or
+/// 0 if the message has no tags.
 pub fn tags_code(tags: Option<&[u8]>) -> i64 {
     match tags {
         Some(tags) if !tags.is_empty() => java_string_hash(&String::from_utf8_lossy(tags)).into(),
@@ -657,7 +670,8 @@ pub fn tags_code(tags: Option<&[u8]>) -> i64 {
     }
 }
 
-/// A message id: the broker's address and the position of the message in its log.
+/// A message id. It consists of the broker's address and the position of the message in that
+/// broker's commit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct MessageId {
     /// Advertised address of the broker that stores the message.
@@ -666,7 +680,7 @@ pub struct MessageId {
     pub phy_offset: i64,
 }
 
-/// A buffer for any id in text form.
+/// A buffer that is large enough for the text form of any message id.
 pub type MessageIdBuffer = [u8; 56];
 
 impl MessageId {
@@ -732,9 +746,11 @@ pub struct BatchMessage<'a> {
     pub properties: &'a [u8],
 }
 
-/// Iterates over the messages in a batch body (request 320). Stops after the first malformed
-/// message. Like upstream, it ignores the total size of an entry, which some clients write wrongly,
-/// and relies on the lengths of the body and the properties.
+/// Iterates over the messages in a batch body (request 320), and stops after the first malformed
+/// message.
+///
+/// Some clients write a wrong value into the total size field of an entry. Like upstream, this
+/// function ignores that field, and relies on the length fields of the body and the properties.
 pub fn batch_messages(body: &[u8]) -> impl Iterator<Item = Result<BatchMessage<'_>, DecodeError>> {
     let mut fields = BigEndianSliceReader(body);
     std::iter::from_fn(move || {

@@ -1,5 +1,6 @@
-//! Translates between the names of a client with a namespace and the qualified names that servers
-//! store (`docs/adr/0027-namespaces.md`). The qualified names are those of upstream's
+//! Translates topic and group names for clients that use a namespace
+//! (`docs/adr/0027-namespaces.md`). Such a client uses plain names, whereas servers store qualified
+//! names, which include the namespace. Qualified names have the same format as in upstream's
 //! `NamespaceUtil`.
 //!
 //! ```
@@ -26,10 +27,11 @@ use crate::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, property};
 
 /// The ext field with a client's `namespaceV2` (upstream `NamespaceRpcHook`).
 pub const NAMESPACE_FIELD: &str = "ns";
-/// Longest namespace. It also counts towards the length of each qualified name.
+/// The maximum length of a namespace. The namespace also counts towards the length of each
+/// qualified name.
 pub const MAX_NAMESPACE_BYTES: usize = 64;
-/// The maximum number of names in one request. It is limited because qualifying makes each name
-/// longer.
+/// The maximum number of topic and group names in one request. The number is limited because adding
+/// the namespace makes each name longer.
 pub const MAX_NAMES_PER_REQUEST: usize = 65_536;
 /// The suffix that turns a cluster name into the name of its reply topic.
 pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
@@ -93,8 +95,8 @@ fn system_prefix(name: &str) -> Option<&'static str> {
         .find(|prefix| name.starts_with(prefix))
 }
 
-/// Splits a name into its leading [`KIND_PREFIXES`] and the rest. The namespace belongs between the
-/// two.
+/// Splits a name into its leading [`KIND_PREFIXES`] and the rest. In a qualified name, the
+/// namespace stands between these two parts.
 fn split_prefixes(name: &str) -> (&str, &str) {
     let mut rest = name;
     while let Some(after) = KIND_PREFIXES
@@ -124,7 +126,7 @@ impl Namespace {
         }
     }
 
-    /// The name as the client has set it.
+    /// Returns the name of the namespace, as the client has set it.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -142,9 +144,10 @@ impl Namespace {
 
     /// Returns the qualified name of a topic.
     ///
-    /// A POP retry topic (`%RETRY%group+topic` or `%RETRY%group_topic`) contains two names, and
-    /// both are qualified. Names may contain `_` themselves, so the second form is recognized only
-    /// with the help of `group`, the unqualified consumer group of the request.
+    /// The name of a POP retry topic (`%RETRY%group+topic` or `%RETRY%group_topic`) contains a
+    /// group and a topic, and both are qualified. Group and topic names may themselves contain `_`.
+    /// The form with `_` is therefore recognized only with the help of `group`, the unqualified
+    /// consumer group of the request.
     pub fn qualify_topic(&self, topic: &str, group: Option<&str>) -> String {
         let group_len = topic
             .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)
@@ -162,8 +165,8 @@ impl Namespace {
         }
     }
 
-    /// Returns the qualified names that `topic` may stand for in a request that names no group, the
-    /// most likely first.
+    /// Returns the qualified names that `topic` may stand for, with the most likely name first.
+    /// This is for requests that do not name a consumer group.
     ///
     /// Without the group, any `_` in a retry topic may be the separator of `%RETRY%group_topic`, so
     /// each `_` adds a candidate.
@@ -187,7 +190,8 @@ impl Namespace {
         self.qualify_group(group_part) + &self.qualify_plain_topic(popped_topic)
     }
 
-    /// The client's name for a qualified topic or group. Other names do not change.
+    /// Removes this namespace from a qualified topic or group name, which gives the name that the
+    /// client uses. A name outside this namespace is returned unchanged.
     pub fn strip<'a>(&self, name: &'a str) -> Cow<'a, str> {
         let Some((prefixes, rest)) = self.split_at_namespace(name) else {
             return name.into();
@@ -219,7 +223,8 @@ impl Namespace {
     }
 }
 
-/// Appends properties to `out`, with `rename` applied to each topic and group that they name.
+/// Appends message properties to `out`. Each topic or group name in a property value is passed
+/// through `rename`.
 fn rename_in_properties<E>(
     properties: &[u8],
     out: &mut Vec<u8>,
@@ -245,7 +250,8 @@ fn rename_in_properties<E>(
     Ok(())
 }
 
-/// Returns the kind and the value of a property entry, if the property names topics or groups.
+/// If a property holds topic names or group names, returns which kind of names it holds, and the
+/// property's value.
 #[inline]
 fn names_in_property(entry: &[u8]) -> Option<(NameKind, &str)> {
     let text = std::str::from_utf8(entry).ok()?;

@@ -30,14 +30,15 @@ pub fn queue_of_key(key: &str, queue_count: i32) -> i32 {
     }
 }
 
-/// Whether the topic's keys are placed across the queues of all broker groups. This is always the
-/// case for a parent of lite topics.
+/// Whether the topic maps each key to a fixed queue, among the queues of all broker groups. This is
+/// always the case for a parent of lite topics.
 pub fn is_placed(config: &TopicConfig) -> bool {
     let placement = config.attributes.get(ORDER_PLACEMENT);
     placement.is_some_and(|value| value == PLACEMENT_CLUSTER) || lite::is_parent(&config.attributes)
 }
 
-/// The write queue count of one broker group. The greater of two entries is the newer one.
+/// The write queue count of one broker group, with its revision. When two entries are compared, the
+/// greater one is the newer one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct VersionedWriteQueueCount {
     revision: u64,
@@ -87,8 +88,8 @@ impl OrderTopicQueueCounts {
         self.0.get(group).map_or(0, |entry| entry.write_queue_nums)
     }
 
-    /// Merges the responses of other broker groups. Each response holds that group's counts, or
-    /// `None` if the group does not place this topic.
+    /// Merges the responses of other broker groups. Each response holds the queue counts that its
+    /// group knows, or `None` if that group does not map this topic's keys to fixed queues.
     ///
     /// A group that has responded is authoritative for its own count. For any other group the
     /// newest entry is kept, unless the user has declared the group lost (`lost_groups`), which
@@ -167,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_key_stays_in_the_queue_where_upstream_puts_it() {
-        // As texts, broker-10 comes before broker-2.
+        // Broker names are sorted as strings, so broker-10 comes before broker-2.
         let queues = list("broker-2:5:1;broker-10:3:1;broker-0:0:2");
         for (key, index, owner) in [
             ("a", 0, ("broker-10", 0)),

@@ -108,7 +108,7 @@ pub struct OutgoingPullResponseHeader<'a> {
     pub serialize_type: SerializeType,
     /// A [`crate::response_code`].
     pub code: i32,
-    /// Like upstream, the remark is the name of the store's status (`FOUND`, `OFFSET_RESET`, …).
+    /// The name of the store's status (`FOUND`, `OFFSET_RESET`, …), as in upstream's remark.
     pub remark: Option<&'a str>,
     /// The broker to pull from next; 0 is the master.
     pub suggest_which_broker_id: i64,
@@ -118,7 +118,8 @@ pub struct OutgoingPullResponseHeader<'a> {
     pub min_offset: i64,
     /// Offset after the newest message of the queue.
     pub max_offset: i64,
-    /// Bits of upstream's `TopicSysFlag`: 1 unit topic, 2 has a unit subscription.
+    /// The bits of upstream's `TopicSysFlag`. The value 1 marks a unit topic, and 2 marks a topic
+    /// that has a unit subscription.
     pub topic_sys_flag: i32,
     /// Flag bits of the consumer group (5.x); usually 0.
     pub group_sys_flag: i32,

@@ -54,7 +54,7 @@ impl QuotaKind {
         matches!(self, Self::MessagesIn | Self::BytesIn)
     }
 
-    /// The kind whose limit is in this attribute.
+    /// The kind of quota that the attribute `key` sets, if any.
     pub fn of_attribute(key: &str) -> Option<Self> {
         Self::named(key.strip_prefix(ATTRIBUTE_PREFIX)?)
     }
@@ -68,8 +68,9 @@ impl QuotaKind {
     }
 }
 
-/// The limits of a user, a topic or a consumer group on each broker. In JSON it is an object with a
-/// number for each limit. Unknown names, which a later version may add, are ignored.
+/// The limits of a user, a topic or a consumer group. They apply on each broker separately. In
+/// JSON, a quota is an object with a number for each limit. Unknown names, which a later version
+/// may add, are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, NonZeroU64>")]
 #[serde(into = "BTreeMap<String, NonZeroU64>")]
@@ -109,7 +110,8 @@ impl Quota {
             .collect()
     }
 
-    /// Replaces the quota in attributes, and keeps the other attributes.
+    /// Writes this quota into `attributes`, in place of the quota that they had. Other attributes
+    /// are kept.
     pub fn write_attributes(self, attributes: &mut BTreeMap<String, String>) {
         attributes.retain(|key, _| QuotaKind::of_attribute(key).is_none());
         let limits = self.limits();

@@ -1,4 +1,4 @@
-//! Request codes with upstream's names and numbers. Not all of them are served.
+//! Request codes with upstream's names and numbers. Our servers do not handle all of them.
 
 macro_rules! codes {
     ($($name:ident = $code:literal,)*) => {

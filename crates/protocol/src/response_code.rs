@@ -1,5 +1,5 @@
-//! Response codes with upstream's names and numbers. 209 to 211 have the names of 5.x; in 4.9 they
-//! mean failed ACL commands.
+//! Response codes, with upstream's names and numbers. The codes 209 to 211 have their 5.x names. In
+//! 4.9, the same numbers mean that an ACL command has failed.
 
 macro_rules! codes {
     ($($name:ident = $code:literal,)*) => {

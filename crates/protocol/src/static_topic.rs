@@ -1,16 +1,17 @@
-//! Static topics: a fixed number of logical queues, each of which is a physical queue on one broker
-//! (upstream package `protocol.statictopic`). Java clients of 5.x name the logical queue in their
-//! requests, and the broker translates it.
+//! Static topics (upstream package `protocol.statictopic`). A static topic has a fixed number of
+//! logical queues, and each logical queue is backed by a physical queue on one broker. Java clients
+//! of 5.x send the logical queue id in their requests, and the broker translates it to the physical
+//! id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// Ext field of requests for one queue. With `false`, the queue id is a physical one even if the
-/// topic is static.
+/// The name of an ext field in requests that address one queue. If its value is `false`, the
+/// request's queue id is a physical id, even if the topic is static.
 pub const LOGICAL_FIELD: &str = "lo";
-/// The maximum number of logical queues of a static topic. Clients and tools build a list of all of
-/// them.
+/// The maximum number of logical queues of a static topic. The limit is needed because clients and
+/// tools build a list of all logical queues.
 pub const MAX_LOGICAL_QUEUES: i32 = 65_536;
 
 /// One broker's part of a static topic, as it appears in routes.
@@ -71,16 +72,17 @@ impl Default for TopicQueueMappingDetail {
 pub struct LogicQueueMappingItem {
     /// The broker with the physical queue.
     pub bname: String,
-    /// Physical offset at which the part ends; -1 while it grows.
+    /// The offset in the physical queue at which this part of the logical queue ends; -1 while the
+    /// part is still growing.
     pub end_offset: i64,
-    /// How often the logical queue had been moved before.
+    /// How many times the logical queue had been moved before this part began.
     #[serde(rename = "gen")]
     pub generation: i32,
-    /// Logical offset at which the part begins.
+    /// The offset in the logical queue at which this part begins.
     pub logic_offset: i64,
     /// The physical queue.
     pub queue_id: i32,
-    /// Physical offset at which the part begins.
+    /// The offset in the physical queue at which this part of the logical queue begins.
     pub start_offset: i64,
 }
 
@@ -141,8 +143,8 @@ impl TopicQueueMappingDetail {
     ///
     /// # Errors
     ///
-    /// Names the first queue for which this does not hold. Also fails if the topic has more than
-    /// [`MAX_LOGICAL_QUEUES`].
+    /// Fails for the first logical queue that has no physical queue of its own. Also fails if the
+    /// topic has more than [`MAX_LOGICAL_QUEUES`] logical queues.
     pub fn check_queues(&self, physical_queues: i32) -> Result<(), QueueMappingError> {
         if !(0..=MAX_LOGICAL_QUEUES).contains(&self.total_queues) {
             return Err(QueueMappingError::QueueCount(self.total_queues));

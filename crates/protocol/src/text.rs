@@ -72,7 +72,8 @@ impl<'a> EscapedHeaderText<'a> {
         })
     }
 
-    /// Appends the decoded text as UTF-8. Memory is allocated only by `out`.
+    /// Appends the decoded text to `out` as UTF-8. This allocates no memory unless `out` has to
+    /// grow.
     pub fn append_to(&self, out: &mut Vec<u8>) {
         let start = out.len();
         if self.escaped {
@@ -153,8 +154,8 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// The value of four hexadecimal digits. If they are invalid, it returns half of a surrogate pair,
-/// which is decoded as U+FFFD.
+/// Parses four hexadecimal digits. For invalid digits it returns a lone surrogate, which is later
+/// decoded as U+FFFD.
 fn hex4(bytes: &[u8]) -> u32 {
     let mut value = 0;
     for index in 0..4 {

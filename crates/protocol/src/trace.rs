@@ -1,6 +1,6 @@
-//! Message traces: the records in the bodies of the trace topic (upstream `TraceDataEncoder`).
-//! Tools find them by the keys of the trace message, which are the ids and keys of the traced
-//! messages.
+//! Message traces: the records in the message bodies of the trace topic (upstream
+//! `TraceDataEncoder`). The keys of a trace message are the ids and keys of the traced messages,
+//! and tools find traces by those keys.
 //!
 //! ```
 //! use protocol::trace::{TraceRecord, TraceType, decode};
@@ -24,7 +24,7 @@ pub const MAX_FIELD_BYTES: usize = 1_024;
 
 const FIELD_SEPARATOR: char = '\u{1}';
 const RECORD_END: char = '\u{2}';
-/// Ordinals of upstream's `ConsumeReturnType`.
+/// The ordinal of `SUCCESS` in upstream's `ConsumeReturnType`.
 const CONSUME_SUCCESS: &str = "0";
 const CONSUME_FAILED: &str = "4";
 
@@ -40,7 +40,7 @@ pub enum TraceType {
     SubAfter,
 }
 
-/// The ordinals of upstream's `MessageType` that all versions have.
+/// The ordinals of those variants of upstream's `MessageType` that exist in all versions.
 pub mod message_type {
     /// A message that is neither transactional nor delayed.
     pub const NORMAL: i32 = 0;
@@ -67,8 +67,8 @@ pub struct TraceRecord {
     pub keys: String,
     /// The `regionId` of the broker. Used by `Pub` and `SubBefore`.
     pub region: String,
-    /// The client's address. Used by `Pub` and `SubBefore`. Tools show the born host of the trace
-    /// message instead.
+    /// The client's address. Used by `Pub` and `SubBefore`. Tools ignore this field, and show the
+    /// born host of the trace message instead.
     pub client_host: String,
     /// How long sending or consuming took. Used by `Pub` and `SubAfter`.
     pub cost_ms: i32,

@@ -1,4 +1,4 @@
-//! Helpers for sentences that people read.
+//! Helpers for building human-readable messages.
 
 use std::fmt::Display;
 

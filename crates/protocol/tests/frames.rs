@@ -1,6 +1,6 @@
-//! Frames that were recorded between unmodified Apache programs. Each must be decoded correctly and
-//! encoded again with the same meaning, and all of our parsers and structs must read it in the same
-//! way.
+//! Tests with frames that were recorded between unmodified Apache programs. Each frame must be
+//! decoded correctly, and must keep its meaning when it is encoded again. All of our parsers and
+//! structs must read a frame in the same way.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
@@ -25,7 +25,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 struct RecordedFrame {
-    /// The line and side of the recording, for error messages.
+    /// Where the frame is in the recording, for error messages: its line, and its side of the
+    /// exchange.
     place: String,
     code: i32,
     is_request: bool,
@@ -308,7 +309,7 @@ const COMMON: &[&str] = &[
     "IS_SUB_CHANGE",
 ];
 
-/// Converts the ext fields to `H` and back. Only common fields may be lost or changed.
+/// Converts the ext fields to `H` and back. Only the fields in `COMMON` may be lost or changed.
 fn check_header<H: Serialize + DeserializeOwned>(frame: &RecordedFrame) {
     let command = frame.command();
     let place = &frame.place;
@@ -333,8 +334,8 @@ fn the_header_structs_know_the_recorded_fields() {
                 $(code::$code => {
                     checked.insert($frame.code);
                     if $frame.is_request { check_header::<$request>($frame); }
-                    // Errors have no header, and neither has the response to a pull with an
-                    // outdated subscription.
+                    // Skip responses without header fields. These are error responses, and the
+                    // response to a pull with an outdated subscription.
                     $(else if !$frame.recorded_ext().is_empty() { check_header::<$response>($frame); })?
                 })*
                 _ => {}
@@ -416,8 +417,8 @@ fn the_header_structs_know_the_recorded_fields() {
     assert_eq!(checked.len(), 66, "{checked:?}");
 }
 
-/// Whether `read` means the same as `original`. Lists that represent sets may have another order,
-/// and additional members must have the default value.
+/// Whether `read` means the same as `original`. Lists that represent sets may be in a different
+/// order. Any field that only `read` has must have its default value.
 fn same(original: &Value, read: &Value) -> bool {
     match (original, read) {
         (Value::Object(original), Value::Object(read)) => {
@@ -450,8 +451,8 @@ fn is_neutral(value: &Value) -> bool {
     }
 }
 
-/// Whether this is the value that upstream's constructors give to a field that an older sender does
-/// not know.
+/// Whether `value` is the default that upstream's constructors give to the field `key`. A field has
+/// its default if an older sender does not know the field.
 fn is_default(key: &str, value: &Value) -> bool {
     match key {
         "consumeTimeoutMinute" => value == 15,

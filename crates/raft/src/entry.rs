@@ -9,11 +9,12 @@ use std::io;
 pub const MAX_MEMBERS: usize = 16;
 /// The longest address of a member, in bytes.
 pub const MAX_ADDRESS: usize = 256;
-/// The maximum number of configurations in the hard state. Each membership change adds one, and
-/// compaction drops those from before the start of the log.
+/// The maximum number of configurations in the hard state. Each membership change adds a
+/// configuration. Log compaction drops the configurations that were replaced before the start of
+/// the log.
 pub const MAX_CONFS: usize = 4096;
 
-/// The content of a frame.
+/// The kind of content that a Raft entry holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RaftEntryKind {
@@ -40,7 +41,8 @@ impl RaftEntryKind {
     }
 }
 
-/// Index, term and position of an entry. They are equal on all members, including the position.
+/// Describes a Raft entry by its index, its term and its position in the CommitLog. These values
+/// are the same on all members, even the position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftEntryDescriptor {
     /// The Raft index. The first entry has index 1, and there are no gaps.
@@ -63,8 +65,8 @@ impl RaftEntryDescriptor {
     }
 }
 
-/// The point before a log's first entry. Entries up to here were compacted away, or the log never
-/// had any (all fields are zero).
+/// The point just before a log's first entry. The entries up to this point were removed by
+/// compaction. If no entry was ever removed, all fields are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftLogCompactionPoint {
     /// The last index that is no longer in the log.
@@ -75,25 +77,26 @@ pub struct RaftLogCompactionPoint {
     pub phy_offset: u64,
 }
 
-/// The CommitLog as a Raft log. Only the group's thread calls these methods. At the same time, the
-/// send path can append messages while the [`gate`](super::gate::RaftProposalGate) is
-/// open.
+/// The interface through which Raft uses the CommitLog as its log. Only the Raft group's thread
+/// calls these methods. But while the [`gate`](super::gate::RaftProposalGate) is open, the send
+/// path can append messages concurrently.
 ///
 /// Invariant: `base().index <= persisted() <= last_index()`.
 ///
-/// After an error, the member stops and reports it.
+/// If a method returns an error, the member stops and reports the error.
 pub trait RaftEntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment
     /// may be deleted only once an entry after it has been applied
     /// ([`compactable`](super::member::RaftMember::compactable)).
     fn base(&self) -> RaftLogCompactionPoint;
 
-    /// Index of the last entry that was appended or adopted; `base().index` of an empty log.
+    /// Returns the index of the last entry that was appended or adopted. For an empty log, returns
+    /// `base().index`.
     fn last_index(&self) -> u64;
 
     /// Returns the term of an entry in `base().index ..= last_index()`, or `None` if the entry is
-    /// out of range or cannot be read. The library calls this often, so implementations should
-    /// answer from memory; long runs of entries share a term.
+    /// out of range or cannot be read. The Raft library calls this often, so implementations should
+    /// answer from memory. That takes little memory, because long runs of entries share a term.
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log and can be read.
@@ -112,8 +115,9 @@ pub trait RaftEntryLog {
     fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool;
 
     /// Whether the log has room for `bytes` bytes of frames now. The member calls this before it
-    /// processes an append message. While the disk is full or lags too far, the message is dropped,
-    /// and the leader resends the entries. The call may block briefly.
+    /// processes an append message. There is no room while the disk is full or too far behind with
+    /// its writes. The member then drops the message, and the leader resends the entries. The call
+    /// may block briefly.
     fn has_room(&mut self, bytes: u64) -> bool;
 
     /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.phy_offset`
@@ -262,7 +266,7 @@ impl Membership {
         }
     }
 
-    /// Whether this member belongs to the group, as a voter or as a learner.
+    /// Whether the member `id` belongs to the group, as a voter or as a learner.
     pub fn contains(&self, id: u64) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
@@ -311,7 +315,8 @@ impl Membership {
     pub(super) fn take(reader: &mut RaftFieldReader<'_>) -> Option<Self> {
         let mut conf = Self::default();
 
-        // Both lists must be strictly ascending, and no member may be in both.
+        // The ids of the voters and of the learners must each be strictly ascending, and no member
+        // may be in both lists.
         for ids in [&mut conf.voters, &mut conf.learners] {
             for _ in 0..reader.count()? {
                 let id = reader.u64()?;
@@ -333,20 +338,23 @@ impl Membership {
     }
 }
 
-/// The state that a member must not forget, besides its log. It is saved before any message that
-/// depends on it is sent.
+/// The Raft state that a member must keep across restarts, in addition to its log. A change to this
+/// state is saved before the member sends any message that depends on the change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term that the member knows.
     pub term: u64,
-    /// The candidate that got the vote of this member in that term; 0 for none.
+    /// The candidate for which this member voted in `term`, or 0 if it has not voted.
     pub vote: u64,
-    /// An index that is committed and applied. `memberships` holds every change up to it.
+    /// An index that is committed and applied. `memberships_by_start_index` includes every
+    /// membership change up to this index.
     pub commit: u64,
-    /// Whether the member may vote and acknowledge.
+    /// Whether the member may have lost data. This decides whether it is allowed to vote and to
+    /// acknowledge entries.
     pub data_loss_state: RaftMemberDataLossState,
-    /// The number of the current session, which is one run of the member. It grows with each start,
-    /// so that other members can recognize stale messages from an earlier session.
+    /// The member's incarnation: the number of its current session, which lasts from a start to the
+    /// next stop. The number grows with each start, so that other members can recognize stale
+    /// messages from an earlier session.
     pub incarnation: u64,
     /// Configurations, each with the index from which it is in force, in ascending order. The first
     /// one is in force at the beginning of the log.

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 
 use super::entry::{RaftEntryDescriptor, RaftEntryKind};
 
-/// Why a frame gets no index.
+/// Why the gate refuses to assign a Raft index to a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RaftProposalRejection {
     /// This member is not the leader, or it does not accept frames yet.
@@ -24,8 +24,9 @@ pub struct AssignedRaftIndex {
     pub term: u64,
     /// The entry's index.
     pub index: u64,
-    /// Whether no earlier frame was waiting for the group's thread. The caller must then wake that
-    /// thread; otherwise the caller for the earlier frame has done so.
+    /// Whether the caller must wake the Raft group's thread. This is true if no earlier frame was
+    /// waiting for that thread. Otherwise, the caller that added the earlier frame has already
+    /// woken it.
     pub must_wake_raft_thread: bool,
 }
 
@@ -50,8 +51,8 @@ struct GateState {
 }
 
 impl RaftProposalGate {
-    /// Creates a closed gate. At most `max_uncommitted` bytes may be appended and not committed;
-    /// the last frame may go beyond that.
+    /// Creates a closed gate. `max_uncommitted` limits the bytes that are appended but not yet
+    /// committed. The last accepted frame may exceed this limit.
     pub fn new(max_uncommitted: u64) -> Self {
         Self {
             state: Mutex::new(GateState {
@@ -66,8 +67,8 @@ impl RaftProposalGate {
     }
 
     /// Assigns the next index to a frame of `len` bytes that will start at `position`. The caller
-    /// must hold the append lock. If this call succeeds, the caller must append the frame at that
-    /// position, and can no longer fail.
+    /// must hold the append lock. Once this call has succeeded, the caller must append the frame at
+    /// that position, and that append must not fail.
     pub fn stamp(
         &self,
         kind: RaftEntryKind,

@@ -6,10 +6,10 @@
 //! ([`entry::RaftEntryDescriptor`]: index, term, size). The frames themselves stay in the log, and
 //! are sent after the messages that contain their descriptions.
 //!
-//! [`member::RaftMember`] contains all decisions. It has no clock, socket, thread or file of its
-//! own. It uses the traits [`entry::RaftEntryLog`] and [`entry::HardStateStore`], which the broker
-//! implements with its store, and tests with a simulated disk. The functions that append messages
-//! use only [`gate::RaftProposalGate`].
+//! [`member::RaftMember`] makes all decisions. It has no clock, socket, thread or file of its own,
+//! and accesses storage through the traits [`entry::RaftEntryLog`] and [`entry::HardStateStore`].
+//! The broker implements these traits with its store, and the tests implement them with a simulated
+//! disk. The functions that append messages use only [`gate::RaftProposalGate`].
 //!
 //! Bytes from the network or the disk are never decoded by the library's decoders. [`message`] and
 //! [`entry`] have their own decoders, which enforce limits.

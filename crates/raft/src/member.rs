@@ -1,4 +1,4 @@
-//! The state machine of one member.
+//! The state machine of one member of a Raft group.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -40,10 +40,10 @@ pub const TICK_MS: u64 = 20;
 pub const HEARTBEAT_TICKS: usize = 5;
 /// The shortest election timeout while no leader is known: 500 ms.
 pub const LEADERLESS_ELECTION_TICKS: usize = 25;
-/// The most messages with entries that are in flight to one follower.
+/// The maximum number of messages with log entries that may be in flight to one follower.
 pub const MAX_INFLIGHT: usize = 128;
 
-/// The number of whole ticks in this time.
+/// Returns the number of whole ticks in `time`.
 pub const fn ticks_in(time: Duration) -> u64 {
     time.as_millis() as u64 / TICK_MS
 }
@@ -53,23 +53,24 @@ pub const fn ticks_in(time: Duration) -> u64 {
 pub struct RaftSettings {
     /// The id of this member, which is never 0. The member `nK` of `dLegerPeers` has the id K + 1.
     pub id: u64,
-    /// The group as configured in `dLegerPeers`. It applies only until the log has a configuration.
+    /// The members of the group as configured in `dLegerPeers`. This membership is used only until
+    /// the log contains a configuration of its own.
     pub membership: Membership,
     /// The preferred leader (`preferredLeaderId`), to which any other leader transfers the
     /// leadership.
     ///
-    /// The library's election priorities are not used for this. With them, the preferred member
-    /// would refuse to vote even for a candidate with a better log, so that no member could be
-    /// elected whenever the preferred member cannot win itself.
+    /// The election priorities of the `raft` library are not used for this. With priorities, the
+    /// preferred member would refuse its vote even to a candidate with a more up-to-date log.
+    /// Whenever the preferred member could not win itself, no member could be elected.
     pub preferred_leader: Option<u64>,
     /// The shortest time without a message from the leader before a member campaigns. It must
     /// exceed [`LEADERLESS_ELECTION_TICKS`]. Each election timeout is drawn at random between this
     /// value and twice this value.
     ///
     /// The timeout matters only when a leader is silent, because its machine has lost power or the
-    /// network, or because it gets no CPU time. It should be generous, since an election only makes
-    /// things worse when CPU time is short. A leader that exits is detected without the timeout:
-    /// its connections close, and [`RaftMember::peer_lost`] starts an election at once.
+    /// network, or because it gets no CPU time. The timeout should be generous, since an election
+    /// only makes things worse when CPU time is short. A leader that exits is detected without the
+    /// timeout: its connections close, and [`RaftMember::peer_lost`] starts an election at once.
     pub election_timeout: Duration,
     /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
     pub may_have_lost_entries: bool,
@@ -89,10 +90,11 @@ pub enum RaftRole {
     /// The member was elected but does not accept frames yet, because entries of earlier leaders
     /// are not committed.
     Elected,
-    /// The member leads. Its gate is open, or paused for a moment.
+    /// The member is the leader and accepts new frames through its proposal gate. The gate may be
+    /// paused for a moment.
     Leading,
-    /// The member does not belong to the group, as far as its log says: it was removed, or the
-    /// entry that adds it has not arrived.
+    /// According to its own log, the member does not belong to the group. Either it was removed, or
+    /// it has not yet received the entry that adds it.
     Removed,
 }
 
@@ -110,7 +112,7 @@ pub struct RaftRoleState {
 /// The end of the committed part of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftCommitWatermark {
-    /// The last committed index that this member has.
+    /// The index of the last committed entry in this member's log.
     pub index: u64,
     /// Where the frame of the last committed entry ends. The store exposes records up to this
     /// position.
@@ -121,18 +123,18 @@ pub struct RaftCommitWatermark {
 /// action.
 #[derive(Debug, Default)]
 pub struct RaftPendingActions {
-    /// Messages to send, each to its `to`, followed by the frames of its entries. They may be lost,
-    /// duplicated or delayed.
+    /// The Raft messages to send. Each message goes to the member in its `to` field, followed by
+    /// the frames of the message's entries. The transport may lose, duplicate or delay messages.
     pub messages: Vec<RaftPeerMessage>,
-    /// The new end of the committed part, if it moved.
+    /// The new end of the committed part of the log, if that end has moved.
     pub new_commit: Option<RaftCommitWatermark>,
-    /// The new role, term or leader, if any of them changed. Send requests that are still waiting
-    /// from an earlier term have an unknown outcome.
+    /// The new role, term and leader, if any of them changed. If a producer's send request from an
+    /// earlier term is still waiting, its outcome is unknown.
     pub new_role: Option<RaftRoleState>,
     /// Whether the log was emptied and now starts where the leader's log starts.
     pub was_log_reset: bool,
-    /// The position at which the log was truncated. Send requests that wait for later frames fail,
-    /// or have an unknown outcome.
+    /// The position at which the log was truncated, if it was. If a producer's send request waits
+    /// for a frame beyond this position, the request fails or its outcome is unknown.
     pub truncated_phy_offset: Option<u64>,
     /// The new configuration. The caller connects to new members and disconnects removed ones.
     pub new_membership: Option<Membership>,
@@ -164,7 +166,7 @@ pub struct RaftStatus {
     pub role: RaftRoleState,
     /// Whether the member may vote and acknowledge.
     pub data_loss_state: RaftMemberDataLossState,
-    /// Why this member must not lead, if so.
+    /// The reason why this member must not lead, or `None` if it may lead.
     pub ineligibility: Option<LeaderIneligibility>,
     /// First index in the log.
     pub first_index: u64,
@@ -174,22 +176,24 @@ pub struct RaftStatus {
     pub persisted_index: u64,
     /// Last committed index.
     pub commit_index: u64,
-    /// Last applied index. Membership changes up to here are in force.
+    /// The index of the last applied entry. Membership changes up to this index are in effect.
     pub applied_index: u64,
     /// The configuration of the group.
     pub membership: Membership,
-    /// The other members, if this one leads.
+    /// The status of the other members, if this member is the leader.
     pub peers: Vec<RaftPeerStatus>,
 }
 
-/// The most entries that a member may lack to get the leadership or to become a voter.
+/// The maximum number of entries by which a member may lag and still receive the leadership or
+/// become a voter.
 const MAX_LAG_ENTRIES: u64 = 4096;
-/// The hard state is saved after this many committed entries, which bounds how many entries a
-/// restart has to reread.
+/// The hard state is saved each time this many more entries have been committed. This bounds the
+/// number of entries that a member has to reread after a restart.
 const SAVE_INTERVAL_ENTRIES: u64 = 65_536;
-/// The library's limit on the total weight of uncommitted entries. The weight of an entry is the
-/// length of the data that the library sees, which is a small fraction of the frame's length. The
-/// gate therefore reaches its own limit long before this one.
+/// The `raft` library's limit on the total weight of uncommitted entries. The weight of an entry is
+/// the length of the data that the library sees, which is a small fraction of the length of the
+/// entry's frame. The proposal gate counts whole frames, so it reaches its own limit long before
+/// the library reaches this one.
 const MAX_UNCOMMITTED_WEIGHT: u64 = 64 * 1024 * 1024;
 /// The limit on the total weight of the entries in one message (see [`MAX_UNCOMMITTED_WEIGHT`]).
 const MAX_MESSAGE_WEIGHT: u64 = 64 * 1024;
@@ -200,13 +204,13 @@ const MAX_COMMITTED_WEIGHT: u64 = 4 * 1024 * 1024;
 /// Why a member cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftMemberError {
-    /// The log or the state file failed.
+    /// An I/O operation on the log or on the state file failed.
     #[error("the log of the group failed")]
     Io(#[from] io::Error),
     /// The state file is missing or does not match the log, or an invariant is violated.
     #[error("{0}")]
     State(&'static str),
-    /// The library reported an error that must not occur.
+    /// The `raft` library reported an unexpected error.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
 }
@@ -217,25 +221,26 @@ pub enum RaftMemberError {
 pub enum RaftAdminRequestError {
     /// This member does not lead.
     NotLeader,
-    /// Another change or a transfer is in progress.
+    /// Another membership change or a leadership transfer is in progress.
     Busy,
-    /// The member does not exist, exists already, or has another role than the request needs.
+    /// The member with this id does not exist, already exists, or does not have the role that the
+    /// request requires.
     Member(u64),
     /// The member is not ready to lead or to vote: it lacks too many entries, has been silent, or
     /// is still recovering.
     Lagging {
         /// The id of the member.
         id: u64,
-        /// The number of entries that it lacks.
+        /// The number of entries that the member lacks.
         lag: u64,
     },
     /// The member must not lead now ([`LeaderIneligibility`]).
     Ineligible(u64),
-    /// After the change too few voters would be reachable.
+    /// After the membership change, too few voters would be reachable to form a quorum.
     Quorum {
-        /// Voters that are reachable.
+        /// The number of voters that are reachable.
         active: usize,
-        /// Voters after the change.
+        /// The number of voters that the group would have after the change.
         voters: usize,
     },
 }
@@ -259,7 +264,7 @@ impl RaftAdminRequestError {
     }
 }
 
-/// One term of this member as the leader.
+/// The state that this member keeps during one term as the leader.
 #[derive(Clone, Copy)]
 struct Leadership {
     term: u64,
@@ -267,18 +272,20 @@ struct Leadership {
     first_index: u64,
 }
 
-/// A `Ready` of the library that has been processed but is not known to be persisted.
+/// A `Ready` from the `raft` library that has been processed, but whose entries are not yet known
+/// to be persisted.
 struct UnpersistedReady {
     number: u64,
-    /// The index that must be persisted for this `Ready`, or 0 if it has no entries.
+    /// The index up to which the log must be persisted before this `Ready` counts as persisted. It
+    /// is 0 if the `Ready` has no entries.
     last_index: u64,
 }
 
-/// One member of the group: the library's state machine, and the rules that the library does not
-/// have.
+/// One member of a Raft group. It wraps the state machine of the `raft` library, and adds the rules
+/// that the library lacks.
 ///
 /// Only one thread calls the member. When a call returns, the log and the state file have been
-/// written, and [`RaftMember::take_output`] returns the remaining actions.
+/// written. [`RaftMember::take_output`] then returns the actions that are left to the caller.
 pub struct RaftMember<L: RaftEntryLog, F> {
     id: u64,
     raw_node: RawNode<RaftStorage<L>>,
@@ -291,20 +298,20 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     ticks_since_start: u64,
     /// The commit index in the saved hard state.
     saved_commit_index: u64,
-    /// The readies whose entries are not persisted yet, oldest first.
+    /// The `Ready` values whose entries are not persisted yet, oldest first.
     unpersisted_readies: VecDeque<UnpersistedReady>,
-    /// Acknowledgements that are sent when their entries are persisted.
+    /// Acknowledgements that are held back until the entries that they acknowledge are persisted.
     acks_awaiting_persist: VecDeque<RaftPeerMessage>,
-    /// A reusable buffer for the frames that are taken from the gate.
+    /// A reusable buffer for the frames that are taken from the proposal gate.
     sequenced_entries_buffer: Vec<RaftEntryDescriptor>,
     /// The frames that have been proposed but not yet adopted by the log.
     entries_being_proposed: VecDeque<RaftEntryDescriptor>,
-    /// The membership change that is being proposed. It is written when the library gives it an
-    /// index.
+    /// The membership change that is being proposed. The change is written to the log once the
+    /// `raft` library has assigned it an index.
     pending_change: Option<RaftMembershipChange>,
     /// `None` while this member is not the leader.
     leadership: Option<Leadership>,
-    /// Whether the gate has been opened in this leadership.
+    /// Whether this member has opened the proposal gate since it last became the leader.
     has_enabled_proposals: bool,
     leader_transfer: Option<LeaderTransferState>,
     next_leader_transfer_tick: u64,
@@ -315,13 +322,13 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     unanimous_election_term: Option<u64>,
     /// The term and the candidate of the last vote that this member has granted since its start.
     granted_vote: Option<(u64, u64)>,
-    /// Whether this member knows where its log begins. A member with an empty volume learns it from
-    /// the leader.
+    /// Whether this member knows where its log begins. A member with an empty volume learns that
+    /// position from the leader.
     knows_log_start: bool,
-    /// The `(index, term)` that this member must reach to recover, from the leader's rejoin
-    /// response. Normally the index is a commit index that the leader read after this member
-    /// started. For a member with an empty volume, it is the index of an entry that was written
-    /// after this member started.
+    /// The `(index, term)` that this member's log must reach before the member counts as recovered.
+    /// The leader sends this target in its rejoin response. Normally, the index is the leader's
+    /// commit index at some time after this member started. If this member has an empty volume, the
+    /// index is that of an entry written after this member started.
     recovery_target: Option<(u64, u64)>,
     /// The tick at which this member last sent a rejoin request.
     last_rejoin_request_tick: u64,
@@ -329,15 +336,17 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     last_heard_tick_by_peer: BTreeMap<u64, u64>,
     /// Followers that have not responded since the last heartbeat to them.
     peers_owing_heartbeat_response: BTreeSet<u64>,
-    /// The last tick at which a majority of the voters could acknowledge.
+    /// The last tick at which a majority of the voters was able to acknowledge entries.
     last_quorum_tick: u64,
-    /// The newest session of each other member.
+    /// The newest known incarnation of each other member. An incarnation is the number of one run
+    /// of a member.
     incarnation_by_peer: BTreeMap<u64, u64>,
-    /// For each follower that has asked to rejoin: the session for which this leader has already
-    /// reset the follower's progress.
+    /// For each follower that has asked to rejoin, the incarnation (run of the follower) that
+    /// asked. This leader has already reset the follower's replication progress for that
+    /// incarnation.
     rejoined_incarnation_by_peer: BTreeMap<u64, u64>,
-    /// For each member with an empty volume: its incarnation, and the index of an entry that was
-    /// written after that member started.
+    /// The catch-up target of each member that has an empty volume, as `(incarnation, index)`. The
+    /// index is that of an entry written after this incarnation of the member started.
     catch_up_target_by_empty_peer: BTreeMap<u64, (u64, u64)>,
     /// Other members that reported that they may not vote or acknowledge.
     recovering_peers: BTreeSet<u64>,
@@ -349,9 +358,10 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     log_full_until_tick: u64,
     /// The persisted index of the log at the last tick.
     last_persisted_index: u64,
-    /// The last tick at which the persisted index moved or was at the end of the log.
+    /// The last tick at which the persisted index advanced, or at which the whole log was
+    /// persisted.
     last_persist_progress_tick: u64,
-    /// The tick since which this member must not lead.
+    /// The tick at which this member became ineligible to lead, or `None` if it may lead.
     ineligible_to_lead_since_tick: Option<u64>,
     /// The current election timeout in ticks.
     random_election_timeout_ticks: usize,
@@ -469,8 +479,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw_node.store().log
     }
 
-    /// Gives retention access to the log. After moving the log's base, the caller must call
-    /// [`RaftMember::compacted`].
+    /// Returns the log mutably, so that retention can delete old entries. After moving the log's
+    /// base, the caller must call [`RaftMember::compacted`].
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.raw_node.mut_store().log
     }
@@ -480,8 +490,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw_node.store().hard_state
     }
 
-    /// Returns the highest index that retention may make the first entry of the log. Entries up to
-    /// this index are never truncated and rewritten elsewhere.
+    /// Returns the index up to which retention may move the beginning of the log. Entries up to
+    /// this index are applied and persisted, so they are never truncated and rewritten at another
+    /// position.
     pub fn compactable(&self) -> u64 {
         self.raw_node
             .raft
@@ -490,7 +501,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .min(self.log().persisted())
     }
 
-    /// Drops the configurations from before the new beginning of the log.
+    /// Tells the member that the beginning of the log has moved. The member drops the group
+    /// configurations that were already superseded at the new beginning.
     pub fn compacted(&mut self) -> Result<(), RaftMemberError> {
         let base = self.log().base().index;
         debug_assert!(base <= self.raw_node.raft.raft_log.applied);
@@ -718,8 +730,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// The number of entries that the library keeps in memory. It stays bounded even if the disk
-    /// hangs.
+    /// Returns the number of unstable entries, which the `raft` library keeps in memory. This
+    /// number stays bounded even if the disk hangs.
     pub fn unstable(&self) -> usize {
         self.raw_node.raft.raft_log.unstable.entries.len()
     }
@@ -787,8 +799,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         z ^ (z >> 31)
     }
 
-    /// Passes a message to the library, ignoring the errors that only mean that the message was
-    /// dropped.
+    /// Passes a message to the `raft` library. An error is ignored if it only means that the
+    /// library dropped the message.
     fn step_raft(&mut self, message: Message) -> Result<(), RaftMemberError> {
         match self.raw_node.step(message) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
@@ -886,8 +898,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Tells the library which readies are persisted, and sends the acknowledgements whose entries
-    /// are now persisted.
+    /// Tells the `raft` library which `Ready` values are persisted, and sends the acknowledgements
+    /// whose entries are now persisted.
     fn advance_persisted(&mut self) {
         let persisted_index = self.log().persisted();
         let mut last_persisted_ready = None;
@@ -915,8 +927,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Reacts if this member has lost or gained the leadership. The gate is open only while the
-    /// member leads the current term.
+    /// Updates the leader's state if this member has lost or gained the leadership. This ensures
+    /// that the proposal gate is open only while the member is the leader of the current term.
     fn check_leadership(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
         let is_leader = raft.state == StateRole::Leader;
@@ -931,8 +943,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Clears the leader's state, closes the gate, and drops the frames that did not become
-    /// entries.
+    /// Clears the leader's state, closes the proposal gate, and drops the frames that did not
+    /// become log entries.
     fn end_leadership(&mut self) -> Result<(), RaftMemberError> {
         self.leadership = None;
         self.has_enabled_proposals = false;
@@ -947,8 +959,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.drop_frames(&proposed_frames)
     }
 
-    /// Sets up the leader's state after an election. The gate stays closed until the leader's first
-    /// entry is committed.
+    /// Sets up the leader's state after an election. The proposal gate stays closed until the
+    /// leader's first entry is committed.
     fn begin_leadership(&mut self) -> Result<(), RaftMemberError> {
         self.leadership = Some(Leadership {
             term: self.raw_node.raft.term,
@@ -957,8 +969,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         if self.ineligible_to_lead_since_tick.is_some() {
             // This member was elected although it must not lead, usually because no other member
-            // could be. Offer the leadership at once, and restart the period after which an
-            // ineligible leader steps down.
+            // could be elected. Offer the leadership to another member at once. Also restart the
+            // timeout after which an ineligible leader steps down.
             self.next_leader_transfer_tick = self.ticks_since_start;
             self.ineligible_to_lead_since_tick = Some(self.ticks_since_start);
         } else {
@@ -970,8 +982,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.unanimous_election_term = Some(self.raw_node.raft.term);
         }
         if !self.is_recovered() {
-            // A recovering member is elected only if all voters voted for it. No member has more
-            // entries than it has, so it has nothing left to recover.
+            // A recovering member is elected only if all voters voted for it. So no other member
+            // has more entries than this member, and there is nothing left to recover.
             self.recover()?;
         }
         Ok(())
@@ -1022,8 +1034,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Asks `successor` to take over once all entries are committed and it has them. Gives up the
-    /// transfer at `deadline_tick`.
+    /// Continues a leadership transfer. Once all entries are committed and `successor` has all of
+    /// them, asks `successor` to take over. Gives up the transfer if that has not happened by
+    /// `deadline_tick`.
     fn continue_draining(
         &mut self,
         successor: u64,
@@ -1066,9 +1079,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         let has_started = self.transfer(transferee).is_ok();
 
-        // If the transfer has started, a next offer is needed only if the takeover fails. An
-        // eligible leader then waits long, because each attempt pauses the producers. In all other
-        // cases, retry soon.
+        // If the transfer has started, another offer is needed only if the takeover fails. Each
+        // attempt pauses the producers, so a leader that may keep leading waits a long time before
+        // that offer. If the transfer has not started, or if this member must not lead, retry soon.
         let retry_ticks = if has_started && self.ineligible_to_lead_since_tick.is_none() {
             FAILED_TAKEOVER_RETRY_TICKS
         } else {
@@ -1078,7 +1091,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         has_started
     }
 
-    /// Reports role and commit index if they changed.
+    /// Adds the role and the commit index to the pending actions, if they have changed.
     fn report_changes(&mut self) {
         let role = self.role();
         if role != self.reported_role {
@@ -1158,7 +1171,8 @@ fn initial_hard_state(
     Ok(state)
 }
 
-/// Writes the library's log lines, such as those on elections, to the log of the broker.
+/// Forwards the log lines of the `raft` library, such as those about elections, to the broker's
+/// logger.
 struct SlogBridge;
 
 impl slog::Drain for SlogBridge {

@@ -1,8 +1,9 @@
-//! Messages between members, in an encoding of our own: fixed fields, bounded lists, and none of
-//! the library's decoders.
+//! The messages between Raft members, and their encoding. The encoding is our own: it has fixed
+//! fields and bounded lists, and does not use the decoders of the Raft library.
 //!
-//! The frames of the entries are not part of the encoding. They follow the message one after the
-//! other, each as long as its descriptor says ([`RaftPeerMessage::frames_len`]).
+//! An encoded message contains only the descriptors of its entries. The frames of the entries are
+//! sent after the message, back to back. Each descriptor gives the length of its frame
+//! ([`RaftPeerMessage::frames_len`]).
 
 use super::entry::{
     Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogCompactionPoint,
@@ -12,10 +13,11 @@ use super::entry::{
 pub const MAX_ENTRIES: usize = 16 * 1024;
 /// The target size of the frames in one message. A larger frame is sent in a message of its own.
 pub const APPEND_BYTES: u64 = 1024 * 1024;
-/// The longest context, in bytes. The receiver sends it back unchanged.
+/// The maximum length of a message's `context` field, in bytes. The receiver sends the context back
+/// unchanged.
 pub const MAX_CONTEXT: usize = 32;
-/// The most bytes of frames in one message. One frame may be larger than
-/// [`super::message::APPEND_BYTES`], but not larger than this.
+/// The maximum total size of the frames in one message. A single frame may exceed
+/// [`super::message::APPEND_BYTES`], but never this limit.
 pub const MAX_FRAMES: u64 = 64 * 1024 * 1024;
 /// The longest encoded message, without its frames.
 pub const MAX_ENCODED: usize = 1024 * 1024;
@@ -23,21 +25,24 @@ pub const MAX_ENCODED: usize = 1024 * 1024;
 const VERSION: u8 = 1;
 const ENTRY_BYTES: usize = 21;
 
-/// The type of a message. Messages of the library that never leave a member have no type here.
+/// The type of a message between members. The Raft library also has local messages that never leave
+/// a member, and this enum omits them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RaftPeerMessageType {
-    /// Entries, with the commit index.
+    /// A leader sends entries and its commit index.
     Append = 1,
-    /// Answer to an append: the index up to which the log agrees and is persisted, or the index to
+    /// The response to an append. On success, it has the index up to which the follower's log
+    /// matches the leader's and is persisted. On rejection, it has the index that the leader should
     /// try next.
     AppendResponse = 2,
     /// A candidate asks for a vote.
     Vote = 3,
     /// The response to [`Self::Vote`].
     VoteResponse = 4,
-    /// The leader's log starts after the end of the follower's log, so the follower restarts its
-    /// log at the leader's base. At index 0, it only carries the group's first configuration.
+    /// Tells a follower to restart its log at the base of the leader's log. It is sent when the
+    /// leader's log starts after the end of the follower's log. A snapshot at index 0 only carries
+    /// the group's first configuration.
     Snapshot = 5,
     /// Heartbeat of a leader.
     Heartbeat = 6,
@@ -45,7 +50,8 @@ pub enum RaftPeerMessageType {
     HeartbeatResponse = 7,
     /// Asks the receiver to start an election at once (leadership transfer).
     TimeoutNow = 8,
-    /// A member that may not vote or acknowledge reports this, and asks for the commit index.
+    /// A recovering member reports that it is not allowed to vote or to acknowledge entries, and
+    /// asks for the commit index.
     Rejoin = 9,
     /// The response to [`Self::Rejoin`], with the index that the member must reach to recover.
     RejoinResponse = 10,
@@ -85,7 +91,7 @@ pub struct RaftSnapshotMetadata {
     pub membership: Membership,
 }
 
-/// One message. Fields that its type does not use are zero.
+/// A message between two Raft members. Fields that the message's type does not use are zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftPeerMessage {
     /// The type.
@@ -94,17 +100,19 @@ pub struct RaftPeerMessage {
     pub from: u64,
     /// The receiver.
     pub to: u64,
-    /// The session of the sender ([`super::entry::HardState`]).
+    /// The sender's incarnation, which is the number of its current session
+    /// ([`super::entry::HardState`]).
     pub from_incarnation: u64,
-    /// The session of the receiver, as far as the sender knows; 0 if the sender never got a message
-    /// from it.
+    /// The receiver's incarnation (session number), as far as the sender knows. It is 0 if the
+    /// sender has never got a message from the receiver.
     pub to_incarnation: u64,
     /// The sender's term. In a pre-vote it is the term that the sender would campaign for.
     pub term: u64,
     /// Term of the entry at `index`.
     pub log_term: u64,
-    /// In an append, the index before `entries`; in its response, the last index that agrees; in a
-    /// vote, the last index of the candidate.
+    /// An entry index whose meaning depends on the message type. In an append, it is the index just
+    /// before `entries`. In an append response, it is the last index at which the logs match. In a
+    /// vote request, it is the candidate's last index.
     pub index: u64,
     /// The commit index.
     pub commit: u64,
@@ -116,22 +124,26 @@ pub struct RaftPeerMessage {
     pub reject_hint: u64,
     /// The leader was elected by every voter.
     pub elected_unanimously: bool,
-    /// The sender may not vote or acknowledge ([`super::entry::RaftMemberDataLossState`]).
+    /// Whether the sender is recovering from a possible data loss, and so is not allowed to vote or
+    /// to acknowledge entries ([`super::entry::RaftMemberDataLossState`]).
     pub is_sender_recovering: bool,
-    /// The sender began with an empty volume, so it has forgotten its votes too.
+    /// Whether the sender started with an empty volume. Such a member has lost not only its log,
+    /// but also the record of its votes.
     pub sender_started_with_empty_disk: bool,
     /// The sender must not lead now ([`super::member::LeaderIneligibility`]).
     pub is_sender_ineligible_to_lead: bool,
-    /// The receiver sends this back unchanged. It has at most [`MAX_CONTEXT`] bytes.
+    /// Opaque bytes that the receiver sends back unchanged. There are at most [`MAX_CONTEXT`] of
+    /// them.
     pub context: Vec<u8>,
-    /// Only in a message of the type [`RaftPeerMessageType::Snapshot`].
+    /// The metadata of the snapshot. It is set only in a message of the type
+    /// [`RaftPeerMessageType::Snapshot`].
     pub snapshot: Option<Box<RaftSnapshotMetadata>>,
     /// The entries, without gaps, from `index + 1` on.
     pub entries: Vec<RaftEntryDescriptor>,
 }
 
 impl RaftPeerMessage {
-    /// A message whose other fields are empty.
+    /// Creates a message with this type, sender and receiver. All other fields are empty.
     pub fn new(kind: RaftPeerMessageType, from: u64, to: u64) -> Self {
         Self {
             kind,

@@ -1,5 +1,6 @@
-//! Presents the log to the library. Each entry gets placeholder data whose length (its weight) is
-//! proportional to the size of its frame.
+//! Presents our log to the Raft library. Instead of the real frame, each entry gets placeholder
+//! data. The length of that data is the entry's *weight*, which is proportional to the size of the
+//! frame.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -12,7 +13,7 @@ use raft::{Error, GetEntriesContext, RaftState, StorageError};
 use super::entry::{HardState, Membership, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog};
 use super::message::{APPEND_BYTES, MAX_ENTRIES};
 
-/// One byte of an entry's data stands for this many bytes of its frame.
+/// One byte of an entry's placeholder data stands for this many bytes of the entry's frame.
 const FRAME_BYTES_PER_WEIGHT: u32 = 64;
 /// The placeholder data of all entries. It is never read; only its length counts toward the
 /// library's limits.
@@ -22,9 +23,9 @@ static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 /// length of their data and never sees their frames, so this length stands in for the frame's size.
 fn weight(descriptor: &RaftEntryDescriptor) -> usize {
     match descriptor.kind {
-        // The library created these entries and added their size to its uncommitted total before
-        // they had a frame. It subtracts their weight at the commit, which must not be more than it
-        // added.
+        // The Raft library creates these entries itself, and adds their size to its total of
+        // uncommitted bytes before they have a frame. When they are committed, it subtracts their
+        // weight from that total. The weight must not exceed what was added, so it is 0.
         RaftEntryKind::Empty | RaftEntryKind::Change => 0,
         RaftEntryKind::Records | RaftEntryKind::Tables => {
             ((descriptor.frame_len / FRAME_BYTES_PER_WEIGHT) as usize + 1).min(WEIGHTS.len())
@@ -32,7 +33,8 @@ fn weight(descriptor: &RaftEntryDescriptor) -> usize {
     }
 }
 
-/// The library's entry for a frame. Its data is a slice of a static array, so nothing is allocated.
+/// Converts a descriptor to an entry of the Raft library. The entry's data is a slice of a static
+/// array, so nothing is allocated.
 pub(super) fn to_entry(descriptor: &RaftEntryDescriptor) -> Entry {
     Entry {
         entry_type: match descriptor.kind {
@@ -72,7 +74,8 @@ pub(super) struct RaftStorage<L> {
     pub(super) hard_state: HardState,
     /// Indices of membership changes that are in the log and not applied.
     pub(super) unapplied_conf_change_indices: BTreeSet<u64>,
-    /// An entry whose term could not be read since [`Self::take_read_error`].
+    /// The index of an entry whose term could not be read, if that has happened since the last call
+    /// of [`Self::take_read_error`].
     unreadable_term_index: Cell<Option<u64>>,
 }
 
@@ -93,8 +96,9 @@ impl<L: RaftEntryLog> RaftStorage<L> {
         })
     }
 
-    /// Fails if reading a term has failed since the last call. The library mistakes such an entry
-    /// for an entry of another term (`RaftLog::match_term`).
+    /// Returns an error if the term of an entry could not be read since the last call. This check
+    /// is needed because the Raft library treats an unreadable term as a term mismatch
+    /// (`RaftLog::match_term`).
     pub(super) fn take_read_error(&self) -> io::Result<()> {
         match self.unreadable_term_index.take() {
             Some(index) => Err(io::Error::other(UnreadableRaftEntryError(index))),
@@ -184,8 +188,8 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
             return Err(Error::Store(StorageError::Compacted));
         }
         let term = self.log.term(index);
-        // A missing term is a read error only if the entry is still in the log. Read the base
-        // again, because retention may have just deleted the entry.
+        // A missing term is a read error only if the entry is still in the log. Look up the start
+        // of the log (`base`) again, because retention may have just deleted the entry.
         if term.is_none() && (self.log.base().index..=self.log.last_index()).contains(&index) {
             self.unreadable_term_index.set(Some(index));
         }

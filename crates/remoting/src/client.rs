@@ -1,8 +1,9 @@
-//! The client side. There is one connection for each address, which is opened when it is needed,
-//! and opened again after it has closed.
+//! The client side of the remoting protocol. A client has one connection for each address. It opens
+//! the connection on first use, and reopens it if it has closed.
 //!
-//! An address is a name and a port. The name is resolved for each connection, so a server that has
-//! moved is found by the next call. A handler gets the requests that the server sends.
+//! An address consists of a host name and a port. The name is resolved again for each new
+//! connection, so the next call finds a server that has moved. Requests that the server sends to
+//! the client are passed to a handler.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,14 +24,14 @@ use crate::server::{RemotingService, ServerConfig};
 use crate::signature::Credentials;
 use crate::tls::{MaybeTlsStream, TlsContext};
 
-/// The longest frame that the client reads. Apache brokers send whole tables of any length, even
-/// ones that Apache's own clients reject.
+/// The longest frame that the client reads. The limit is high because Apache brokers send a whole
+/// table in one frame, even if the frame is too long for Apache's own clients.
 const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 
 /// Settings that apply to all connections of a [`RemotingClient`].
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Limits of each connection for frames, idle time and output.
+    /// The limits on frames, idle time and output that apply to each connection.
     pub connection_limits: ServerConfig,
     /// The timeout for opening a connection, including name resolution. Default: 3 s, as upstream.
     pub connect_timeout: Duration,
@@ -40,7 +41,7 @@ pub struct ClientConfig {
     pub serialize_type: SerializeType,
     /// Resolves the host names of the addresses that the client connects to.
     pub resolver: HostResolver,
-    /// The source address of connections. Tests and the laptop runner give each node its own
+    /// The source address of connections. Tests and local clusters use it to give each node its own
     /// address.
     pub source_ip: Option<std::net::IpAddr>,
     /// The TLS settings, which decide whether connections are encrypted. Default: none.
@@ -68,9 +69,9 @@ impl Default for ClientConfig {
     }
 }
 
-/// Handles a request from the server. The returned response is sent, unless the request is oneway.
-/// It runs on the connection's task and must not block; a slow response can be sent later with
-/// [`Connection::send`].
+/// Handles a request from the server. The response that the handler returns is sent, unless the
+/// request is oneway. The handler runs on the connection's task and must not block. If a response
+/// takes long, the handler can send it later with [`Connection::send`].
 pub type ServerPushRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
@@ -92,7 +93,8 @@ pub struct RemotingClient {
 
 struct RemotingClientInner {
     config: Arc<ClientConfig>,
-    /// The async lock in a slot prevents two callers from opening two connections to one address.
+    /// The connection slot of each address. Each slot has an async lock, which prevents concurrent
+    /// callers from opening two connections to the same address.
     connection_by_address: Mutex<HashMap<String, Arc<CachedConnectionSlot>>>,
     server_push_service: Arc<ServerPushRequestService>,
     shared: Arc<SharedConnectionState>,
@@ -194,12 +196,12 @@ impl RemotingClient {
         &self.inner.config.resolver
     }
 
-    /// Whether a user signs the requests.
+    /// Whether this client has credentials with which it signs its requests.
     pub fn signs(&self) -> bool {
         self.inner.config.credentials.is_some()
     }
 
-    /// Whether this user signs the requests.
+    /// Whether this client signs its requests as `user`.
     pub fn signs_as(&self, user: &str) -> bool {
         let credentials = self.inner.config.credentials.as_ref();
         credentials.is_some_and(|credentials| credentials.access_key == user)
@@ -254,7 +256,8 @@ impl RemotingClient {
         result
     }
 
-    /// Sends a request without a response. Success means that it was queued.
+    /// Sends a oneway request, which gets no response. Success means only that the request was
+    /// queued.
     ///
     /// # Errors
     ///
@@ -306,8 +309,8 @@ impl RemotingClient {
         Ok(new_connection)
     }
 
-    /// Connects to the first IP address of `address` that accepts, and performs the TLS handshake
-    /// if TLS is configured. All of this must finish within the connect timeout.
+    /// Tries the IP addresses of `address` until one accepts the connection, and then performs the
+    /// TLS handshake if TLS is configured. All of this must finish within the connect timeout.
     async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
         if self.inner.in_process_transport.is_some() {
             return Err(io::ErrorKind::Unsupported.into());
@@ -336,7 +339,7 @@ impl RemotingClient {
         }
     }
 
-    /// Spawns the task of a new connection, and returns its handle.
+    /// Spawns the task that drives a new connection, and returns the handle of the connection.
     fn spawn(&self, stream: MaybeTlsStream) -> io::Result<Arc<Connection>> {
         let socket = stream.socket();
         socket.set_nodelay(true)?;

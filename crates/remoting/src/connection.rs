@@ -1,14 +1,15 @@
 //! A connection: the task that owns the socket, and the handle that other threads use.
 //!
 //! The task reads into a reused buffer, passes every complete frame of a read to the service, and
-//! writes all responses with one call. If another thread sends a frame while the task sleeps and
-//! has no unsent output, that thread writes it directly to the socket. Otherwise, or if the socket
-//! does not accept the whole frame, the frame goes into the outbox, and the task is woken if it
-//! sleeps.
+//! writes all responses with one call. Other threads can also send frames. If the task sleeps and
+//! has no unsent output, the sending thread writes its frame directly to the socket. Otherwise, or
+//! if the socket does not accept the whole frame, the frame goes into the outbox, and the task is
+//! woken if it sleeps.
 //!
 //! Input and output are charged to the process's [`memory::MemoryBudget`]. The task stops reading
-//! while a long frame waits for memory, and while the peer leaves too much output unread. A peer is
-//! disconnected if it makes no progress while it holds memory that others are waiting for.
+//! while a long frame waits for memory, and while the peer leaves too much output unread. A
+//! connection is closed if its peer makes no progress while the connection holds memory that other
+//! connections are waiting for.
 
 mod input;
 mod output;
@@ -55,12 +56,12 @@ const MAX_RETAINED_BUFFER: usize = 1024 * 1024;
 /// progress.
 const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest frame length that a real peer may have meant. Text of another protocol, read as a
-/// length field, usually gives a higher value.
+/// The largest length field that plausibly comes from a remoting peer. If a peer speaks a text
+/// protocol instead, its first four bytes usually decode to a larger value.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
-/// The value of `Connection::request_deferral_us` while the service handles a request that it had
-/// deferred.
+/// A marker value for `Connection::request_deferral_us`. It means that the service is handling a
+/// request that was deferred earlier.
 const RESUMED: u64 = u64::MAX;
 
 /// Why a call of [`Connection::invoke`] has no response.
@@ -85,16 +86,19 @@ pub enum InvokeError {
 /// The output that other threads have queued for the connection's task.
 struct ConnectionOutbox {
     frames: ConnectionWriteQueue,
-    /// The unsent bytes in the task's own write queue, as last reported. They count toward the
-    /// outbox limits.
+    /// The number of unsent bytes in the write queue of the connection's task, as the task last
+    /// reported it. These bytes count toward the outbox limits.
     write_queue_unsent_bytes: usize,
-    /// Set while the task sleeps and has not been woken yet.
+    /// The waker of the connection's task. It is set while the task sleeps and has not been woken
+    /// yet.
     waker: Option<Waker>,
-    /// The socket, if there is one, until the connection has ended.
+    /// The writing half of the socket, which other threads can write to directly. `None` if the
+    /// socket is not shared with other threads, or if the connection has ended.
     socket: Option<Arc<OwnedWriteHalf>>,
-    /// The first frame in `frames` is partly sent, so its rest must be sent before anything else.
+    /// Whether the first frame in `frames` is partly sent. If so, the rest of that frame must be
+    /// sent before anything else.
     is_first_frame_partly_sent: bool,
-    /// Another thread has written to the socket since the task last checked.
+    /// Whether another thread has written to the socket since the connection's task last checked.
     was_written_by_other_thread: bool,
     /// Whether a caller waits for [`Connection::outbox_drained`].
     has_drain_waiter: bool,
@@ -114,13 +118,14 @@ impl ConnectionOutbox {
     }
 
     /// Writes as much of `frames` as the socket accepts at once, and returns the number of bytes
-    /// written. Writes nothing unless the task sleeps and no earlier output is unsent, so that
-    /// frames are never interleaved.
+    /// written. To avoid interleaving frames, it writes only if the connection's task sleeps and
+    /// all earlier output has been sent.
     fn send_now(&mut self, frames: &[u8]) -> usize {
         if self.waker.is_none() || self.write_queue_unsent_bytes > 0 || !self.frames.is_empty() {
             return 0;
         }
-        // A write error is ignored here, because the task will get the same error and handle it.
+        // A write error is ignored here, because the connection's task will get the same error and
+        // handle it.
         let sent = match &self.socket {
             Some(socket) => socket.try_write(frames).unwrap_or(0),
             None => 0,
@@ -141,8 +146,8 @@ impl ConnectionOutbox {
 /// State that all connections of a server or client share.
 #[derive(Debug, Default)]
 pub(crate) struct SharedConnectionState {
-    /// Set before `stop` is cancelled. A woken task reads this flag, which is cheaper than the
-    /// token.
+    /// Whether the connections must close. The flag is set before the `stop` token is cancelled. A
+    /// woken task checks the flag, which is cheaper than checking the token.
     stopping: AtomicBool,
     stop: CancellationToken,
     /// Throttles the log lines about oversized frames.
@@ -172,7 +177,7 @@ impl SharedConnectionState {
     }
 }
 
-/// A TCP socket. The connection's handle shares its writing half.
+/// The two halves of a TCP socket. The writing half is shared with the connection's handle.
 pub(crate) struct TcpSocketHalves {
     read: OwnedReadHalf,
     write: Arc<OwnedWriteHalf>,
@@ -215,8 +220,8 @@ impl AsyncWrite for TcpSocketHalves {
     }
 }
 
-/// The handle of a connection. Frames are sent in the order in which they are passed to it. After
-/// the connection has closed they are dropped.
+/// The handle of a connection. Frames are sent in the order in which they are passed to the handle.
+/// Frames that are passed after the connection has closed are dropped.
 pub struct Connection {
     id: u64,
     peer: SocketAddr,
@@ -232,8 +237,9 @@ pub struct Connection {
     open: AtomicBool,
     outbox: Mutex<ConnectionOutbox>,
     in_flight_request_bytes: AtomicUsize,
-    /// The deferral state of the request that the service is handling: 0 for none, the delay given
-    /// to [`Connection::defer_request`], or [`RESUMED`]. Only the connection's task uses it.
+    /// The deferral state of the request that the service is handling. The value is 0 if the
+    /// request is not deferred, the delay in microseconds after a call of
+    /// [`Connection::defer_request`], or [`RESUMED`]. Only the connection's task uses this field.
     request_deferral_us: AtomicU64,
     next_opaque: AtomicI32,
     pending_responses: Mutex<HashMap<i32, oneshot::Sender<RemotingCommand>>>,
@@ -302,8 +308,8 @@ impl Connection {
         NEXT_ID.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Makes the connection close at its first request, unless `filter` accepts that request's
-    /// code.
+    /// Sets a filter for the first request of the connection. If `filter` rejects the code of that
+    /// request, the connection is closed.
     pub(crate) fn restrict_first_request(&self, filter: fn(i32) -> bool) {
         self.first_request_filter.get_or_init(|| filter);
     }
@@ -316,9 +322,9 @@ impl Connection {
         }
     }
 
-    /// Records that the peer has authenticated. From now on its connection is not closed to make
-    /// room for a new one, and its requests do not share a memory pool with those of
-    /// unauthenticated peers.
+    /// Records that the peer has authenticated. From now on, the connection is not closed to make
+    /// room for a new connection. Its requests also no longer share a memory pool with the requests
+    /// of unauthenticated peers.
     #[inline]
     pub fn set_identified(&self) {
         self.is_peer_identified.store(true, Ordering::Relaxed);
@@ -329,13 +335,13 @@ impl Connection {
         self.is_peer_identified.load(Ordering::Relaxed)
     }
 
-    /// Sets the namespace that is removed from the topics and groups in requests to the peer. Only
-    /// the first call takes effect.
+    /// Sets the peer's namespace. The namespace is stripped from topic and group names in the
+    /// requests that are sent to the peer. Only the first call takes effect.
     pub fn set_namespace(&self, namespace: &Namespace) {
         self.namespace.get_or_init(|| namespace.clone());
     }
 
-    /// Whether the other side has shown a certificate, see
+    /// Whether the peer has presented a verified TLS certificate that is valid for a server. See
     /// [`crate::tls::MaybeTlsStream::is_certified`].
     pub fn is_certified(&self) -> bool {
         self.has_peer_certificate.load(Ordering::Relaxed)
@@ -388,15 +394,16 @@ impl Connection {
         outbox.frames.len() + outbox.write_queue_unsent_bytes
     }
 
-    /// Whether `unsent` bytes of output require backpressure, so that the peer must read some
-    /// before it gets more.
+    /// Whether `unsent` bytes of pending output are enough to require backpressure. Under
+    /// backpressure, the peer must read some output before more is produced.
     #[inline]
     fn needs_backpressure(&self, unsent: usize) -> bool {
         unsent > SMALL_BYTES
             && (unsent > self.outbox_backpressure_bytes || self.response_memory.is_under_pressure())
     }
 
-    /// Whether so much output is unsent that the peer should read some before it gets more.
+    /// Whether so much output is unsent that no more should be queued until the peer has read some
+    /// of it.
     pub fn is_congested(&self) -> bool {
         self.needs_backpressure(self.unsent_bytes())
     }
@@ -409,9 +416,9 @@ impl Connection {
         (!self.is_congested()).then_some(LargeResponsePermit { _guard })
     }
 
-    /// Waits until earlier large responses are queued and the connection is not congested, so that
-    /// one peer takes only a small part of the memory budget. Returns `None` if the connection
-    /// closes.
+    /// Waits for the turn to queue a large response. The turn comes when earlier large responses
+    /// are queued and the connection is not congested. This limits one peer to a small part of the
+    /// memory budget. Returns `None` if the connection closes.
     pub async fn response_turn(&self) -> Option<LargeResponsePermit> {
         let _guard = Arc::clone(&self.large_response_lock).lock_owned().await;
         while self.is_open() {
@@ -434,16 +441,18 @@ impl Connection {
             .fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Subtracts the `bytes` that [`Connection::begin_waiting`] has added from
-    /// [`Connection::in_flight`].
+    /// Subtracts `bytes` from [`Connection::in_flight`]. This undoes a call of
+    /// [`Connection::begin_waiting`].
     pub fn end_waiting(&self, bytes: usize) {
         self.in_flight_request_bytes
             .fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Called in [`RemotingService::request`] instead of a response: the service gets the same
-    /// request again after `delay`. Until then nothing is read, so later requests keep their order
-    /// and the peer is slowed down. Output is still written.
+    /// Defers the current request, so that the service gets it again after `delay`. A service calls
+    /// this in [`RemotingService::request`] instead of responding.
+    ///
+    /// During the delay, the connection reads nothing, so later requests keep their order and the
+    /// peer is slowed down. Output is still written.
     pub fn defer_request(&self, delay: Duration) {
         let delay_us = delay.as_micros().clamp(1, u128::from(RESUMED - 1));
         self.request_deferral_us
@@ -516,9 +525,9 @@ impl Connection {
         self.wake_task(outbox)
     }
 
-    /// Like [`Connection::send`], for a response from a connection with a
-    /// [`ServerConfig::forwarded_response_pool`]. A long body is already charged to that pool, and
-    /// is not copied.
+    /// Like [`Connection::send`], but forwards a response that was received on another connection.
+    /// That other connection must have a [`ServerConfig::forwarded_response_pool`]. A long body is
+    /// already charged to the pool, so it is queued without being copied.
     pub fn relay(&self, response: RemotingCommand) -> bool {
         if response.body.len() <= SMALL_BYTES
             || response.is_oneway_response()
@@ -531,14 +540,14 @@ impl Connection {
         self.send_with_body(&head, response.body)
     }
 
-    /// Wakes the task after frames were queued. If the outbox exceeds its hard limit, closes the
-    /// connection and returns false.
+    /// Wakes the connection's task after frames were queued. If the outbox exceeds its hard limit,
+    /// closes the connection and returns false.
     fn wake_task(&self, mut outbox: runtime::sync::MutexGuard<'_, ConnectionOutbox>) -> bool {
         let waker = outbox.waker.take();
         let is_overfull =
             outbox.frames.len() + outbox.write_queue_unsent_bytes > self.outbox_hard_limit_bytes;
-        // On a closed connection, the task may already have emptied the outbox for the last time.
-        // Drop the frames here, or they would keep their memory.
+        // If the connection is closed, its task may already have emptied the outbox for the last
+        // time. Drop the frames here, because otherwise their memory would stay allocated.
         if is_overfull || !self.is_open() {
             outbox.frames.clear();
         }
@@ -554,7 +563,7 @@ impl Connection {
         !is_overfull
     }
 
-    /// Sends a request without a response.
+    /// Sends a oneway request, to which the peer does not respond.
     pub fn oneway(&self, command: RemotingCommand) -> bool {
         let mut command = command.oneway();
         self.prepare_request(&mut command);
@@ -581,9 +590,9 @@ impl Connection {
 
     /// Prepares a request and registers it as waiting for a response.
     ///
-    /// The caller must then send the request, and must not wait for the response if the connection
-    /// is closed. Closing fails only the requests that are registered at that moment, so one that
-    /// is registered just afterwards would wait until its timeout.
+    /// The caller must then send the request. If the connection is closed, the caller must not wait
+    /// for the response. When a connection closes, it fails only the requests that are already
+    /// registered, so a request that is registered later would wait until its timeout.
     fn register_pending(
         &self,
         command: &mut RemotingCommand,
@@ -638,8 +647,8 @@ impl Connection {
     }
 }
 
-/// A response that a caller is waiting for. Dropping it removes its entry from
-/// `Connection::pending_responses`, so that timeouts do not fill that table.
+/// A response that a caller is waiting for. Dropping this value removes the request's entry from
+/// `Connection::pending_responses`, so that requests that time out do not accumulate there.
 struct PendingResponse<'a> {
     connection: &'a Connection,
     opaque: i32,
@@ -679,11 +688,13 @@ pub struct RemotingRequestView<'a> {
     pub frame_len: usize,
     /// When the last bytes of the request were read.
     pub received: Instant,
-    /// Set if a service has qualified the names in header and body.
+    /// The client's namespace and the original request. Set if a service has added that namespace
+    /// to the names in `header` and `body`.
     pub namespaced: Option<&'a NamespacedRequest<'a>>,
 }
 
-/// The original form of a request whose names have been qualified.
+/// The original form of a request, before the client's namespace was added to its topic and group
+/// names.
 #[derive(Debug)]
 pub struct NamespacedRequest<'a> {
     /// The client's namespace, which must be removed from the names in the response.
@@ -704,7 +715,8 @@ impl<'a> RemotingRequestView<'a> {
         self.namespaced.map_or(self, |request| &request.as_sent)
     }
 
-    /// An owned copy, for work that continues after the call.
+    /// Returns an owned copy of the request, for work that continues after the request handler has
+    /// returned.
     pub fn to_command(&self) -> RemotingCommand {
         RemotingCommand::from_view(
             &self.header,
@@ -737,7 +749,7 @@ impl RequestCorrelationFields for RemotingRequestView<'_> {
     }
 }
 
-/// Events for which the task waits.
+/// The events that wake the connection's task.
 enum WakeEvent {
     Received(usize),
     Sent(usize),
@@ -763,7 +775,8 @@ pub(crate) async fn run_over<S: RemotingService>(
             let socket = TcpSocketHalves::new(stream, connection);
             run(connection, socket, config, service).await;
         }
-        // Only the task can encrypt, so the handle does not get the socket.
+        // With TLS, only the connection's task can encrypt output, so the socket is not shared with
+        // the connection's handle.
         MaybeTlsStream::Tls(mut encrypted) => {
             Box::pin(run(connection, &mut *encrypted, config, service)).await;
             encrypted.close(config.shutdown_linger).await;
@@ -841,7 +854,8 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Lets the service finish the requests that it has set aside, after their connection has closed.
+/// Keeps running the service's timer after the connection has closed, so that the service can
+/// finish the requests that it has postponed.
 async fn run_timers<S: RemotingService>(
     connection: &Arc<Connection>,
     service: &S,
@@ -926,17 +940,17 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     partial_frame_since: Option<Instant>,
     /// Whether the first bytes of the connection have passed [`ConnectionTask::check_first_bytes`].
     are_first_bytes_checked: bool,
-    /// Complete frames are waiting in the buffer, because there is too much unsent output or the
-    /// first one is deferred.
+    /// Whether complete frames are waiting in the read buffer. Frames wait if there is too much
+    /// unsent output, or if the first frame is a deferred request.
     has_undispatched_frames: bool,
-    /// When the service gets the first frame again, see [`Connection::defer_request`].
+    /// When the deferred request is passed to the service again. See [`Connection::defer_request`].
     request_deferred_until: Option<Instant>,
     /// The last result of [`RemotingService::timer`].
     service_timer: Option<Instant>,
     /// Set during a shutdown: the time until which output is still written.
     drain_deadline: Option<Instant>,
-    /// The waker that is registered with the timer and the stop signal. They are polled again only
-    /// if the waker changes or they have fired.
+    /// The waker that is registered with the timer and with the stop signal. These two futures are
+    /// polled again only if they have fired or if the task's waker has changed.
     registered_waker: Option<Waker>,
 }
 
@@ -1016,8 +1030,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
     }
 
-    /// Removes `count` written bytes from the output, and dispatches the frames that backpressure
-    /// has held back once the output is down to half of its limit.
+    /// Removes `count` written bytes from the output. If the output has shrunk to half of its
+    /// limit, also dispatches the frames that were held back by backpressure.
     #[inline]
     fn on_sent(
         &mut self,
@@ -1037,7 +1051,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         Ok(())
     }
 
-    /// Dispatches the frames that a read of `count` bytes has completed.
+    /// Handles a read of `count` bytes, by dispatching the frames that are now complete.
     #[inline]
     fn on_received(
         &mut self,
@@ -1087,7 +1101,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.review_memory(now)
     }
 
-    /// Sets `timer` to [`Self::deadline`], and makes sure that it is polled again.
+    /// Sets `timer` to [`Self::deadline`], and makes sure that the timer is polled again.
     #[inline]
     fn reset_timer(&mut self, timer: Pin<&mut tokio::time::Sleep>) {
         timer.reset(self.deadline());
@@ -1127,8 +1141,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.service_timer = self.service.timer(local);
     }
 
-    /// Passes the deferred request to the service again if it is due. Either way, restarts the idle
-    /// timeout and the frame timeout, because the peer is not to blame for the wait.
+    /// Passes the deferred request to the service again if its delay has ended. In any case,
+    /// restarts the idle timeout and the frame timeout, because the peer did not cause the delay.
     fn resume(
         &mut self,
         now: Instant,
@@ -1192,9 +1206,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         outbox.waker = None;
 
         if !outbox.frames.is_empty() {
-            // Normally the outbox goes after the task's own output. But the rest of a partly sent
-            // frame must go first, so in that case move the task's output to the end of the outbox
-            // beforehand.
+            // Normally, the frames of the outbox are sent after the task's own output. But if the
+            // first frame in the outbox is partly sent, its rest must go first. In that case,
+            // append the task's output to the outbox, which reverses the order.
             if std::mem::take(&mut outbox.is_first_frame_partly_sent) {
                 outbox.frames.append(&mut self.output);
             }
@@ -1309,8 +1323,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     /// Checks the first bytes of the connection. Returns `true` once they have passed, and `false`
     /// if more bytes are needed to decide.
     ///
-    /// Fails if they begin a TLS handshake, or if the connection has a
-    /// [filter](Connection::restrict_first_request) that rejects its first request.
+    /// Fails if the bytes are the start of a TLS handshake, or if the connection has a
+    /// [filter](Connection::restrict_first_request) that rejects the first request.
     #[cold]
     fn check_first_bytes(&self) -> Result<bool, ConnectionCloseReason> {
         if self.input.bytes.first() == Some(&tls::HANDSHAKE) {
@@ -1334,8 +1348,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(true);
         }
 
-        // Only connections beyond the clients' share of file descriptors have a filter, so that
-        // limit is the reason for the refusal.
+        // A connection has a filter only if it was accepted after clients had used up their share
+        // of file descriptors. So log the limit on open files as the reason for the refusal.
         let shared = &self.connection.shared;
         shared.log_refusal(self.connection.peer, ConnectionLimit::OpenFiles);
         Err(ConnectionCloseReason::Closed)

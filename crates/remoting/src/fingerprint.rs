@@ -9,7 +9,8 @@ use std::path::Path;
 pub struct FileFingerprint(Option<(u64, i64, i64, u64)>);
 
 impl FileFingerprint {
-    /// Reads inode, modification time and size. All missing files compare equal.
+    /// Reads the inode, modification time and size of the file at `path`. All missing files have
+    /// the same fingerprint.
     pub fn of(path: &Path) -> Self {
         let metadata = std::fs::metadata(path).ok();
         Self(metadata.map(|m| (m.ino(), m.mtime(), m.mtime_nsec(), m.len())))

@@ -20,7 +20,7 @@ pub fn proxy_header(bytes: &[u8]) {
     assert!(pin!(read_v2(&mut binary)).poll(context).is_ready());
 }
 
-/// Checks that no header passes as signed with a secret that its sender does not know.
+/// Checks that no header is accepted as signed with a secret that the sender does not know.
 pub fn signed_request(bytes: &[u8]) {
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
         if let Ok(header) = RemotingHeaderView::parse(kind, bytes) {

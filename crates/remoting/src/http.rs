@@ -34,7 +34,8 @@ const MAX_CONNECTIONS: usize = 64;
 /// A client that has not sent its request within this time is disconnected.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit of a request's line and headers. Cookies of sign-in proxies take some kilobytes.
+/// The size limit for the request line and the headers together. It leaves room for the cookies of
+/// sign-in proxies, which take several kilobytes.
 const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 /// Pause after a failed accept, for example when the process has no more file descriptors.
@@ -47,7 +48,7 @@ const METRICS_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The paths that this server serves, for warnings about an unavailable port.
 const SERVED_PATHS: &str = "/livez, /readyz, /startupz and /metrics";
 
-/// The port of a `Host` header that has none.
+/// The port that is assumed if a `Host` header contains no port.
 const DEFAULT_HTTP_PORT: u16 = 80;
 
 /// Content type of all responses but the metrics.
@@ -56,7 +57,8 @@ const PLAIN: &str = "text/plain; charset=utf-8";
 /// Content type of the metrics.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Why a probe fails. It is answered with status 503 and this reason as the body.
+/// Why a health probe fails. The server responds to the probe with status 503, and with this reason
+/// as the body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct HealthProbeFailure(String);
@@ -68,7 +70,7 @@ impl HealthProbeFailure {
     }
 }
 
-/// The state of a process.
+/// Reports the health and the metrics of a process to the HTTP server.
 pub trait HealthCheck: Send + Sync + 'static {
     /// The liveness probe.
     ///
@@ -95,8 +97,8 @@ pub trait HealthCheck: Send + Sync + 'static {
 
 /// Answers `GET /readyz` at a port that otherwise serves remoting.
 pub trait ReadinessProbe: std::fmt::Debug + Send + Sync + 'static {
-    /// The readiness probe. `endpoint` is the `host:port` through which `client` reached the port,
-    /// taken from the `Host` header. Remoting requests have no such header.
+    /// The readiness probe. `endpoint` is the `host:port` that `client` has connected to, taken
+    /// from the HTTP `Host` header. Remoting requests do not carry this information.
     ///
     /// # Errors
     ///
@@ -148,7 +150,8 @@ pub struct HealthServer {
 }
 
 impl HealthServer {
-    /// The address on which it listens, with the real port if port 0 was requested.
+    /// The address on which the server listens. If port 0 was requested, this contains the port
+    /// that was assigned.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -158,14 +161,16 @@ impl Drop for HealthServer {
     fn drop(&mut self) {
         self.shutdown.cancel();
         if let Some(thread) = self.thread.take() {
-            // The join is short, because the thread ends at its next await. Its error can be
-            // ignored: it means a panic, which the panic hook has already reported.
+            // The join does not block for long, because the thread ends at its next await. An error
+            // from the join can be ignored: it means a panic, which the panic hook has already
+            // reported.
             let _ = thread.join();
         }
     }
 }
 
-/// Binds `address` and serves on a new thread until the result is dropped.
+/// Binds `address`, and serves probes and metrics on a new thread until the returned server is
+/// dropped.
 ///
 /// # Errors
 ///
@@ -177,9 +182,9 @@ pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<He
 
 /// Like [`serve`], but for a port that is only the default and was not configured.
 ///
-/// RocketMQ's own servers have no such port, so it must not get in the way of other programs. If
-/// the port is in use, this returns `None`. If another of our servers is configured to use the
-/// port, now or later, the port is released to that server.
+/// Apache RocketMQ's servers open no such port, so our default port must not get in the way of
+/// other programs. If the port is in use, this function returns `None`. If another of our servers
+/// is configured to use the port, now or later, the port is released to that server.
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
@@ -195,7 +200,8 @@ pub fn serve_on_default_port(
         .ok()
 }
 
-/// Starts the server's thread. If `is_releasable`, another local server may request the port.
+/// Starts the server's thread. If `is_releasable` is set, another server on this machine may ask
+/// this server to release the port.
 fn start(
     listener: runtime::net::UnregisteredTcpListener,
     address: SocketAddr,
@@ -320,9 +326,9 @@ async fn accept_loop(
 
 /// Serves HTTP/1 until the future is dropped, which closes all connections.
 ///
-/// The size of request headers and the time to send them are limited; `respond` must limit the
-/// bodies that it reads. A connection beyond `max_connections` replaces the oldest connection of
-/// the host with the most connections.
+/// The server limits the size of the request headers, and the time that a client may take to send
+/// them. `respond` must itself limit the size of any body that it reads. A connection beyond
+/// `max_connections` replaces the oldest connection of the host with the most connections.
 pub async fn serve_requests<F, B>(
     listener: TcpListener,
     max_connections: usize,
@@ -358,7 +364,8 @@ impl HttpConnectionSet {
     }
 
     async fn accept(&mut self, listener: &TcpListener) -> (TcpStream, SocketAddr) {
-        // Let the task of the previous connection run before newer connections can replace it.
+        // Yield, so that the most recently accepted connection gets to run before a newer
+        // connection can replace it.
         tokio::task::yield_now().await;
         loop {
             tokio::select! {
@@ -406,7 +413,8 @@ impl HttpConnectionSet {
 
         let connections_of_host =
             |index: &usize| open.iter().filter(|(ip, _)| *ip == open[*index].0).count();
-        // `max_by_key` returns the last maximum, so search from newest to oldest.
+        // Among equal maxima, `max_by_key` returns the last one. Iterate from newest to oldest, so
+        // that it returns the oldest connection.
         let oldest = (0..open.len()).rev().max_by_key(connections_of_host);
         if let Some(oldest) = oldest {
             open.remove(oldest).1.abort();
@@ -414,9 +422,9 @@ impl HttpConnectionSet {
     }
 }
 
-/// Collects the metrics on a blocking thread, one collection at a time. The thread owns the permit,
-/// so collections do not overlap even if the client disconnects. Returns `None` if the collection
-/// panics.
+/// Collects the metrics on a blocking thread. A semaphore permit allows only one collection at a
+/// time. The thread owns that permit, so collections do not overlap even if the client disconnects.
+/// Returns `None` if the collection panics.
 async fn metrics(
     health: Arc<dyn HealthCheck>,
     metrics_semaphore: Arc<Semaphore>,
@@ -500,7 +508,7 @@ mod tests {
         }
     }
 
-    /// Status and body of a response.
+    /// Sends a GET request, and returns the status and the body of the response.
     fn get(address: SocketAddr, path: &str) -> (String, String) {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream
@@ -518,7 +526,7 @@ mod tests {
         (status, body)
     }
 
-    /// A health check whose metrics block, as on a hanging disk.
+    /// A health check whose `metrics` method blocks, as it would on a hanging disk.
     struct HangingHealthCheck {
         asked: std::sync::mpsc::Sender<()>,
         disk: runtime::sync::Mutex<()>,

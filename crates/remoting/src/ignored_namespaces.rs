@@ -1,4 +1,4 @@
-//! Warns when a client names a namespace although the server runs without `enableNamespaceV2`.
+//! Warns when a client sends a namespace although the server runs without `enableNamespaceV2`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! Detection of dead peers by the kernel.
 //!
-//! A machine that is lost does not close its connections. By default, Linux keeps retransmitting to
-//! it for about 15 minutes. The connection hangs that long, although a new connection to the same
-//! name or Service might already reach a new pod.
+//! When a machine fails, it does not close its connections. By default, Linux keeps retransmitting
+//! to that machine for about 15 minutes. The connection hangs that long, although a new connection
+//! to the same name or Service might already reach a new pod.
 
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use socket2::TcpKeepalive;
 /// Interval of keepalive probes; the shortest that the kernel accepts.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Ends the connection with an error when the peer's machine has acknowledged nothing for
-/// `timeout` (whole seconds, at least 2). A process that is only slow to respond keeps its
-/// connection, unless its receive window stays closed for that long.
+/// Makes the connection fail if the peer's machine acknowledges nothing for `timeout` (whole
+/// seconds, at least 2). A peer process that is only slow to respond keeps its connection, unless
+/// its receive window stays closed for that long.
 ///
 /// TCP keepalive (RFC 1122, 4.2.3.6) covers an idle connection. On Linux, `TCP_USER_TIMEOUT`
-/// (`tcp(7)`) covers one with unacknowledged data. Options that cannot be set are logged.
+/// (`tcp(7)`) covers a connection with unacknowledged data. If an option cannot be set, the failure
+/// is only logged.
 pub fn set_dead_peer_timeout(stream: &TcpStream, timeout: Duration) {
     let Some(socket) = stream.options() else {
         return;

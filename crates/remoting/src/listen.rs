@@ -13,8 +13,8 @@ use std::time::Duration;
 
 pub use runtime::net::{TcpListener, UnregisteredTcpListener};
 
-/// How long to wait for a server to release its default port. That server has a dedicated thread
-/// for the port, so it responds immediately.
+/// How long to wait for another server to release its default port. That server handles the port on
+/// a dedicated thread, so it normally responds immediately.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to bind a port that was released.
 const REBIND_INTERVAL: Duration = Duration::from_millis(10);
@@ -23,11 +23,11 @@ const REBIND_INTERVAL: Duration = Duration::from_millis(10);
 /// make a browser send the request.
 pub(crate) const RELEASE: &str = "RELEASE";
 
-/// Opens a non-blocking listening socket. Returns it with its address, which has the real port if
-/// port 0 was requested.
+/// Opens a non-blocking listening socket, and returns the socket and its address. If port 0 was
+/// requested, the returned address has the port that the system chose.
 ///
-/// If another of our servers occupies the port only as its default, that server is asked to release
-/// it.
+/// If another of our servers occupies the port only because it is that server's default port, that
+/// server is asked to release the port.
 ///
 /// # Errors
 ///
@@ -35,8 +35,9 @@ pub(crate) const RELEASE: &str = "RELEASE";
 pub fn bind(address: SocketAddr) -> io::Result<(UnregisteredTcpListener, SocketAddr)> {
     match bind_if_free(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && request_release(address) => {
-            // The other server has closed its socket. But a child process that it is just spawning
-            // may briefly hold a copy of the socket, so retry for a while.
+            // The other server has closed its socket. But if that server is spawning a child
+            // process right now, the child may briefly hold a copy of the socket. So retry for a
+            // while.
             let deadline = runtime::time::now() + PORT_RELEASE_TIMEOUT;
             loop {
                 match bind_if_free(address) {
@@ -74,7 +75,8 @@ pub(crate) fn bind_if_free(
     Ok((listener, SocketAddr::new(address.ip(), port)))
 }
 
-/// Whether the error concerns the port and not IPv6, so that falling back to IPv4 would not help.
+/// Whether binding failed because of the port rather than because of IPv6. In that case, falling
+/// back to IPv4 would not help.
 fn is_port_unavailable(error: &io::Error) -> bool {
     matches!(
         error.kind(),

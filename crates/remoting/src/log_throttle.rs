@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The same reason is logged again after this time.
+/// If an operation keeps failing for the same reason, the failure is logged again after this time.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The minimum time between two log lines when the reason has changed. Without it, two alternating

@@ -17,8 +17,8 @@ use protocol::request_code;
 /// Names and values of the labels of one series.
 pub type MetricLabels = Vec<(&'static str, String)>;
 
-/// The content of one response to `/metrics`, in OpenMetrics format. Names of counters are given
-/// without `_total`, which the format adds.
+/// The content of one response to `/metrics`, in OpenMetrics format. Pass counter names without the
+/// suffix `_total`, because the encoder adds it.
 #[derive(Debug)]
 pub struct MetricsPage(Registry);
 

@@ -23,8 +23,8 @@ const V2_PREFIX_BYTES: usize = 16;
 /// The longest variable part of a version 2 header. Load balancers add a few hundred bytes about
 /// TLS or their endpoint.
 const MAX_V2_REST_BYTES: usize = 4_096;
-/// How often to peek at a connection that has sent only `P` or `PR`. It takes a third byte to tell
-/// a version 1 header (`PROXY`) from the HTTP/2 preface (`PRI`).
+/// The maximum number of peeks at a connection that has so far sent only `P` or `PR`. It takes a
+/// third byte to tell a version 1 header (`PROXY`) from the HTTP/2 preface (`PRI`).
 const MAX_PEEKS: usize = 100;
 /// The pause between two peeks at the first bytes of a connection.
 const PEEK_INTERVAL: Duration = Duration::from_millis(20);
@@ -93,7 +93,8 @@ async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     for _ in 0..MAX_PEEKS {
         let length = stream.peek(&mut start).await?;
         // Version 1 begins with `PROXY`, and version 2 with a carriage return. Neither can be
-        // mistaken for remoting: a frame begins with its length, which would be far too large.
+        // mistaken for a remoting frame: a frame begins with its length, and these bytes would be a
+        // far too large length.
         match &start[..length] {
             b"PRO" => return timeout(HEADER_TIMEOUT, read_v1(stream)).await?,
             [b'\r', ..] => return timeout(HEADER_TIMEOUT, read_v2(stream)).await?,

@@ -43,7 +43,8 @@ pub struct HostResolver {
 }
 
 impl HostResolver {
-    /// Uses the hosts file that [`HOSTS_FILE_ENV`] names, if it is not empty.
+    /// Creates a resolver that uses the hosts file named by [`HOSTS_FILE_ENV`], if that variable is
+    /// set and not empty.
     pub fn from_env() -> Self {
         Self {
             hosts_file: std::env::var_os(HOSTS_FILE_ENV)

@@ -137,15 +137,17 @@ fn spawn_connection<S: RemotingService>(
 struct Admission<'a> {
     tasks: &'a mut ConnectionTaskSet,
     slot: ConnectionSlot,
-    /// Set for a reserved slot: the connection is kept only if its first request shows that it
-    /// comes from another server.
+    /// The filter for the connection's first request. It is set only if the slot is reserved for
+    /// other servers. The connection is then kept only if its first request shows that the peer is
+    /// a server.
     first_request_filter: Option<fn(i32) -> bool>,
 }
 
-/// Finds a slot for a new connection, or returns the limit that prevents it.
+/// Finds a slot for a new connection. If no slot is free, returns the limit that was reached.
 ///
 /// If clients have used up their share of file descriptors, the connection gets a slot that is
-/// reserved for other servers. Its first request must then show that the peer is a server.
+/// reserved for other servers. The connection's first request must then show that the peer is a
+/// server.
 fn admit<'a>(
     clients: &'a mut ConnectionTaskSet,
     reserved: &'a mut ConnectionTaskSet,

@@ -11,13 +11,14 @@ use tokio::time::Instant;
 
 /// The number of consecutive failures that are rejected without a delay.
 pub const BURST: u32 = 20;
-/// The time that it takes to earn back one of the [`BURST`] undelayed failures.
+/// The time after which one more failure may be rejected without a delay. At most [`BURST`] such
+/// failures can be saved up.
 pub const INTERVAL: Duration = Duration::from_millis(100);
-/// The longest delay. Stock clients time out after 3 s, and should still see why they were
-/// rejected.
+/// The longest delay before a failed sign-in is rejected. Stock clients time out after 3 s, and
+/// should receive the reason for the rejection before that.
 pub const MAX_DELAY: Duration = Duration::from_secs(1);
 
-/// The failed sign-ins of one server, as a leaky bucket.
+/// Tracks the failed sign-ins of one server in a leaky bucket.
 #[derive(Debug, Default)]
 pub struct SignInThrottle {
     /// When the bucket will have drained. `None` before the first failure.

@@ -1,5 +1,6 @@
-//! Signatures of requests, as Apache's ACL defines them (upstream `AclUtils`): HMAC-SHA1 with the
-//! user's secret over the values of all ext fields, sorted by name, and the body.
+//! Request signatures, as Apache's ACL defines them (upstream `AclUtils`). A signature is an
+//! HMAC-SHA1 whose key is the user's secret. It covers the values of all ext fields, sorted by
+//! field name, followed by the body.
 //!
 //! The types in this module never reveal a secret in logs or errors.
 

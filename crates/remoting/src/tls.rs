@@ -29,10 +29,10 @@ use self::stream::TcpStreamUnderTls;
 pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
 use crate::fingerprint::FileFingerprint;
 
-/// The first byte of a TLS connection. No valid remoting frame begins with it: a frame begins with
-/// its length, which would then be at least 369 MB.
+/// The first byte of a TLS connection. No valid remoting frame begins with this byte, because a
+/// frame begins with its length, and such a length would be at least 369 MB.
 pub(crate) const HANDSHAKE: u8 = 0x16;
-/// A handshake that takes longer fails, as in upstream.
+/// The time limit for a TLS handshake. It is the same as in upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,13 +42,15 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// The maximum number of addresses that are logged within one [`REJECTION_LOG_INTERVAL`].
 const MAX_LOGGED_ADDRESSES: usize = 100;
 
-/// The rustls configuration of the server or the client side, and when its certificate expires.
+/// The rustls configuration of the server or the client side, together with the expiry time of its
+/// certificate.
 struct LoadedTlsConfig<T> {
     config: Arc<T>,
-    /// Seconds since 1970; `None` without a certificate from a file.
+    /// When the certificate expires, in seconds since 1970. `None` if no certificate was loaded
+    /// from a file.
     certificate_expiry_unix_secs: Option<i64>,
-    /// Decides whether a connecting peer's certificate is that of another server. Set only in a
-    /// server configuration that verifies client certificates.
+    /// Checks whether the certificate of a connecting peer belongs to another server. This is set
+    /// only in a server configuration that verifies client certificates.
     peer_server_cert_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 
@@ -73,14 +75,15 @@ impl<T> LoadedTlsConfig<T> {
     }
 }
 
-/// The certificate, key and authority of a client as texts in PEM format.
+/// A client's certificate, private key and CA certificate, each as PEM text.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientTlsPemBundle {
     /// The certificate chain in PEM format, leaf first.
     pub certificate: String,
     /// The certificate's private key in PEM format.
     pub key: String,
-    /// The CA certificate that servers are verified against. Without it, every server is accepted.
+    /// The CA certificate that servers are verified against. If it is `None`, every server is
+    /// accepted.
     pub ca_certificate: Option<String>,
 }
 
@@ -93,8 +96,8 @@ pub fn expires(certificate: &str) -> Option<i64> {
 #[derive(Debug)]
 pub struct RejectedTlsConnection {
     reason: io::Error,
-    /// The socket, if the client does not use TLS. It can still be used to tell the client why it
-    /// was rejected.
+    /// The socket, if the client does not use TLS. The server can still use the socket to tell the
+    /// client why the connection was rejected.
     pub(crate) plaintext_stream: Option<TcpStream>,
 }
 
@@ -107,12 +110,13 @@ impl From<io::Error> for RejectedTlsConnection {
     }
 }
 
-/// For each address, when a rejected connection from it was last logged.
+/// For each IP address, the time at which a rejected connection from that address was last logged.
 #[derive(Default)]
 struct TlsRejectionLogThrottle(HashMap<IpAddr, Instant>);
 
 impl TlsRejectionLogThrottle {
-    /// Whether a rejection of `address` should be logged now. If so, records that it was.
+    /// Returns whether a rejected connection from `address` should be logged now. If so, records
+    /// `now` as the time of the last log entry.
     fn is_due(&mut self, address: IpAddr, now: Instant) -> bool {
         if self.0.len() >= MAX_LOGGED_ADDRESSES {
             self.0
@@ -254,7 +258,8 @@ impl TlsContext {
         self.settings.mode == TlsMode::Enforcing
     }
 
-    /// Whether other servers need a certificate, even if clients need none.
+    /// Whether other servers must present a certificate when they connect, even if ordinary clients
+    /// need none.
     pub fn checks_peers(&self) -> bool {
         self.server_config_for_peers.is_some()
     }
@@ -288,14 +293,15 @@ impl TlsContext {
         server.into_iter().chain(client).min()
     }
 
-    /// The number of rejected connections: failed handshakes, and connections without TLS if it is
-    /// required.
+    /// The number of rejected connections. This counts failed handshakes, and plaintext connections
+    /// while TLS is required.
     pub fn rejected_count(&self) -> u64 {
         self.rejected_connections.load(Ordering::Relaxed)
     }
 
-    /// Reloads the files if they have changed, and returns whether it did. If they cannot be used,
-    /// the previous certificates stay in use. This function blocks.
+    /// Reloads the certificate files if they have changed, and returns whether they were reloaded.
+    /// If the new files cannot be used, the previous certificates stay in use. This function
+    /// blocks.
     ///
     /// # Errors
     ///
@@ -455,8 +461,8 @@ impl TlsContext {
         })
     }
 
-    /// Performs the handshake. With the configuration for peers, it also checks that the peer's
-    /// certificate is valid for a server.
+    /// Performs the TLS handshake. If the connection is accepted with the configuration for peers,
+    /// also checks that the peer's certificate is valid for a server.
     async fn accept_encrypted(
         &self,
         stream: TcpStream,
@@ -509,8 +515,9 @@ impl TlsContext {
         peers.is_some_and(|peers| std::ptr::eq(peers, server))
     }
 
-    /// Accepts a new client connection, and logs the reason if it is rejected. If `requires_tls` is
-    /// set, it overrides `tls.server.mode` for plaintext connections.
+    /// Accepts a new client connection, and logs the reason if the connection is rejected. If
+    /// `requires_tls` is `Some`, its value decides whether plaintext connections are rejected,
+    /// regardless of `tls.server.mode`.
     ///
     /// # Errors
     ///
@@ -524,8 +531,8 @@ impl TlsContext {
             .await
     }
 
-    /// Like [`Self::accept_or_log`], but for a slave or a member of the replica group. These may
-    /// need a certificate even if other clients do not.
+    /// Like [`Self::accept_or_log`], but for a connection from a slave or from a member of the
+    /// replica group. Such peers may need a certificate even if other clients do not.
     ///
     /// # Errors
     ///

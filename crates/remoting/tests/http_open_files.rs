@@ -1,5 +1,5 @@
-//! An HTTP server under a low limit on open files. The limit applies to the whole process, so this
-//! test has a program of its own.
+//! Tests an HTTP server under a low limit on open files. The limit applies to the whole process, so
+//! this test has its own binary.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
@@ -9,11 +9,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The default soft limit of macOS.
+/// The default soft limit on open files on macOS.
 const LOW_LIMIT: u64 = 256;
 const CONNECTIONS: usize = 32;
 
-/// The console is such a web server. Only probe ports have to leave file descriptors for a store.
+/// A web server, such as the console, keeps its full number of connections even under a low limit
+/// on open files. Only probe ports accept fewer connections, because they must leave file
+/// descriptors for the store.
 #[tokio::test]
 async fn a_web_server_keeps_all_the_connections_that_it_allows() {
     let low_limit = Rlimit {
@@ -36,7 +38,8 @@ async fn a_web_server_keeps_all_the_connections_that_it_allows() {
         streams.push(TcpStream::connect(address).await.unwrap());
     }
 
-    // Once the newest connection is served, the server has accepted all of them.
+    // Start with the newest connection. Once the server has answered on it, the server must have
+    // accepted all the older connections too.
     for mut stream in streams.into_iter().rev() {
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
         let mut response = String::new();

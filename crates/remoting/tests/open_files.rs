@@ -1,5 +1,5 @@
-//! Certificates in a process that has run out of file descriptors. The limit applies to the whole
-//! process, so this test has a program of its own.
+//! Tests the handling of certificates in a process that has run out of file descriptors. The
+//! descriptor limit applies to the whole process, so this test has its own binary.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

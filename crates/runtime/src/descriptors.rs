@@ -1,5 +1,5 @@
-//! Divides the file descriptors of a process, so that clients cannot take those that the store,
-//! other servers and probes need.
+//! Divides the file descriptors of a process among their uses. This keeps clients from taking the
+//! descriptors that are needed for the store, for probes, and for connections to other servers.
 //!
 //! The limit on open files (`ulimit -n`) has three parts:
 //!
@@ -7,7 +7,7 @@
 //!   between servers, and probes ([`reserved_connections`]).
 //! - A cache for the files of queues ([`cached_files`]).
 //! - The rest, for files that stay open ([`LongLivedFile`]) and for clients ([`ClientPermit`]).
-//!   Only clients are refused.
+//!   When this part is used up, new clients are refused, but files can still be opened.
 //!
 //! Descriptors can still run out, for example system-wide. That is not a disk failure, so callers
 //! recognize it with [`is_shortage`], and reject or retry the operation.
@@ -25,16 +25,20 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The highest value to which the soft limit is raised. This is Linux's default maximum.
 const MAX_RAISED_LIMIT: u64 = 1 << 20;
-/// macOS may refuse a higher soft limit, even if there is no hard limit.
+/// The soft limit to fall back to. macOS may refuse a higher soft limit, even if there is no hard
+/// limit.
 const FALLBACK_RAISED_LIMIT: u64 = 10_240;
 
-/// The reserve is this many descriptors plus a quarter of the limit, up to [`MAX_RESERVE`].
+/// The reserve consists of this many descriptors plus a quarter of the limit on open files, but is
+/// at most [`MAX_RESERVE`].
 const BASE_RESERVE: usize = 64;
 const MAX_RESERVE: usize = 2_048;
 const MAX_CACHED_FILES: usize = 16_384;
-/// Each port may take one connection from the reserve per this many descriptors of the limit.
+/// Each port may take up to `limit / LIMIT_PER_RESERVED_CONNECTION` connections from the reserve,
+/// where `limit` is the limit on open files.
 const LIMIT_PER_RESERVED_CONNECTION: usize = 64;
-/// However low the limit is, a port may have this many connections from the reserve.
+/// Each port may take at least this many connections from the reserve, however low the limit on
+/// open files is.
 const MIN_RESERVED_CONNECTIONS: usize = 8;
 /// [`ClientPermit::acquire_from_reserve`] may take up to `limit / LIMIT_PER_OVERDRAFT` descriptors
 /// from the reserve, but never more than [`MAX_OVERDRAFT`].
@@ -57,10 +61,11 @@ struct DescriptorBudget {
 }
 
 impl DescriptorBudget {
-    /// Reads the limit each time, because an administrator can change it for a running process.
+    /// Computes the budget from the current limit on open files. The limit is read on every call,
+    /// because an administrator can change it while the process runs.
     fn current() -> Self {
-        // All simulated processes run inside one real process. Ignore its limit, so that a
-        // simulation behaves the same on every machine.
+        // All simulated processes run inside one real process. Ignore the real limit on open files,
+        // so that a simulation behaves the same on every machine.
         let soft_limit = if is_simulated() {
             None
         } else {
@@ -118,12 +123,13 @@ pub fn raise_limit() {
     }
 }
 
-/// How many files of queues a store may keep open.
+/// The number of consume queue files that a store may keep open.
 pub fn cached_files() -> usize {
     DescriptorBudget::current().cached_files()
 }
 
-/// How many connections a port may take from the reserve: `requested`, or fewer under a low limit.
+/// Returns how many connections a port may take from the reserve of descriptors. The result is
+/// `requested`, or less if the limit on open files is low.
 pub fn reserved_connections(requested: usize) -> usize {
     let share = DescriptorBudget::current().limit / LIMIT_PER_RESERVED_CONNECTION;
     requested.min(share.max(MIN_RESERVED_CONNECTIONS))
@@ -139,7 +145,8 @@ impl ClientPermit {
         Self::acquire_within(DescriptorBudget::current(), 0)
     }
 
-    /// Like [`Self::acquire`], but may exceed the share of clients by a part of the reserve.
+    /// Like [`Self::acquire`], but if the clients' share of descriptors is used up, a limited part
+    /// of the reserve may be used as well.
     pub fn acquire_from_reserve() -> Option<Self> {
         let budget = DescriptorBudget::current();
         Self::acquire_within(budget, budget.overdraft())
@@ -186,13 +193,14 @@ impl Drop for LongLivedFile {
     }
 }
 
-/// Takes an exclusive lock on an open directory, which is held until the directory is closed. A
+/// Takes an exclusive lock on an open directory. The lock is held until the directory is closed. A
 /// simulated process takes no lock: its files stay open when it is killed, so the lock would
 /// prevent its restart.
 ///
 /// # Errors
 ///
-/// [`io::ErrorKind::WouldBlock`] if it is locked already, or another error of `flock(2)`.
+/// [`io::ErrorKind::WouldBlock`] if the directory is already locked, or another error of
+/// `flock(2)`.
 pub fn try_lock_directory(directory: &File) -> io::Result<()> {
     if is_simulated() {
         return Ok(());
@@ -209,12 +217,13 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
         .any(|errno| errno == Errno::MFILE || errno == Errno::NFILE)
 }
 
-/// Retries an operation as long as it finds no free descriptor, and blocks meanwhile. This is for
-/// steps that must not fail, such as saving a vote or completing a change that has begun.
+/// Runs an operation, and retries it for as long as it fails for lack of file descriptors. The
+/// thread blocks between attempts. This is for steps that must not fail, such as saving a vote or
+/// completing a change that has begun.
 ///
 /// # Errors
 ///
-/// Any other error of the operation.
+/// Returns any error of the operation that is not a descriptor shortage.
 pub fn retry_on_shortage<T, E: Error + 'static>(
     mut operation: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {

@@ -1,9 +1,9 @@
 //! Runs the tasks of connections on as few threads as their load needs.
 //!
-//! tokio wakes another worker as soon as two tasks are ready. At moderate rates that costs more
-//! than the tasks do. An [`EventLoop`] has its own run queue, which a single tokio task (a
-//! *driver*) drains. More drivers are woken only when there is a backlog
-//! (`docs/adr/0023-event-loop.md`).
+//! tokio wakes another worker as soon as two tasks are ready. At moderate request rates, that
+//! wakeup costs more than running the tasks. An [`EventLoop`] therefore has its own run queue,
+//! which is drained by a single tokio task, called a *driver*. More drivers are woken only when
+//! there is a backlog (`docs/adr/0023-event-loop.md`).
 //!
 //! Tasks are polled in the order in which they were woken. They use tokio's sockets and timers as
 //! usual.
@@ -23,12 +23,13 @@ use crate::context::IS_DRIVING;
 /// one send request and of the pull requests that it triggers stay below this limit, so they run on
 /// one thread.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
-/// The minimum number of drivers, even with only one worker thread. The single-threaded simulation
-/// thus also covers the case that one driver overtakes another.
+/// The minimum number of drivers, even with only one worker thread. With two drivers, even the
+/// single-threaded simulation tests the case in which one driver overtakes another.
 const MIN_DRIVERS: usize = 2;
 
-/// An executor inside the tokio runtime on which its first task is spawned. Clones share the
-/// executor. It ends when its last clone and task are gone, or when that runtime shuts down.
+/// An executor that runs inside a tokio runtime, namely the runtime in which its first task is
+/// spawned. Clones share the same executor. The executor stops when all its clones and tasks are
+/// gone, or when the runtime shuts down.
 #[derive(Clone, Default)]
 pub struct EventLoop(Arc<Scheduler>);
 
@@ -41,10 +42,10 @@ struct Scheduler {
 #[derive(Default)]
 struct RunQueue {
     tasks: VecDeque<Runnable>,
-    /// The wakeup signals of idle drivers. The last driver is woken first, because it has the
-    /// warmest cache.
+    /// The wakeup signals of the idle drivers. The driver that became idle most recently is woken
+    /// first, because its CPU cache is the warmest.
     idle_drivers: Vec<Arc<Notify>>,
-    /// Drivers that were woken and have not begun yet.
+    /// The number of drivers that were woken but have not started running yet.
     notified_driver_count: usize,
     running_driver_count: usize,
     is_closed: bool,
@@ -162,8 +163,7 @@ impl RunQueue {
         }
 
         // Do not rely on a running driver, because it may be stuck, for example in a write to a
-        // slow disk. So wake one unless one is already on its way, and wake more if there is a
-        // backlog.
+        // slow disk. Wake a driver if none is waking up already, or if there is a backlog.
         self.notified_driver_count == 0 || self.tasks.len() > MAX_BACKLOG_PER_DRIVER * awake
     }
 }
@@ -193,8 +193,8 @@ impl Driver {
                 IS_DRIVING.set(false);
 
                 // All tasks share the driver's cooperative budget. Once the budget is used up,
-                // tokio's sockets and timers report that they are not ready, so yield to tokio to
-                // renew it.
+                // tokio's sockets and timers report that they are not ready. Yielding to tokio
+                // renews the budget.
                 coop::consume_budget().await;
                 if !coop::has_budget_remaining() {
                     tokio::task::yield_now().await;
@@ -216,8 +216,8 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// Drops the queued tasks when the runtime shuts down. Otherwise they and the scheduler would
-    /// keep each other alive.
+    /// Drops the queued tasks when the runtime shuts down. Otherwise the tasks and the scheduler
+    /// would keep each other alive.
     fn drop(&mut self) {
         if let Some(scheduler) = self.scheduler.upgrade() {
             let mut queue = scheduler.run_queue.lock();
@@ -327,7 +327,7 @@ mod tests {
             Poll::Pending
         }));
         event_loop.run(tokio::task::yield_now()).await;
-        // More than the budget of a tokio task, which is 128.
+        // Poll more often than the cooperative budget of a tokio task allows, which is 128 times.
         let mut polls = 0..1000;
         let has_budget = std::future::poll_fn(move |cx| {
             assert!(coop::has_budget_remaining());

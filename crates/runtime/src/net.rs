@@ -31,7 +31,7 @@ enum Stream<T> {
     Simulated(SimulatedStream),
 }
 
-/// Makes the same call on either variant.
+/// Makes the same call on the inner socket, whether that socket is native or simulated.
 macro_rules! delegate {
     ($kind:ident, $value:expr, $socket:ident => $call:expr) => {
         match $value {
@@ -42,7 +42,7 @@ macro_rules! delegate {
     };
 }
 
-/// A listening socket that belongs to no runtime yet.
+/// A listening socket that is not registered with a runtime yet.
 #[derive(Debug)]
 pub struct UnregisteredTcpListener(Listener<std::net::TcpListener>);
 
@@ -129,8 +129,8 @@ impl TcpStream {
         Self::connect_from(None, target).await
     }
 
-    /// Connects to `target` from the local address `source`, which is ignored if it belongs to
-    /// another address family.
+    /// Connects to `target` from the local address `source`. If `source` belongs to a different
+    /// address family than `target`, it is ignored.
     pub async fn connect_from(source: Option<IpAddr>, target: SocketAddr) -> io::Result<Self> {
         #[cfg(feature = "simulation")]
         if is_simulated() {
@@ -172,7 +172,8 @@ impl TcpStream {
             .map_or(Ok(()), |socket| socket.set_tcp_nodelay(nodelay))
     }
 
-    /// Waits for bytes and copies them, but leaves them to be read.
+    /// Waits for incoming bytes and copies them into `buffer` without consuming them, so that the
+    /// next read returns them again.
     pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         delegate!(Stream, &self.0, stream => stream.peek(buffer).await)
     }
@@ -282,8 +283,8 @@ impl OwnedWriteHalf {
     }
 }
 
-/// Resolves `host` with the system's resolver. The simulated network has no names, so there only an
-/// IP address yields a result.
+/// Resolves `host` with the system's resolver. The simulated network has no host names, so in a
+/// simulation `host` must be an IP address to yield a result.
 pub async fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     #[cfg(feature = "simulation")]
     if is_simulated() {

@@ -45,7 +45,7 @@ pub fn spawn_tracked<T: Send + 'static>(
     spawn(tracker.track_future(task))
 }
 
-/// Runs `work` on a thread of the caller's runtime that may block.
+/// Runs `work` on the blocking thread pool of the caller's runtime.
 #[inline]
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
@@ -57,7 +57,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 ///
 /// # Errors
 ///
-/// If the operating system refuses its resources.
+/// Fails if the operating system cannot provide the runtime's resources.
 pub fn current_thread_runtime() -> io::Result<Runtime> {
     #[cfg(feature = "simulation")]
     if let Some(executor) = Executor::current() {

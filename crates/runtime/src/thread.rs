@@ -47,7 +47,7 @@ impl JoinHandle {
 ///
 /// # Errors
 ///
-/// If the operating system refuses it.
+/// Fails if the operating system cannot create the thread.
 pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle> {
     #[cfg(feature = "simulation")]
     if let Some(executor) = Executor::current() {

@@ -1,5 +1,5 @@
-//! Clocks for code that blocks. Unlike `tokio::time`, they keep running while a test has paused
-//! tokio's clock, because blocked threads wait in real time.
+//! Clocks for blocking code. Unlike `tokio::time`, these clocks keep running while a test has
+//! paused tokio's clock, because blocked threads wait in real time.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -1,5 +1,5 @@
-//! The state of the controller's leader during one term. It is plain data: callers pass in the
-//! time.
+//! The state of the controller's leader during one term. The state is plain data and reads no
+//! clock: callers pass in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,8 +8,8 @@ use controller::election::Controller;
 use controller::table::{BrokerGroupStateTable, GroupStateChange};
 use protocol::controller::{BrokerGroupState, ElectionTimeout};
 
-/// The maximum size of the table as JSON, so that a log entry fits into a frame. A group takes
-/// about 600 bytes.
+/// The maximum size of the broker group table as JSON. A log entry holds the whole table, and must
+/// fit into a frame. One group takes about 600 bytes.
 const MAX_TABLE_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,12 +30,12 @@ pub(super) struct ControllerLeaderState {
     pub(super) committed_table: BrokerGroupStateTable,
     leader_since: Duration,
     election_timeout: ElectionTimeout,
-    /// Changes for the next entry, by group.
+    /// The changes for the next log entry, by the name of the broker group.
     staged_changes_by_broker_name: BTreeMap<String, GroupStateChange>,
     uncommitted_proposal: Option<TableProposal>,
     /// The size of all rows as JSON, with staged and proposed changes.
     table_json_bytes: usize,
-    /// How many followers make a majority with the leader.
+    /// The number of followers that, together with the leader, form a majority.
     followers_needed_for_quorum: usize,
     /// For each follower, the send time of the newest heartbeat that it has acknowledged.
     heartbeat_acked_at_by_follower: BTreeMap<u64, Duration>,
@@ -68,8 +68,8 @@ impl ControllerLeaderState {
         }
     }
 
-    /// Records that `follower` acknowledged a heartbeat that was sent at `sent_at`, so it was still
-    /// in this term at that time.
+    /// Records that `follower` acknowledged a heartbeat that was sent at `sent_at`. This proves
+    /// that the follower was still in this term at that time.
     pub(super) fn confirm(&mut self, follower: u64, sent_at: Duration) {
         let confirmed = self
             .heartbeat_acked_at_by_follower
@@ -87,9 +87,9 @@ impl ControllerLeaderState {
 
     /// Whether this leader may extend the lease of the master of `group`.
     ///
-    /// This is like [`Self::has_lease`], but with the lease duration that follows from the group's
-    /// own election timeout. A new leader waits only for that timeout before it replaces the
-    /// master, and it may be shorter than the name servers' timeout.
+    /// This is like [`Self::has_lease`], but the lease duration is derived from the group's own
+    /// election timeout, which may be shorter than that of the name servers. A new leader waits
+    /// only for the group's timeout before it replaces the master.
     pub(super) fn has_lease_for(&self, group: &str, now: Duration) -> bool {
         let is_recent = |row: &BrokerGroupState| {
             self.is_confirmed_within(row.election_timeout.leader_lease(), now)
@@ -106,8 +106,8 @@ impl ControllerLeaderState {
         recent.count() >= self.followers_needed_for_quorum
     }
 
-    /// Whether the leader has lost contact with the majority: it has no lease, although it has led
-    /// long enough to obtain one.
+    /// Whether the leader has lost contact with the majority. This is the case if it has no lease,
+    /// although it has been the leader for long enough to obtain one.
     pub(super) fn is_cut_off(&self, now: Duration) -> bool {
         !self.has_lease(now) && now >= self.leader_since + self.election_timeout.leader_lease()
     }
@@ -173,8 +173,8 @@ impl ControllerLeaderState {
         Some(&self.uncommitted_proposal.insert(proposal).table)
     }
 
-    /// Records that the log is committed up to `index`. If that includes the proposal, its table
-    /// becomes the committed one.
+    /// Records that the log is committed up to `index`. If the proposal's entry is now committed,
+    /// the proposed table becomes the committed table.
     ///
     /// Returns the old and the new state of each group that the proposal changed. The old state is
     /// `None` for a new group. Removed groups are not listed.

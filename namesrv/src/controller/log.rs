@@ -1,8 +1,8 @@
 //! The controller's Raft log and hard state on disk.
 //!
-//! Each entry holds the whole table, or nothing. The log therefore needs no entries before its last
-//! committed table, and a snapshot needs no content. It stays a few entries long, so its file is
-//! simply replaced as a whole.
+//! Each entry holds either the whole table of broker group states, or nothing. The log therefore
+//! needs no entries before its last committed table, and a snapshot needs no content. The log stays
+//! only a few entries long, so its file is simply replaced as a whole.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use crate::kv_config::{read_if_exists, write_atomically};
 
 const LOG_FILE: &str = "log";
 const HARD_STATE_FILE: &str = "state";
-/// The frame of an entry without a table. Other frames are a table as JSON.
+/// The frame of an entry without a table. Every other frame contains a state table in JSON.
 const EMPTY_FRAME: &str = "null";
 
 /// Why the controller's directory cannot be used.
@@ -183,12 +183,13 @@ impl ControllerRaftLog {
         last.map_or(self.contents.base_position, |entry| entry.end())
     }
 
-    /// Keeps a frame for the next [`RaftEntryLog::adopt`].
+    /// Stores the frame that the leader is proposing, until the next [`RaftEntryLog::adopt`] adds
+    /// it to the log.
     pub(super) fn set_proposed(&mut self, frame: String) {
         self.proposed_frame = Some(frame);
     }
 
-    /// The table of the last entry that has one.
+    /// Returns the newest state table in the log, or an empty table if no entry contains one.
     pub(super) fn last_table(&self) -> io::Result<BrokerGroupStateTable> {
         let mut frames = self.contents.entries.iter().rev().map(|e| &e.frame);
         match frames.find(|frame| *frame != EMPTY_FRAME) {
@@ -197,8 +198,8 @@ impl ControllerRaftLog {
         }
     }
 
-    /// Finds the last table at or before the index `applied`, and drops all entries before it. The
-    /// file is updated at the next sync.
+    /// Finds the last entry with a table at or before the index `applied`, and drops all entries
+    /// before that entry. The file is updated at the next sync.
     pub(super) fn compact(&mut self, applied: u64) {
         let has_table = |entry: &RaftEntryDescriptor| entry.kind == RaftEntryKind::Tables;
 

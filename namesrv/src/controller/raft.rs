@@ -26,14 +26,15 @@ use super::state::SharedLeadership;
 use super::transport::{self, RaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// A leader is considered lost when it has been silent for this fraction of the election timeout. A
-/// dledger group of brokers waits longer, but here a needless election interrupts no client.
+/// A leader is considered lost when it has been silent for this fraction of the election timeout.
+/// The brokers of a dledger group wait longer. The controller can afford a shorter wait, because a
+/// needless election of its leader interrupts no client.
 const LEADER_SILENCE: f64 = 0.4;
-/// When the log has more entries than this, the leader appends the table again, so that compaction
-/// can drop all earlier entries. Otherwise the log would keep growing, because each election adds
-/// an empty entry.
+/// When the Raft log has more entries than this, the leader appends the table of broker groups
+/// again, so that compaction can drop all earlier entries. Otherwise the log would keep growing,
+/// because each election adds an empty entry.
 const MAX_LOG_ENTRIES: usize = 32;
-/// The pause before a failed member is restarted from its files.
+/// How long to wait before a failed Raft member is restarted from its files.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -161,7 +162,7 @@ impl ControllerRaftDriver {
         }
     }
 
-    /// Feeds events and ticks to the member until it is stopped or fails.
+    /// Feeds events and ticks to the Raft member, until the member is stopped or fails.
     fn serve(&mut self, events: &Receiver<RaftThreadEvent>) -> Result<(), RaftDriverError> {
         let mut next_tick = Instant::now();
         loop {
@@ -219,14 +220,15 @@ impl ControllerRaftDriver {
 
     /// Extends the leader's lease if `message` acknowledges one of its heartbeats.
     fn record_heartbeat_ack(&self, message: &RaftPeerMessage) {
-        // Ignore a sender that is recovering from data loss. It may have voted in a later term and
-        // forgotten that, so its response does not prove that this leader is still current.
+        // Ignore a sender that is recovering from data loss. The sender may have voted in a later
+        // term and forgotten that vote. So its response does not prove that this member is still
+        // the leader.
         if message.kind != RaftPeerMessageType::HeartbeatResponse || message.is_sender_recovering {
             return;
         }
 
-        // The response echoes the heartbeat's context, in which `send` has put the send
-        // time.
+        // The response echoes the heartbeat's context, which holds the time at which the heartbeat
+        // was sent (see `send`).
         let Ok(timestamp) = <[u8; 8]>::try_from(message.context.as_slice()) else {
             return;
         };
@@ -240,15 +242,16 @@ impl ControllerRaftDriver {
         }
     }
 
-    /// Publishes the state, proposes changes, sends messages and syncs the log, until all entries
-    /// are durable.
+    /// Publishes the state, proposes changes, sends messages and syncs the log. Repeats these steps
+    /// until all log entries are durable.
     fn finish_round(&mut self) -> Result<(), RaftDriverError> {
         loop {
             self.publish()?;
             self.propose()?;
 
-            // Send before syncing, so that followers write while the leader does. The member holds
-            // acknowledgements back until their entries are durable.
+            // Send the messages before syncing, so that the followers and the leader write their
+            // logs in parallel. This is safe, because the Raft member holds back an acknowledgement
+            // until the acknowledged entries are durable.
             for message in self.member.take_output().messages {
                 self.send(message);
             }
@@ -379,7 +382,8 @@ impl ControllerRaftDriver {
         Ok(())
     }
 
-    /// Queues a message for its peer. It is dropped if the queue is full; Raft will retry.
+    /// Queues a message for the peer that it is addressed to. If the queue is full, the message is
+    /// dropped, and Raft will retry.
     fn send(&self, mut message: RaftPeerMessage) {
         // Put the current time into the heartbeat's context, which the follower echoes. The
         // leader's lease is then measured from the time of sending, not from the time of the
@@ -398,7 +402,8 @@ impl ControllerRaftDriver {
     }
 }
 
-/// Logs a group's new master or, if the epoch is unchanged, its new set of in-sync replicas.
+/// Logs the new master of a broker group. If the group's epoch is unchanged, logs the new set of
+/// in-sync replicas instead.
 fn log_change(old: Option<&BrokerGroupState>, row: &BrokerGroupState) {
     let group = row.broker_name.escape_debug();
     if old.is_none_or(|old| old.epoch != row.epoch) {

@@ -1,6 +1,6 @@
-//! Serves the controller's requests, which come from brokers, administrators and the controller's
-//! other name servers. A name server's main port also accepts administrators' requests, and
-//! forwards them to the leader.
+//! Serves requests to the controller. They come from brokers, from administrators, and from the
+//! other name servers that form the controller. A name server's main port also accepts
+//! administrators' requests, and forwards them to the leader.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -46,7 +46,7 @@ const READS: [i32; 4] = [
     request::CONTROLLER_GET_SYNC_STATE_DATA,
     request::CONTROLLER_GROUP_STATUS,
 ];
-/// The requests with which an administrator changes the table.
+/// The requests with which an administrator changes the controller's table of broker groups.
 const CHANGES: [i32; 2] = [request::CONTROLLER_ELECT_MASTER, request::CLEAN_BROKER_DATA];
 
 /// How long a request to elect a master waits for the switchover. The controller abandons a
@@ -56,10 +56,10 @@ const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the leader's response to a forwarded change.
 const FORWARDED_CHANGE_TIMEOUT: Duration = Duration::from_secs(13);
-/// The limit on the total size of waiting requests. It applies separately to reads, to Raft
-/// messages and to all other requests.
+/// The limit on the total size of waiting requests. Three classes of requests each have their own
+/// limit of this size: reads, Raft messages, and all other requests.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
-/// A waiting request counts as at least this many bytes.
+/// Each waiting request counts as at least this many bytes towards `MAX_WAITING_BYTES`.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 /// Whether `code` is an administrator's request to the controller. These requests are also served
@@ -177,14 +177,14 @@ pub(crate) struct ControllerRequestProcessor {
     pub(super) shared: Arc<SharedLeadership>,
     pub(super) raft_thread_events: Sender<RaftThreadEvent>,
     tls: Arc<TlsContext>,
-    /// The client for forwarded requests. They keep their sender's signature, because a name server
-    /// signs only its own requests.
+    /// The client that forwards requests to the leader. A forwarded request keeps its original
+    /// sender's signature, because a name server signs only its own requests.
     pub(super) forwarding_client: RemotingClient,
     /// Tracks the tasks of waiting requests, the listener and the Raft senders.
     pub(super) tasks: TaskTracker,
     shutdown: CancellationToken,
-    /// Reads have their own limit. Anyone can send them without an account, so they must not be
-    /// able to crowd out other requests.
+    /// Limits the total size of waiting reads. Reads have their own limit because anyone can send
+    /// them without an account, and they must not crowd out other requests.
     pending_read_permits: Arc<Semaphore>,
     pending_raft_message_permits: Arc<Semaphore>,
     pending_change_permits: Arc<Semaphore>,
@@ -221,7 +221,8 @@ impl ControllerRequestProcessor {
     }
 
     /// Serves a request. The response is written to `out`, or sent later by a task. `local` is the
-    /// state of a connection to the controller's port, and `None` on the name server's main port.
+    /// connection's state if the request arrived on the controller's port. It is `None` if the
+    /// request arrived on the name server's main port.
     pub(crate) fn process(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -264,8 +265,8 @@ impl ControllerRequestProcessor {
             tracing::warn!(from = %connection.peer(), what, total, "audit: refused: {error}");
         }
 
-        // Only a wrong signature is a failed sign-in. A request that names no user guesses no
-        // secret.
+        // Count only a wrong signature as a failed sign-in. A request without a user name cannot be
+        // an attempt to guess a secret.
         let names_user = request.header.ext_get(ACCESS_KEY).is_some();
         if names_user && matches!(error, ControllerRequestError::Unsigned) {
             self.sign_in_throttle.record_failure(now)
@@ -547,9 +548,9 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Calls `step` once, as soon as the state is settled (see [`Self::when_settled`]). `scope` is
-    /// the term and, optionally, a broker group. Fails with `NotLeader` if the term ends or an
-    /// election timeout passes first.
+    /// Calls `step` once, as soon as the leader's state is settled (see [`Self::when_settled`]).
+    /// `scope` gives the leader's term and, optionally, the broker group that must be settled.
+    /// Fails with `NotLeader` if the term ends or an election timeout passes first.
     async fn once_settled<T>(
         &self,
         scope: (u64, Option<&str>),
@@ -586,8 +587,8 @@ impl ControllerRequestProcessor {
         Ok((leader.term, id))
     }
 
-    /// Lets the elector decide on `group`, and responds to a heartbeat once any change is
-    /// committed.
+    /// Lets the master elector decide whether `group` needs a change. Responds to the heartbeat
+    /// once that change, if any, is committed.
     async fn answer_heartbeat(
         &self,
         term: u64,
@@ -753,7 +754,8 @@ impl ControllerRequestProcessor {
         Ok(elect_master_response(group_state, estimated_loss))
     }
 
-    /// Removes members or a whole group from the table, and responds once that is committed.
+    /// Removes members or a whole group from the controller's table, and responds once the removal
+    /// is committed.
     async fn clean_broker_data(
         &self,
         term: u64,
@@ -779,13 +781,14 @@ impl ControllerRequestProcessor {
         };
         self.once_settled(scope, forget).await?;
 
-        // Wait for the commit: the group is not settled while its change is in flight.
+        // Wait until the change is committed. Waiting for the group to be settled does that,
+        // because a group is not settled while a change to it is in flight.
         let committed = self.once_settled(scope, |_, _| Ok(success())).await;
         committed.map_err(|_| OutcomeUnknown("the controller has lost its majority"))
     }
 
-    /// Sends an authorized request to the leader's controller port, which does not forward it
-    /// again.
+    /// Forwards an authorized request to the leader's controller port. A request that arrives on
+    /// that port is never forwarded again.
     async fn forward(&self, command: RemotingCommand) -> Result<RemotingCommand> {
         let leader = &self.followed_leader().ok_or(NoLeader)?.address;
         let is_change = CHANGES.contains(&command.code);
@@ -800,8 +803,8 @@ impl ControllerRequestProcessor {
 
         let client = &self.forwarding_client;
 
-        // Fail with `NoLeader` where a retry is safe. If the leader may have received a change but
-        // has not responded, the outcome is unknown.
+        // Fail with `NoLeader` only if the request can safely be retried. If the leader may have
+        // received a change but has not responded, report that the outcome is unknown.
         match client.invoke_or_disconnect(leader, request, timeout).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),
@@ -818,15 +821,16 @@ fn success() -> RemotingCommand {
     RemotingCommand::response(response::SUCCESS)
 }
 
-/// Reserves the request's size from `limit`, or fails if too many requests are waiting.
+/// Acquires permits from `limit` for the size of the request. Fails if too many requests are
+/// waiting.
 fn reserve(limit: &Arc<Semaphore>, view: &RemotingRequestView<'_>) -> Result<OwnedSemaphorePermit> {
     let weight = u32::try_from(view.frame_len.max(MIN_REQUEST_WEIGHT)).unwrap_or(u32::MAX);
     let permit = Arc::clone(limit).try_acquire_many_owned(weight);
     permit.map_err(|_| ControllerRequestError::Busy)
 }
 
-/// The committed row of `group`, or `None` if the group is unknown. Fails if `cluster` is not empty
-/// and the group belongs to another cluster.
+/// Returns the committed state of `group`, or `None` if the group is unknown. Fails if `cluster` is
+/// not empty and the group belongs to another cluster.
 fn row_of<'a>(
     leader: &'a ControllerLeaderState,
     cluster: &str,

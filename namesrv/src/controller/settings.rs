@@ -35,7 +35,8 @@ impl std::fmt::Display for ControllerPeer {
 pub(crate) struct ControllerSettings {
     /// `controllerDLegerGroup`.
     pub(super) dledger_group: String,
-    /// The controller's name servers by Raft id. Ids are assigned from 1 in the order of the names.
+    /// The name servers that form the controller, by Raft id. Ids are assigned from 1, in the order
+    /// of the peers' names.
     pub(super) peers: BTreeMap<u64, ControllerPeer>,
     /// The Raft id of this name server.
     pub(super) raft_id: u64,
@@ -97,7 +98,8 @@ impl ControllerSettings {
         }))
     }
 
-    /// Records the port that was bound, which the system has chosen if the configured port is 0.
+    /// Records the port that was actually bound. If the configured port is 0, the operating system
+    /// has chosen this port.
     pub(crate) fn set_port(&mut self, port: u16) {
         self.port = port;
         if let Some(this_peer) = self.peers.get_mut(&self.raft_id)
@@ -108,8 +110,8 @@ impl ControllerSettings {
     }
 
     /// The controller's identity: `controllerDLegerGroup` and the names of all peers, as in
-    /// `group(n0,n1,n2)`. All name servers and their directories must agree on it, because with
-    /// different lists of peers, two majorities could exist.
+    /// `group(n0,n1,n2)`. All name servers and their Raft directories must have the same identity.
+    /// With different lists of peers, two majorities could exist.
     pub(super) fn identity(&self) -> String {
         let names: Vec<_> = self.peers.values().map(|peer| peer.name.as_str()).collect();
         format!("{}({})", self.dledger_group, names.join(","))
@@ -145,8 +147,8 @@ fn read_accounts(config: &NamesrvConfig) -> Result<Vec<Credentials>, ControllerC
         return Ok(Vec::new());
     }
 
-    // Accept each account in two forms. Our programs sign with the account that `for_controller`
-    // derives, whereas Apache's tools sign with the configured account itself.
+    // Accept each account in two forms. Our programs sign with a derived account (see
+    // `for_controller`), whereas Apache's tools sign with the configured account itself.
     let accounts = first
         .into_iter()
         .chain(second)

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::leadership::ControllerLeaderState;
 
-/// The reasons for an election. Each has a metric series that starts at 0, so that even the first
-/// election for a reason shows as an increase.
+/// The reasons for which a master is elected. Each reason has a metric series that starts at 0, so
+/// that even the first election with that reason shows up as an increase.
 const ELECTION_REASONS: [ElectionReason; 7] = [
     ElectionReason::Created,
     ElectionReason::MasterLost,
@@ -28,9 +28,10 @@ pub(super) struct LeadershipState {
     pub(super) term: u64,
     /// The Raft id of the leader that this name server follows.
     pub(super) followed_leader_id: Option<u64>,
-    /// Set while this name server leads and has applied all entries of earlier terms.
+    /// The leader's state. It is set while this name server is the Raft leader and has applied all
+    /// entries of earlier terms.
     pub(super) leadership: Option<ControllerLeaderState>,
-    /// The elections of masters that this process has committed, by reason.
+    /// The number of master elections that this process has committed, keyed by reason.
     pub(super) master_elections_by_reason: BTreeMap<String, u64>,
 }
 
@@ -44,9 +45,11 @@ impl LeadershipState {
 }
 
 pub(super) struct SharedLeadership {
-    /// This lock is never held during I/O, so a slow disk delays only the groups that are changing.
+    /// This lock is never held during I/O. So a slow disk delays only the requests of broker groups
+    /// whose state is being changed.
     pub(super) state: Mutex<LeadershipState>,
-    /// Notified after each round of the Raft thread, so at least once per tick.
+    /// Notified after each iteration of the Raft thread's loop. That happens at least once per Raft
+    /// tick.
     pub(super) raft_loop_iteration_ended: Notify,
     started: Instant,
 }
@@ -64,7 +67,8 @@ impl SharedLeadership {
         }
     }
 
-    /// The monotonic clock of all decisions.
+    /// Returns the current time on the monotonic clock that the controller uses for all its
+    /// decisions.
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -123,7 +127,8 @@ impl SharedLeadership {
     }
 }
 
-/// Sanitizes a name from the network for use as a label value, which the encoder does not escape.
+/// Sanitizes a name that was received over the network, so that it can be a metric's label value.
+/// This is needed because the metrics encoder does not escape label values.
 fn label(name: &str) -> String {
     name.replace(|c: char| c == '"' || c == '\\' || c.is_control(), "_")
 }

@@ -20,22 +20,22 @@ use super::settings::ControllerPeer;
 
 /// The field with the sender's `ControllerSettings::identity`.
 pub(super) const IDENTITY_FIELD: &str = "controller";
-/// The most messages that may wait for one peer. Further messages are dropped, and Raft retries
-/// them.
+/// The maximum number of Raft messages that may be queued for one peer. Further messages are
+/// dropped, and Raft retries them.
 pub(super) const MAX_QUEUED_MESSAGES: usize = 32;
 /// The connection is reopened if a message is not acknowledged within this time.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a failure, so that the name of an absent peer is not looked up all the time.
+/// The pause after a failed send. It avoids constant DNS lookups for a peer that is absent.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What wakes the Raft thread.
 pub(super) enum RaftThreadEvent {
-    /// A Raft message, the frames of its entries, and a permit that charges its size against the
-    /// limit on waiting messages.
+    /// A received Raft message, the frames of its entries, and a semaphore permit. The permit
+    /// counts the message's size towards the limit on waiting messages.
     Message(Box<RaftPeerMessage>, Bytes, OwnedSemaphorePermit),
     /// A connection to or from this peer has failed.
     PeerLost(u64),
-    /// A change may have been staged.
+    /// A change may have been staged for the Raft thread to propose.
     Wake,
     Stop,
 }

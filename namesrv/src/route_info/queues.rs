@@ -1,6 +1,6 @@
-//! The queues of one topic, by broker name. There can be 100,000 topics, and most are on one or two
-//! brokers. Therefore this is a sorted list with shared names; a map of maps would need a kilobyte
-//! for each topic.
+//! The queues of one topic, by broker name. There can be 100,000 topics, and most are on only one
+//! or two brokers. So each topic has a sorted list, and the lists share the strings with the broker
+//! names. A map for each topic would need a kilobyte.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ impl TopicQueueDataByBroker {
         match self.position(&queue.broker_name) {
             Ok(index) => self.0[index] = queue,
             Err(index) => {
-                // New brokers are rare, so no memory is reserved for more of them.
+                // A topic rarely gets another broker, so reserve no spare capacity.
                 self.0.reserve_exact(1);
                 self.0.insert(index, queue);
             }

@@ -4,7 +4,8 @@ const NOW: i64 = 1_000_000;
 
 struct TestBroker(BrokerRegistration);
 
-/// A broker with a complete table: the self-test topic and the given topics.
+/// Builds a broker that registers its complete topic table, which has the self-test topic and the
+/// given topics.
 fn broker(name: &str, id: i64, addr: &str, topics: &[&str]) -> TestBroker {
     let mut r = BrokerRegistration {
         cluster: "c".to_owned(),
@@ -675,7 +676,8 @@ fn filter_servers_and_static_mappings_are_kept() {
 }
 
 proptest::proptest! {
-    /// After any sequence of requests the tables agree with each other.
+    /// After any sequence of requests, the tables of the `RouteInfoManager` are consistent with
+    /// each other.
     #[test]
     fn any_sequence_keeps_the_invariants(steps in proptest::collection::vec((0..4u8, 0..3usize, 0..3i64, 0..4usize, 0..3i64, proptest::bool::ANY), 0..60)) {
         let mut routes = RouteInfoManager::default();
@@ -712,8 +714,9 @@ fn a_live_broker_whose_id_is_taken_by_another_is_reported() {
 
     let other = broker("b", 0, "two", &["T"]);
     assert_eq!(replaced(&mut routes, other).as_deref(), Some("one"));
-    // Neither case is a conflict: a new leader has a higher state version, and a broker that has
-    // left has no id to lose.
+    // The next two registrations reuse broker id 0, but neither is a conflict. The first comes from
+    // a new leader, which has a higher state version. The second arrives after the previous holder
+    // of the id has unregistered.
     assert_eq!(
         replaced(
             &mut routes,

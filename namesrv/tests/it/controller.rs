@@ -40,7 +40,8 @@ impl TestPeer {
         self.server = Some(starting.await.unwrap().unwrap());
     }
 
-    /// Stops the name server. To its peers this looks like a kill, because nothing is handed over.
+    /// Stops the name server. It does not hand over its leadership, so to its peers the stop looks
+    /// like a kill.
     async fn stop(&mut self) {
         let server = self.server.take().unwrap();
         self.process.spawn(server.shutdown()).await.unwrap();
@@ -136,7 +137,7 @@ impl TestController {
         eventually("a status", groups).await.pop()?.state
     }
 
-    /// Waits until this peer has the row on disk and the leader knows that it does.
+    /// Waits until `peer` has `row` on disk, and until the leader knows that the peer has it.
     async fn await_copy(&self, peer: usize, row: &BrokerGroupState) {
         let row = serde_json::to_string(row).unwrap().replace('"', "\\\"");
         let state = self.peers[peer].log_file().with_file_name("state");
@@ -274,7 +275,8 @@ async fn the_table_survives_the_loss_of_the_leader_and_a_restart_of_all() {
     for peer in (0..3).filter(|peer| *peer != old) {
         controller.peers[peer].stop().await;
     }
-    // The peer that missed the change is now part of the majority.
+    // Restart only two peers. One of them is the old leader, which missed the last change. The
+    // change must survive anyway.
     controller.peers[old].start().await;
     controller.peers[(old + 1) % 3].start().await;
     assert_eq!(controller.row().await, Some(row));
@@ -299,7 +301,8 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
         slave.beat(&controller).await.filter(is_new)
     })
     .await;
-    // The new leader first waited for a heartbeat from the old master.
+    // Before it elected a new master, the new leader waited a full election timeout for a heartbeat
+    // from the old master.
     assert!(frozen.elapsed() >= row.election_timeout.duration());
 
     let thawing = async { controller.peers[old].process.resume() };
@@ -323,7 +326,8 @@ async fn an_empty_volume_has_no_vote_until_it_has_copied_the_compacted_log() {
     let row = master.propose(&controller, &[1]).await;
     assert!(controller.peers[holder].log().matches(GROUP).count() <= 2 * 3);
 
-    // Two of three are running now, but neither has the last changes.
+    // Run only two of the three peers, neither of which has the latest changes. They must not elect
+    // a leader.
     controller.peers[holder].stop().await;
     controller.peers[emptied].stop().await;
     controller.peers[emptied].lose_volume();
@@ -373,7 +377,7 @@ async fn without_a_majority_nothing_is_confirmed_and_routes_are_served() {
     }
     let alone = &controller.peers[leader];
     let admin = controller.admin(leader);
-    // The lease has not ended yet, but the change cannot be committed.
+    // The leader's lease has not expired yet, but without a majority it cannot commit the change.
     master.report.proposed_in_sync = Some([1].into());
     let answer = master.send(&alone.address).await;
     assert_eq!(answer.code, response::CONTROLLER_NOT_LEADER);
@@ -455,7 +459,7 @@ async fn every_main_port_serves_administrators() {
         ("group1", 3)
     );
 
-    // The port of a follower names the leader.
+    // A follower's controller port responds with the address of the leader.
     let direct = admin_client_on(
         RemotingClient::default(),
         &controller.peers[follower].address,
@@ -546,7 +550,8 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
 
 #[apply(simulated_test!)]
 async fn with_an_account_configured_changes_require_its_credentials() {
-    // For the new account, the name servers have only the derived credentials.
+    // For the account `new`, the name servers are configured with credentials derived from the
+    // secret, not with the secret itself.
     let account = |user: &str| {
         let (name, secret) = match (user.to_owned(), format!("hidden-{user}")) {
             (name, secret) if name == "new" => {
@@ -558,7 +563,8 @@ async fn with_an_account_configured_changes_require_its_credentials() {
             r#"{{"accessKey":"{name}","secretKey":"{secret}"}}"#
         ))
     };
-    // The account is being rotated: n0 already signs with the new one.
+    // The account is being rotated: the name server n0 already signs with the new account, and the
+    // others still sign with the old one.
     let controller = TestController::start_with(3, |config| {
         let is_changed = config.controller_d_leger_self_id == "n0";
         let (own, other) = if is_changed {
@@ -646,7 +652,8 @@ async fn a_different_peer_list_is_rejected_over_the_network_and_at_startup() {
     let error = NameServer::start(peer.config.clone()).await.err().unwrap();
     assert!(error.to_string().contains("cannot change"), "{error}");
 
-    // A changed address alone does not make it a different controller.
+    // If only a peer's address changes, the controller is still the same one, so the name server
+    // starts.
     peer.config.controller_d_leger_peers = "n0-127.0.0.1:0".to_owned();
     peer.start().await;
     let address = peer

@@ -51,8 +51,8 @@ impl TestNameServer {
             .await
     }
 
-    /// Repeats the request until the response has the wanted code. Every round trip gives the
-    /// server time to continue.
+    /// Requests the route of `topic` repeatedly, until the response has the code `wanted`. No sleep
+    /// is needed, because each round trip gives the server time to make progress.
     async fn until(&self, topic: &str, wanted: i32) -> RemotingCommand {
         let asking = async {
             loop {
@@ -220,7 +220,7 @@ async fn a_broker_without_a_readable_id_does_not_become_master() {
 async fn a_configuration_file_that_cannot_be_read_is_not_replaced() {
     let f = TestNameServer::start(|_| {}).await;
     let path = f.directory.path().join("namesrv.properties");
-    // Not even root can read a link to itself.
+    // Make the file unreadable. Not even root can read a symbolic link that points to itself.
     std::os::unix::fs::symlink(&path, &path).unwrap();
     let update = RemotingCommand::request(request::UPDATE_NAMESRV_CONFIG);
     let reply = f.ask(update.with_body("orderMessageEnable=true")).await;
@@ -433,8 +433,8 @@ async fn a_name_server_can_be_configured_to_wait_for_its_brokers() {
     f.server.shutdown().await;
 }
 
-/// A client of a listener gets the addresses that it can reach, while another client gets the
-/// brokers' own addresses.
+/// A client that connects through an external listener gets that listener's broker addresses. Other
+/// clients get the brokers' own addresses.
 #[tokio::test]
 async fn external_clients_get_the_addresses_of_their_listener() {
     let port = harness::free_port();
@@ -753,7 +753,7 @@ fn system_properties_in_the_environment_take_effect() {
         let output = std::process::Command::new(env!("CARGO_BIN_EXE_mqnamesrv"))
             .args(args)
             .env("JAVA_OPT", options)
-            // Not a local address, so the process ends in any case.
+            // This address is not local, so binding fails and the process always exits.
             .env("ROCKETMQ_BIND_ADDRESS", "192.0.2.1")
             .output()
             .unwrap();

@@ -1,5 +1,5 @@
-//! Common inputs of this crate's tests: a cluster made from a spec, and what the operator sees when
-//! it is healthy.
+//! Common inputs of this crate's tests: a cluster made from a spec, and what the operator observes
+//! when that cluster is healthy.
 
 use serde_json::{Value, json};
 

@@ -16,8 +16,8 @@ pub fn is_dynamic(name: &str) -> bool {
 
 /// Returns why `value` is invalid for the key, or `None` if it is valid.
 ///
-/// An unknown key is not an error, because the broker only warns about it. Neither is a value out
-/// of range if the broker clamps it.
+/// An unknown key is not an error, because the broker only warns about it. A value that is out of
+/// range is not an error either, if the broker clamps it.
 pub fn value_error(name: &str, value: &str) -> Option<String> {
     let key = broker_key(name)?;
     let Some(config) = key.parse(value) else {

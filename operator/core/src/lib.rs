@@ -5,10 +5,10 @@
 //!   [`ValidatedClusterSpec`](validate::ValidatedClusterSpec).
 //! - [`build`] generates the Kubernetes objects of a validated spec.
 //! - [`plan`] decides what may be done now, and gives a reason for everything that must wait. It
-//!   stores what the next plan needs to know in a [`record`].
+//!   also writes a [`record`] with the facts that the next plan needs.
 //! - [`upgrade_queue`] decides which cluster adopts the changes of a new operator version next.
 //! - [`status`] computes the status that users see.
-//! - [`topics`] plans and reports in the same way for topics and consumer groups.
+//! - [`topics`] plans the changes and computes the status of topics and consumer groups.
 //! - [`security`] generates the content of the Secrets.
 //!
 //! All of this code is pure: it uses no client, no clock and no async. The operator executes a plan

@@ -165,12 +165,12 @@ impl AddressResolver<'_> {
     }
 }
 
-/// Returns the address table for the name servers. For each listener, it maps the address with
-/// which a broker registers to the address for clients. Brokers also look up the gRPC addresses in
+/// Returns the address table for the name servers. For each listener, the table maps a broker's
+/// registered address to the address that clients use. Brokers also look up the gRPC addresses in
 /// this table.
 ///
-/// A value of `None` tells the caller to keep the entry that the name servers already have. It is
-/// used for the brokers in [`ListenerAddresses::pending`].
+/// A value of `None` tells the caller to keep the entry that the name servers already have. The
+/// brokers in [`ListenerAddresses::pending`] get this value.
 pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, Option<String>> {
     let mut table = BTreeMap::new();
     for (listener, addresses) in &observed.listeners {

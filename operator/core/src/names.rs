@@ -8,7 +8,7 @@ pub const RESTORE: &str = "restore";
 pub(crate) const BACKUP_SECRET_VOLUME: &str = "rocketmq-backup-s3";
 /// The volume with the Secret of the init container that restores a backup.
 pub(crate) const RESTORE_SECRET_VOLUME: &str = "rocketmq-restore-s3";
-/// The volume into which a drill restores.
+/// The volume into which a restore drill restores the backup.
 pub(crate) const DRILL_VOLUME: &str = "rocketmq-drill";
 /// The volume with the certificates.
 pub(crate) const TLS_VOLUME: &str = "rocketmq-tls";
@@ -48,7 +48,7 @@ pub fn broker_pod(cluster: &str, group: i32, ordinal: i32) -> String {
     format!("{cluster}-broker-{group}-{ordinal}")
 }
 
-/// Name of the Service that leads gRPC clients to any ready broker.
+/// Name of the Service through which gRPC clients reach any ready broker.
 pub fn grpc_bootstrap(cluster: &str) -> String {
     format!("{cluster}-grpc")
 }
@@ -130,8 +130,8 @@ pub fn admin_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-admin")
 }
 
-/// Name of the internal user, which brokers, the console and the operator use. `generation` is the
-/// generation of its password.
+/// Name of the internal user, as which brokers, the console and the operator authenticate.
+/// `generation` is the generation of that user's password.
 pub fn internal_username(generation: i32) -> String {
     const INTERNAL: &str = "rocketcluster";
     match generation {
@@ -144,7 +144,7 @@ pub fn internal_username(generation: i32) -> String {
 const INTERNAL: &str = "-rocketmq-internal";
 
 /// Name of the Secret with the credentials of the internal user. `generation` is the generation of
-/// its password.
+/// that user's password.
 pub fn internal_secret(cluster: &str, generation: i32) -> String {
     match generation {
         1 => format!("{cluster}{INTERNAL}"),

@@ -1,13 +1,13 @@
 //! Decides which changes may be made to a cluster now, and explains why the others must wait.
 //!
-//! Each reconcile makes a new plan from what it observes, and from the [`record`](crate::record)
-//! that the previous plan left. A plan contains all objects to apply. A change that is refused
-//! becomes a [`RejectedSpecChange`], whose message appears in a condition and an event. Every
-//! disruptive step has passed the rules in `gate`.
+//! Each reconcile makes a new plan. The inputs are the observed cluster and the
+//! [`record`](crate::record) that the previous plan left. A plan contains all objects to apply. A
+//! change that is refused becomes a [`RejectedSpecChange`], whose message appears in a condition
+//! and an event. A plan contains a disruptive step only if the rules in `gate` allow it.
 //!
 //! Invariant: a plan restarts at most **one** pod of a group, and the next pods restart only when
-//! all pods are ready and registered again. Clusters with four groups or more restart brokers of
-//! several groups together.
+//! all pods are ready and registered again. In a cluster with four or more groups, brokers of
+//! different groups can restart together.
 
 mod dynamic_config;
 mod failover;
@@ -70,7 +70,7 @@ use crate::validate::{ValidatedClusterSpec, size_bytes};
 /// A step that affects the availability of a broker group. A plan has at most one such step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DisruptivePlanStep {
-    /// Restart one pod, or one broker each of several groups.
+    /// Restart one pod, or several brokers that all belong to different groups.
     Restart(Vec<PodRestart>),
     /// Restart a broker with an empty volume.
     Rebuild(PodRestart),
@@ -111,12 +111,14 @@ impl ReconcilePlan {
 pub struct ReconcilePlan {
     /// The spec to apply: the requested spec without the refused changes.
     pub cluster: ValidatedClusterSpec,
-    /// All objects, to be applied in this order. All other objects of the cluster are to be
-    /// deleted.
+    /// The Kubernetes objects that the cluster should have, in the order in which to apply them.
+    /// Any object of the cluster that is not listed here must be deleted.
     pub objects: DesiredKubeObjects,
-    /// The pods that check new images or settings. All other such pods are to be deleted.
+    /// The test pods that check new images or settings. Any test pod that is not listed here must
+    /// be deleted.
     pub image_checks: Vec<Pod>,
-    /// Whether the records in `objects` differ from the observed records.
+    /// Whether this plan changes the state that the operator persists: the records in `objects`
+    /// differ from the observed records.
     pub changes_record: bool,
     /// The disruptive step to take now, if any.
     pub disruption: Option<DisruptivePlanStep>,
@@ -136,8 +138,8 @@ pub struct ReconcilePlan {
     pub scaling: ScalingPlan,
     /// Steps that take broker groups over from Apache RocketMQ.
     pub migration: migration::MigrationPlan,
-    /// The update that this version of the operator would roll out, if the cluster still waits for
-    /// its turn.
+    /// The update that this version of the operator would roll out to the cluster. It is set if the
+    /// cluster is still waiting for its turn in the upgrade queue.
     pub update: Option<PendingUpgrade>,
     /// Whether it is the cluster's turn to receive the changes of this version of the operator.
     pub may_apply_update: bool,
@@ -146,7 +148,8 @@ pub struct ReconcilePlan {
     pub is_on_hold: bool,
 }
 
-/// A change of the members of a group that elects its master, or of their roles.
+/// A planned change to the members of a broker group, or to the members' roles. It applies only to
+/// groups that elect their master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMembershipStep {
     /// The `brokerName` of the group.
@@ -162,11 +165,11 @@ pub struct PlannedMembershipStep {
 pub enum PlannedMembershipChange {
     /// The leadership is transferred to this member.
     Transfer { to: String },
-    /// The member with this `host:port` is added.
+    /// The member `id` is added to the group. `address` is its `host:port`.
     Add { id: String, address: String },
     /// The member is removed.
     Remove { id: String },
-    /// The controller elects the member with this id, which runs in this pod, as master.
+    /// The controller makes the member `id` the master. That member runs in `pod`.
     Promote { id: u64, pod: String },
     /// The controller deletes its state of the group.
     Forget,
@@ -186,8 +189,8 @@ impl std::fmt::Display for PlannedMembershipChange {
 
 /// A StatefulSet that needs larger volumes, or volumes of another storage class.
 ///
-/// Claim templates are immutable, so the StatefulSet is recreated once all volumes have grown. Its
-/// pods keep running.
+/// Claim templates are immutable, so the StatefulSet is recreated once all volumes have grown. The
+/// pods keep running while the StatefulSet is recreated.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeExpansion {
     pub stateful_set: String,
@@ -201,7 +204,7 @@ pub struct VolumeExpansion {
     pub claims: Vec<PersistentVolumeClaim>,
     /// Whether the new claim templates have another storage class.
     pub changes_class: bool,
-    /// The pods whose volumes need not grow, because they are replaced.
+    /// The pods whose volumes will be replaced, and therefore need not be expanded.
     pub replaced: BTreeSet<String>,
 }
 
@@ -222,12 +225,13 @@ pub struct PodRestart {
     /// drain cannot take a second pod of the group. A pod that is not ready is deleted: it serves
     /// no client, and Kubernetes might refuse its eviction forever.
     pub evict: bool,
-    /// The uid of the pod to remove. It protects a newer pod of the same name.
+    /// The uid of the pod to remove. Checking the uid prevents the removal of a newer pod with the
+    /// same name.
     pub uid: String,
     pub why: String,
     /// The StatefulSet of the pod.
     pub stateful_set: String,
-    /// The revision of the StatefulSet on which the decision was based.
+    /// The revision that the StatefulSet had when this restart was planned.
     pub revision: String,
 }
 
@@ -492,8 +496,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     plan
 }
 
-/// Decides how many brokers each group has for now, and stores the sizes in `cluster`. The groups
-/// of a hibernated cluster keep their sizes.
+/// Decides how many brokers each group should have at this stage, and stores these group sizes in
+/// `cluster`. The groups of a hibernated cluster keep their sizes.
 fn plan_group_sizes(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -664,8 +668,8 @@ fn has_other_replication_port(set: &StatefulSet, desired_port: &str) -> Option<b
     Some(is_broker && (has_port("ha") || has_port("raft")) && !has_port(desired_port))
 }
 
-/// Refuses an entry of `spec.broker.fenced` that names no broker of the cluster. Such an entry is a
-/// typo, or has outlived its broker.
+/// Refuses an entry of `spec.broker.fenced` that does not match any broker of the cluster. Such an
+/// entry is a typo, or refers to a broker that no longer exists.
 fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecChange> {
     let broker = &cluster.broker;
     let exists = |pod: &str| {
@@ -820,7 +824,8 @@ pub(crate) fn volume_size(
         .max_by_key(|size| size_bytes(size))
 }
 
-/// The revision that pods should have; `None` until Kubernetes has processed the last change.
+/// Returns the revision that the pods of a StatefulSet should have. Returns `None` until Kubernetes
+/// has processed the last change of the StatefulSet.
 pub fn target_revision(set: Option<&StatefulSet>) -> Option<String> {
     let set = set?;
     let status = set.status.as_ref()?;
@@ -831,8 +836,8 @@ pub fn target_revision(set: Option<&StatefulSet>) -> Option<String> {
         .flatten()
 }
 
-/// The status message to show until Kubernetes has processed a change of a StatefulSet. Its pods
-/// cannot be compared with the new revision before that.
+/// Returns the status message to show until Kubernetes has processed a change of a StatefulSet.
+/// Until then, the operator cannot tell whether the pods have the new revision.
 pub fn revision_pending_message(stateful_set: &str) -> String {
     format!("Kubernetes has not seen the last change of {stateful_set}")
 }
@@ -845,8 +850,8 @@ pub struct UnhealthyPod {
     pub why: String,
 }
 
-/// Whether an unhealthy pod still serves clients. This decides whether a rolling restart may begin
-/// with it.
+/// Whether an unhealthy pod still serves clients. This decides whether a rolling restart may
+/// restart that pod first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodAvailability {
     /// The pod does not exist, or it is stopping.
@@ -854,11 +859,12 @@ pub enum PodAvailability {
     /// The pod serves no clients, because it is failing, is not ready, or advertises a wrong
     /// address. A restart cannot make things worse.
     NotServing,
-    /// The broker is not in sync with its master, or may not vote yet. Its group does not depend on
-    /// it.
+    /// The broker is not in sync with its master, or is not yet allowed to vote. The group does not
+    /// depend on this broker.
     Lagging,
     /// The pod is ready, so it may be serving clients, but the operator cannot confirm that. For
-    /// example, it does not respond or is not registered.
+    /// example, the pod does not respond to the operator, or is not registered with the name
+    /// servers.
     Unknown,
 }
 
@@ -950,8 +956,8 @@ pub fn check_healthy(
     }
 }
 
-/// Returns the stale IP under which a broker registers, if its Service was recreated with another
-/// IP. A broker looks up its address only when it starts.
+/// Returns the stale IP that a broker still registers, if the broker's Service was recreated with
+/// another IP. The IP becomes stale because a broker looks up its address only when it starts.
 fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option<&'a String> {
     if !pod.ready {
         return None;
@@ -1037,8 +1043,8 @@ fn check_in_sync(
     Ok(())
 }
 
-/// Returns the reason why a pod needs a restart to get the planned settings, or `None` if it is not
-/// known to need one. `revision` is the revision that its StatefulSet's pods should have.
+/// Returns the reason why a pod needs a restart to get the planned settings. Returns `None` if the
+/// pod is not known to need a restart. `revision` is the target revision of the pod's StatefulSet.
 fn outdated(objects: &DesiredKubeObjects, pod: &ObservedPod, revision: &str) -> Option<String> {
     if pod.revision.as_deref() != Some(revision) {
         return Some("its image or pod settings changed".to_owned());

@@ -12,7 +12,7 @@ pub struct BrokerPorts {
 }
 
 impl BrokerPorts {
-    /// Three ports in a row.
+    /// Assigns three consecutive port numbers, starting at `first`.
     const fn starting_at(first: i32) -> Self {
         Self {
             fast: first,
@@ -33,9 +33,9 @@ pub fn container_ports(position: i32) -> BrokerPorts {
     BrokerPorts::starting_at(FIRST_CONTAINER_PORT + position * PORTS_PER_BROKER)
 }
 
-/// The ports that clients use for a broker. They come after `firstPort`, which belongs to the name
-/// servers. They depend only on the broker's group and ordinal, so they stay the same when a
-/// cluster grows.
+/// Returns the ports at which clients reach a broker through this listener. The port `firstPort`
+/// belongs to the name servers, and the brokers' ports follow it. A broker's ports depend only on
+/// its group and ordinal, so they stay the same when the cluster grows.
 ///
 /// Returns `None` without `firstPort`, or if `portsPerGroup` has no room for this broker.
 pub fn numbered_ports(listener: &ListenerSpec, group: i32, ordinal: i32) -> Option<BrokerPorts> {
@@ -45,7 +45,7 @@ pub fn numbered_ports(listener: &ListenerSpec, group: i32, ordinal: i32) -> Opti
         .then(|| BrokerPorts::starting_at(first))
 }
 
-/// `10.0.0.1:80` or `[::1]:80`.
+/// Formats an IP and a port as an address, such as `10.0.0.1:80` or `[::1]:80`.
 pub fn host_port(ip: &str, port: i32) -> String {
     if ip.contains(':') {
         format!("[{ip}]:{port}")

@@ -1,12 +1,14 @@
 //! What the operator records about each StatefulSet (`docs/adr/0020-records.md`). The live objects
 //! are no reliable source, because anybody may scale, edit or delete them.
 //!
-//! A record is JSON in an annotation of its StatefulSet, so it changes together with the pod
-//! template. The ConfigMap with the same name has a copy, which is used while the StatefulSet has
-//! no record. ConfigMaps are applied first, so the copy is never older than the original.
+//! A record is stored as JSON in an annotation of its StatefulSet, so the record changes together
+//! with the pod template. The ConfigMap with the same name holds a copy of the record, which is
+//! used while the StatefulSet has none. ConfigMaps are applied first, so the copy is never older
+//! than the original.
 //!
-//! Both objects are deleted with the cluster. So the claims of a broker group also store the part
-//! of the record that is needed to start from their volumes.
+//! The StatefulSet and the ConfigMap are both deleted with the cluster. So the claims of a broker
+//! group also store a part of the record: the part that is needed to start the group again from its
+//! volumes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +25,14 @@ use crate::validate::{
     BrokerGroupCloseReason, BrokerPool, FailoverStage, MigrationStage, PoolPodSettings,
 };
 
-/// The annotation with a [`StatefulSetRecord`], or with a part of it on a claim.
+/// The annotation that holds a [`StatefulSetRecord`]. On a claim, it holds only a part of the
+/// record.
 pub const ANNOTATION_RECORD: &str = "rocketcluster.io/record";
 
 /// The records of a cluster, by the name of their StatefulSet.
 pub type StatefulSetRecords = BTreeMap<String, StatefulSetRecord>;
 
-/// The broker names of each ordered topic.
+/// For each ordered topic, the names of the broker groups that host it.
 pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
 
 /// What the next reconcile has to know about the name servers or a broker group.
@@ -39,25 +42,26 @@ pub struct StatefulSetRecord {
     /// The number of pods. Hibernation does not set it to 0.
     pub(crate) replicas: i32,
     pub(crate) applied: AppliedPodSettings,
-    /// The fingerprint of the settings that the pods would get, while an operator update is
-    /// pending.
+    /// While an operator update is pending: the fingerprint of the settings that the pods would get
+    /// from that update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pending_update: Option<String>,
-    /// The current pool of a broker group. The group keeps it after being removed from the spec.
+    /// The current pool of a broker group. A group keeps its pool even after the group is removed
+    /// from the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pool: Option<BrokerPool>,
-    /// The keys that were set in running brokers. A key that is removed from the spec is reset to
-    /// its default.
+    /// The config keys that were set in running brokers. They are recorded so that a key can be
+    /// reset to its default when it is removed from the spec.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) dynamic_keys: BTreeSet<String>,
     /// Why the broker group accepts no new messages; `None` if it is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
-    /// The broker group was created open and without volumes, and none of its pods has been ready
-    /// yet.
+    /// Whether the broker group is still waiting for its first start: it was created open for
+    /// messages and without existing volumes, and none of its pods has been ready yet.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) awaits_first_start: bool,
-    /// The PersistentVolumes that have the topics of the broker group.
+    /// The PersistentVolumes that hold the topics of the broker group.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) volumes: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -67,7 +71,8 @@ pub struct StatefulSetRecord {
     /// Since when the group has had no master. Recorded only for a group that is to be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) master_absence: Option<MasterAbsence>,
-    /// The group was created, or had a working master, while `lostBrokerGroups` named it.
+    /// Whether the group's entry in `lostBrokerGroups` is stale. It is stale if the group was
+    /// created, or had a working master, while the entry existed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) has_stale_lost_entry: bool,
     /// The number of name servers that host the controller. Only in the name servers' record.
@@ -106,8 +111,9 @@ impl StatefulSetRecord {
                 Entry::Vacant(entry) => {
                     entry.insert(record);
                 }
-                // The ConfigMap's copy may be newer than the StatefulSet's record, and a broker may
-                // have started with its files. So the dynamic keys of both may be in effect.
+                // The ConfigMap's copy of the record may be newer than the StatefulSet's record,
+                // and a broker may already have started with the files of that ConfigMap. So the
+                // dynamic keys of both records may be in effect.
                 Entry::Occupied(first) => first.into_mut().dynamic_keys.extend(record.dynamic_keys),
             }
         }
@@ -126,8 +132,8 @@ impl StatefulSetRecord {
     }
 }
 
-/// The part of a broker group's record that outlives the cluster. It is stored on a claim once the
-/// group has run and the claim's pod has started.
+/// The part of a broker group's record that outlives the cluster. It is stored on a
+/// PersistentVolumeClaim once the group has run and the pod that uses the claim has started.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClaimRecord {
@@ -157,7 +163,8 @@ impl ClaimRecord {
     }
 }
 
-/// The pod template and the files of a StatefulSet, and what they were made from.
+/// The pod template and the config files of a StatefulSet, and the inputs from which they were
+/// built.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AppliedPodSettings {
@@ -170,8 +177,8 @@ pub(crate) struct AppliedPodSettings {
     /// The failover and migration stages of these pods.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) stages: Vec<String>,
-    /// The pod template, without the defaults that the API server adds. A new image gets here only
-    /// after its check.
+    /// The pod template, without the defaults that the API server adds. A new image is put into
+    /// this template only after it has passed the image check.
     pub(crate) template: PodTemplateSpec,
     /// The `rocketctl` image that belongs to this template, even if no container uses it.
     pub(crate) tools_image: String,
@@ -179,7 +186,7 @@ pub(crate) struct AppliedPodSettings {
     pub(crate) config_hashes: Vec<String>,
 }
 
-/// The images that pods have for one spec.
+/// The images that the pods were given for one spec, and the operator version that applied them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AppliedVersion {
@@ -200,8 +207,9 @@ pub(crate) struct ComponentVersions {
 }
 
 impl ComponentVersions {
-    /// The version to start with: the last good one if the spec was reverted to that version's
-    /// spec, otherwise the applied one.
+    /// Returns the version to start with. If `spec_hash` shows that the spec was reverted to that
+    /// of the last good version, this is the last good version. Otherwise it is the applied
+    /// version.
     pub(crate) fn for_spec(self, spec_hash: &str) -> AppliedVersion {
         let is_reverted = |good: &AppliedVersion| {
             good.spec_hash == spec_hash && self.applied.spec_hash != spec_hash
@@ -292,8 +300,8 @@ impl AppliedPodSettings {
     }
 }
 
-/// Whether this is the operator's backup or restore container. The name alone does not decide it,
-/// because in a cluster without backups the user's containers may have these names.
+/// Whether `container` is the operator's backup or restore container. The name alone is not enough
+/// to tell, because in a cluster without backups a user's container may have the same name.
 pub(crate) fn is_tool(container: &Container, tools_image: &str) -> bool {
     [BACKUP, RESTORE].contains(&container.name.as_str())
         && container.image.as_deref() == Some(tools_image)
@@ -311,8 +319,8 @@ pub(crate) fn config_hashes(files: Option<&BTreeMap<String, String>>) -> Vec<Str
 pub(crate) struct MasterAbsence {
     /// In seconds since 1970.
     pub(crate) since: i64,
-    /// The uid of the StatefulSet. A copy that was restored from a backup has another uid, which
-    /// invalidates this record.
+    /// The uid of the StatefulSet. A StatefulSet that was restored from a backup has another uid,
+    /// which invalidates this record.
     pub(crate) stateful_set_uid: String,
     /// The cluster's generation. A pause changes the generation and so invalidates this record,
     /// because the master may have been back unnoticed during the pause.
@@ -328,7 +336,8 @@ pub(crate) struct RolloutRecord {
     /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
     /// spec at that time.
     pub(crate) passed: BTreeMap<i32, String>,
-    /// The [`Rollback::scope`] of a rollback that has ended because its cause seemed to be gone.
+    /// The [`Rollback::scope`] of an earlier rollback that was lifted because its cause seemed to
+    /// be gone.
     pub(crate) retried_scope: Option<String>,
 }
 
@@ -355,13 +364,14 @@ pub(crate) struct ComponentRolloutRecord {
 pub(crate) struct Rollback {
     /// A fingerprint of the RocketCluster and its generation, to which this rollback applies.
     pub(crate) scope: String,
-    /// A fingerprint of the servers' images. Within a scope, only another version of the operator
-    /// changes them.
+    /// A fingerprint of the servers' images. As long as `scope` stays the same, only another
+    /// version of the operator can change the images.
     pub(crate) images: String,
     /// The uid of the pod that failed.
     pub(crate) uid: Option<String>,
     pub(crate) why: String,
-    /// The server was never started, for example for lack of a Secret, of quota or of a node.
+    /// Whether the failure has a cause outside the server. In that case the server was never
+    /// started, for example for lack of a Secret, of quota or of a node.
     pub(crate) has_external_cause: bool,
 }
 
@@ -379,12 +389,12 @@ pub(crate) struct RevertibleSettings {
     pub(crate) pod: PodOverrides,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pools: Vec<RevertiblePool>,
-    /// Fingerprints of the settings that are never rolled back, by the names that status messages
-    /// use for them.
+    /// Fingerprints of the settings that are never rolled back. The key is the name that status
+    /// messages use for the setting.
     pub(crate) irreversible: BTreeMap<String, String>,
 }
 
-/// Broker groups with the same pool.
+/// A pool as a rollback restores it: its settings, and the broker groups that belong to it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RevertiblePool {
     pub(crate) name: String,

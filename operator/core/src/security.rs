@@ -19,21 +19,24 @@ use crate::validate::ValidatedClusterSpec;
 /// The content of a Secret, by key. It must never be logged.
 pub type SecretData = BTreeMap<String, String>;
 
-/// Keys of a Secret with a user, as in the type `kubernetes.io/basic-auth`.
+/// The key of the username in a user's Secret, as in the Secret type `kubernetes.io/basic-auth`.
 pub const USERNAME: &str = "username";
 pub const PASSWORD: &str = "password";
-/// Keys of a Secret with a certificate, as cert-manager writes it.
+/// The key of the certificate in a TLS Secret, as cert-manager writes it.
 pub const CERTIFICATE: &str = "tls.crt";
 pub const PRIVATE_KEY: &str = "tls.key";
 pub const CA_CERTIFICATE: &str = "ca.crt";
-/// Key of the servers' Secret that lists the listener hosts in their certificate, one per line.
+/// A key in the servers' TLS Secret. Its value lists the listener hosts that the certificate
+/// covers, one per line.
 const LISTENER_HOSTS: &str = "listener-hosts";
-/// Keys of the brokers' Secret. They are named after the `broker.conf` keys whose values they hold.
+/// A key in the brokers' Secret. Like the other keys of that Secret, it is named after the
+/// `broker.conf` key whose value it holds.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
-/// Key of the brokers' Secret with the only account that name servers get.
+/// The key in the brokers' Secret that holds the controller's account. It is the only account that
+/// the name servers get.
 pub const CONTROLLER_USER: &str = "controllerCredentials";
-/// The key that makes a Secret a binding of servicebinding.io.
+/// The key that marks a Secret as a service binding (servicebinding.io).
 pub const BINDING_TYPE: &str = "type";
 
 /// The value of a key; empty if it is absent.
@@ -41,7 +44,8 @@ fn value<'a>(data: &'a SecretData, key: &str) -> &'a str {
     data.get(key).map_or("", String::as_str)
 }
 
-/// Name of the first user, unless that user's Secret already exists.
+/// The name of a cluster's first user. If that user's Secret already exists, the name in the Secret
+/// is used instead.
 pub const ADMIN: &str = "admin";
 
 /// The number of random bytes in a password.
@@ -181,11 +185,11 @@ pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
 }
 
 const DAY: u64 = 86_400;
-/// How long the operator's own authority is valid.
+/// How long the operator's own certificate authority (CA) is valid.
 const CA_VALIDITY_DAYS: u64 = 3_650;
 /// How long a certificate of the servers or of a user is valid.
 const CERTIFICATE_DAYS: u64 = 365;
-/// A certificate is renewed when it is valid for less than this time.
+/// A certificate is renewed when it expires in fewer than this many days.
 const RENEW_BEFORE_DAYS: i64 = 120;
 /// Certificates are backdated by this much, for machines whose clocks are slow.
 const CLOCK_SKEW_SECONDS: u64 = 3_600;
@@ -232,7 +236,7 @@ fn pair(certificate: String, key: &KeyPair) -> SecretData {
     .into()
 }
 
-/// A new authority for one cluster.
+/// Generates a new certificate authority (CA) for one cluster.
 pub fn generate_ca(cluster: &str, now: i64) -> Result<SecretData, rcgen::Error> {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = ca_parameters(cluster, now)?.self_signed(&key)?;
@@ -290,8 +294,8 @@ pub fn covers_listeners(cluster: &ValidatedClusterSpec, secret: &SecretData) -> 
         .all(|host| issued.lines().any(|line| line == host))
 }
 
-/// A new client certificate for a user. It is not valid for a server, so its holder can neither
-/// replicate nor change a name server.
+/// Issues a new client certificate for a user. The certificate is not valid for a server, so its
+/// holder can neither replicate from a broker nor change a name server's data.
 pub fn issue_client_certificate(
     cluster: &str,
     user: &str,

@@ -1,9 +1,10 @@
 //! Fingerprints of the settings that a spec gives its pods.
 //!
-//! The operator must distinguish a spec change, which it applies at once, from a change that came
-//! with a new version of the operator, which waits for the cluster's turn. So a fingerprint must be
-//! the same in all versions: it covers only what the user wrote, without defaults. A field that a
-//! later version adds is not covered until somebody uses the field.
+//! The operator must distinguish two kinds of change. A change of the spec is applied at once. A
+//! change that comes with a new operator version waits until it is the cluster's turn to be
+//! updated. So a fingerprint must be the same in all operator versions: it covers only what the
+//! user wrote, without defaults. A field that a later version adds is not covered until somebody
+//! uses the field.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +30,8 @@ pub(crate) fn of_whole_spec(spec: &RocketClusterSpec) -> String {
 pub struct SpecHash {
     pub name_server: String,
     pub broker: String,
-    /// The fingerprint of the fields that can replace a default of the operator, for both kinds of
-    /// pod.
+    /// The fingerprint of the spec fields that can override a default of the operator. It covers
+    /// both brokers and name servers.
     pub overrides: String,
 }
 
@@ -128,8 +129,8 @@ fn name_server_fields(spec: &NameServerSpec) -> Value {
     json!({"config": config, "resources": resources, "pod": pod})
 }
 
-/// The settings whose change restarts the brokers. Dynamic keys are left out, because running
-/// brokers accept them.
+/// The settings whose change restarts the brokers. Dynamic keys are left out, because they can be
+/// changed in a running broker.
 fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
     let BrokerSpec {
         config,
@@ -137,12 +138,13 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
         resources,
         pod,
         groups: _,
-        // Each group records the settings of its own pool.
+        // Pools are left out, because each group records the settings of its own pool.
         pools: _,
         scale_in: _,
         rebalance_topics: _,
         replicas_per_group: _,
-        // Failover reaches the pods in stages, and each StatefulSet records its own stage.
+        // Failover is left out, because it reaches the pods in stages and each StatefulSet records
+        // its own stage.
         failover: _,
         fenced: _,
         disruption_budget: _,
@@ -158,8 +160,8 @@ fn broker_fields(spec: &BrokerSpec, restore: Option<&RestoreSpec>) -> Value {
     })
 }
 
-/// A hash of JSON that ignores the order of fields, and fields that are off, empty or at their
-/// default.
+/// Hashes a JSON value. The hash does not depend on the order of the fields. Fields that are off,
+/// empty or at their default are ignored.
 pub(crate) fn fingerprint(fields: &Value) -> String {
     // Defaults are left out. Otherwise an upgrade that adds a field would look like a change by the
     // user.
@@ -175,7 +177,8 @@ pub(crate) fn fingerprint(fields: &Value) -> String {
     config_hash(lines.join("\n").as_bytes())
 }
 
-/// Fields that replace a default of the operator or turn something on, even if they are empty.
+/// Fields that have an effect even if they are empty: they replace a default of the operator, or
+/// turn something on.
 const MEANINGFUL_WHEN_EMPTY: [&str; 7] = [
     "affinity",
     "console",
@@ -187,7 +190,7 @@ const MEANINGFUL_WHEN_EMPTY: [&str; 7] = [
 ];
 
 /// Adds a line `path=value` for every value that differs from its default. A value that is off or
-/// empty is the same as one that is not there, except for [`MEANINGFUL_WHEN_EMPTY`].
+/// empty counts as absent, unless its field is in [`MEANINGFUL_WHEN_EMPTY`].
 fn flatten(path: &str, value: &Value, default: &Value, lines: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
@@ -245,8 +248,9 @@ mod tests {
         assert!(all.name_server != plain.name_server && all.broker != plain.broker);
     }
 
-    /// These values are stored in every installation. If one of them changes, a new version of the
-    /// operator restarts all pods without waiting for their cluster's turn.
+    /// The fingerprints in this test are stored in every installation. If one of them changes, a
+    /// new operator version mistakes that for a spec change, and restarts all pods without waiting
+    /// for their cluster's turn.
     #[test]
     fn a_fingerprint_is_the_same_in_all_versions() {
         let of = hash_of(

@@ -4,11 +4,12 @@
 //! spec, `Progressing` whether the operator is changing it, and `Degraded` whether the user should
 //! look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
 //!
-//! A condition keeps its transition time as long as its status stays the same, and no field or
-//! message has a number that changes with traffic. So the status of an unchanged cluster does not
-//! change.
+//! A condition keeps its transition time as long as its `status` field stays the same. No field or
+//! message contains a number that changes with traffic. So the status of an unchanged cluster does
+//! not change.
 //!
-//! The status stores the start of every wait. A wait that takes too long always becomes `Degraded`.
+//! The status stores the start time of every wait. A wait that takes too long always makes the
+//! cluster `Degraded`.
 
 mod availability;
 mod backups;
@@ -61,7 +62,7 @@ pub const PROGRESSING: &str = "Progressing";
 /// The user has to do something.
 pub const DEGRADED: &str = "Degraded";
 
-/// The spec protects less than it seems to. This condition exists only while it is true.
+/// The spec gives less security than it appears to. This condition exists only while it is true.
 pub const SECURITY_WARNING: &str = "SecurityWarning";
 
 /// The object is not ready, but may become ready without user action. This condition and
@@ -79,22 +80,25 @@ pub const HIBERNATED: &str = "Hibernated";
 const MAX_MESSAGE_CHARS: usize = 2_000;
 /// A wait that lasts this long makes the cluster `Degraded`.
 pub const LONG_WAIT_SECONDS: i64 = 300;
-/// Replaces [`LONG_WAIT_SECONDS`] if Kubernetes reports why it does not create a pod. This rarely
-/// resolves itself, but a service account or a volume may be created a moment later.
+/// The limit that is used instead of [`LONG_WAIT_SECONDS`] if Kubernetes reports why it cannot
+/// create a pod. Such a problem rarely resolves itself, but a missing service account or volume may
+/// still be created a moment later.
 const REFUSED_WAIT_SECONDS: i64 = 30;
-/// Replaces [`LONG_WAIT_SECONDS`] if Kubernetes reports why an existing pod does not start, or that
-/// its node is lost. The old node may need a moment to detach a volume.
+/// The limit that is used instead of [`LONG_WAIT_SECONDS`] if Kubernetes reports why an existing
+/// pod does not start, or that the pod's node is lost. The limit leaves time for a volume to be
+/// detached from the node on which the pod ran before.
 const NOT_STARTED_WAIT_SECONDS: i64 = 60;
-/// How long a member of a dledger group must be missing before the status says that the group
-/// cannot lose another one. At the end of a planned restart, a leader may not have heard from all
-/// members yet.
+/// How long a member of a dledger group must be missing before the status warns that the group
+/// cannot lose another member. The delay avoids a false warning at the end of a planned restart,
+/// when the leader may not have heard from all members yet.
 const MISSING_WAIT_SECONDS: i64 = 60;
-/// How long a Secret may be missing or unusable, or an object invalid, before the cluster is
-/// `Stalled`.
+/// How long a problem with a Secret or an object may last before the cluster is `Stalled`. It
+/// applies to a missing or unusable Secret, and to an invalid object.
 const STALLED_GRACE_SECONDS: i64 = 120;
 /// Reason of a condition: the spec of the cluster is refused as a whole.
 pub const INVALID_SPEC: &str = "InvalidSpec";
-/// Reason of a condition: the API server refuses an object that servers need as invalid.
+/// Reason of a condition: the API server rejects a Kubernetes object as invalid, and the servers
+/// need that object.
 pub const OBJECT_INVALID: &str = "ObjectInvalid";
 /// Reason of a condition: a step takes too long. Deployments use the same reason.
 pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
@@ -108,7 +112,8 @@ pub(crate) struct ConditionUpdate {
 }
 
 impl ConditionUpdate {
-    /// Makes the condition true. The first cause determines its reason.
+    /// Makes the condition true, and adds a cause to it. The first cause determines the condition's
+    /// reason.
     fn add_cause(&mut self, reason: &str, message: String) {
         if self.status {
             self.message = format!("{}; {message}", self.message);
@@ -147,7 +152,7 @@ fn find<'a>(status: Option<&'a RocketClusterStatus>, kind: &str) -> Option<&'a C
     status?.conditions.iter().find(|c| c.type_ == kind)
 }
 
-/// A broker's reason for not being ready, without the number of bytes by which it is behind.
+/// Removes the lag in bytes from a broker's reason for not being ready.
 pub fn without_lag(reason: String) -> String {
     match reason.split_once(" bytes behind") {
         Some((before, after)) => {
@@ -349,8 +354,9 @@ fn security_warning(
     warning.status.then_some(warning)
 }
 
-/// A label selector that matches one pod of each group that `spec.broker.groups` counts. A
-/// HorizontalPodAutoscaler uses the number of matching pods as the current scale.
+/// Returns a label selector that matches one pod in each of the broker groups that are scaled by
+/// `spec.broker.groups`. A HorizontalPodAutoscaler uses the number of matching pods as the current
+/// scale.
 fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
     let component = ClusterComponent::Broker.as_str();
     let mut selector = format!(
@@ -364,9 +370,9 @@ fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
     selector
 }
 
-/// The value of `status.groups`: the number of groups in the pool that `spec.broker.groups` counts,
-/// up to the last group that has opened. If the spec omits `spec.broker.groups`, at least this many
-/// groups are kept.
+/// Returns the value of `status.groups`, which is the size of the pool that `spec.broker.groups`
+/// scales. The pool's groups are counted up to the last one that has been opened. If the spec omits
+/// `spec.broker.groups`, the operator keeps at least this many groups.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let broker = &cluster.broker;
     let desired = broker.scaled_groups.as_ref()?;
@@ -568,8 +574,8 @@ fn overrides(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Vec<
 /// Reason of `Progressing` and `Ready`: pods are restarted one after the other.
 const ROLLING: &str = "Rolling";
 
-/// Whether a rolling restart is in progress. While its last pod restarts, no pod is outdated any
-/// more, so the previous status decides.
+/// Whether a rolling restart is in progress. While the last pod restarts, no pod is outdated any
+/// more. In that phase, the answer is taken from the previous status.
 fn is_rolling(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> bool {
     !plan.outdated.is_empty() || (!plan.waiting.is_empty() && reports_rolling(previous))
 }
@@ -635,7 +641,8 @@ pub fn is_updating_to(status: Option<&RocketClusterStatus>, version: &str) -> bo
     find(status, UPDATE_PENDING).is_some_and(|pending| pending.message == updating(version).message)
 }
 
-/// The last known status, with the note that the update to this version begins now.
+/// Returns the last known status, changed to report that the update to this operator version begins
+/// now.
 pub fn with_update_started(
     previous: Option<&RocketClusterStatus>,
     generation: Option<i64>,
@@ -698,13 +705,13 @@ fn unknown_availability(generation: Option<i64>, before: &[Condition], now: &Tim
     unknown_condition(update, generation, before, now)
 }
 
-/// The reason of the conditions of an object that the operator cannot read.
+/// Reason of a condition: the operator cannot parse the object.
 pub const NOT_READABLE: &str = "NotReadable";
 
 /// The conditions of an object of any kind that the operator cannot parse.
 ///
-/// They are the conditions in `before`, with `Ready` false and `Stalled` true. A cluster also
-/// becomes `Degraded`, and its `Available` becomes `Unknown`.
+/// The result is a copy of `before` in which `Ready` is false and `Stalled` is true. For a cluster,
+/// `Degraded` also becomes true, and `Available` becomes `Unknown`.
 pub fn unreadable_conditions(
     before: &[Condition],
     generation: Option<i64>,
@@ -808,9 +815,9 @@ pub fn failed(
     status
 }
 
-/// Whether it is too early for `Stalled`, because another controller may still solve the problem:
-/// cert-manager may deliver a Secret, or Kubernetes may finish deleting an object with immutable
-/// fields.
+/// Whether it is too early to report `Stalled`, because another controller may still solve the
+/// problem. For example, cert-manager may deliver a Secret, or Kubernetes may finish deleting an
+/// object with immutable fields.
 fn is_in_grace_period(reason: &str, previous: Option<&RocketClusterStatus>, now: &Time) -> bool {
     let degraded = find(previous, DEGRADED).filter(|c| c.status == "True");
     let since = degraded.map_or(now, |c| &c.last_transition_time);
@@ -830,8 +837,8 @@ fn with_condition(
     status
 }
 
-/// Adds or replaces a condition. An existing one keeps its position, because a change of the order
-/// would cause another write.
+/// Adds or replaces a condition. An existing condition keeps its position in the list, because a
+/// changed order would cause another status write.
 fn set_condition(status: &mut RocketClusterStatus, new: Condition) {
     match status.conditions.iter_mut().find(|c| c.type_ == new.type_) {
         Some(old) => *old = new,
@@ -852,8 +859,8 @@ fn conditions(
         .collect()
 }
 
-/// Turns an update into the condition that is stored. It keeps the transition time from `before`,
-/// the conditions of the previous status, if its status has not changed.
+/// Turns an update into the condition that is stored. `before` holds the conditions of the previous
+/// status. If the condition's `status` field is the same there, the old transition time is kept.
 pub(crate) fn condition(
     update: ConditionUpdate,
     generation: Option<i64>,
@@ -895,7 +902,7 @@ fn stored_condition(
     }
 }
 
-/// Checks the health of a pod, and for a broker also its standing in its group.
+/// Checks the health of a pod. For a broker, also checks its state as a member of its group.
 fn check_pod_health(
     observed: &ObservedCluster,
     desired: &DesiredPod,
@@ -909,8 +916,9 @@ fn check_pod_health(
     check_healthy(observed, desired, group)
 }
 
-/// The rows of `status.waiting`: one for each unhealthy pod, and one for the next step if that
-/// waits for something else. The caller may add one more row for the console.
+/// Returns the rows of `status.waiting`. There is one row for each unhealthy pod. The plan's next
+/// step gets a row too, if it waits for something other than those pods. The caller may add one
+/// more row for the console.
 fn waits(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -930,8 +938,8 @@ fn waits(
         && let Some(message) = plan.waiting.message()
         && unhealthy.iter().all(|(_, why)| why != message)
     {
-        // The message is the subject of this wait. So when the message changes, which means
-        // progress, a new wait begins.
+        // A wait is identified by its subject, and here the message serves as the subject. A
+        // changed message means progress, so it starts a new wait.
         let subject = message.chars().take(MAX_MESSAGE_CHARS).collect();
         rows.push(wait(subject, message, previous, now));
     }
@@ -939,7 +947,8 @@ fn waits(
     rows
 }
 
-/// A row of `status.waiting`. It keeps its start time if the previous status has the same subject.
+/// Builds a row of `status.waiting`. If the previous status has a row with the same subject, that
+/// row's start time is kept.
 fn wait(
     subject: String,
     message: &str,
@@ -1121,8 +1130,8 @@ fn long_wait_remedy(
     )
 }
 
-/// Describes the dledger groups that have a missing member and cannot lose another one. Kubernetes
-/// refuses to evict their pods.
+/// Describes the dledger groups that have a missing member and cannot lose another member.
+/// Kubernetes refuses to evict the pods of these groups.
 ///
 /// Returns `None` if there is no such group, or while the operator changes a group's members.
 fn groups_at_minimum_quorum(

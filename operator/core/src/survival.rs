@@ -17,7 +17,7 @@ use crate::names;
 use crate::plan::scaling::TopicSummary;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// A node or a zone, whose pods fail together.
+/// A node or a zone. All pods in a failure domain fail together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FailureDomain {
     Node(String),
@@ -54,7 +54,8 @@ impl fmt::Display for FailureDomain {
     }
 }
 
-/// The acknowledged messages of a group that are gone if the lost volumes never come back.
+/// Which acknowledged messages of a broker group are lost if the failed pods' volumes never come
+/// back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum MessagesAtRisk {
     Nothing,
@@ -63,7 +64,8 @@ pub enum MessagesAtRisk {
     All,
 }
 
-/// What a broker group can do after a loss, when its elections are over.
+/// What a broker group can still do after the loss of a node or zone, once any elections have
+/// finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerGroupPrediction {
@@ -71,28 +73,30 @@ pub struct BrokerGroupPrediction {
     pub name: String,
     /// The group answers sends with `SEND_OK`.
     pub takes_sends: bool,
-    /// Consumers can read its messages.
+    /// Consumers can read the group's messages.
     pub is_readable: bool,
     pub at_risk: MessagesAtRisk,
 }
 
-/// What a cluster can do after a loss.
+/// What a cluster can still do after the loss of a node or zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LossPrediction {
     pub lost_pods: Vec<String>,
-    /// Ready name servers that are left. Without any, clients that start find no broker.
+    /// The number of ready name servers that remain. If none remains, newly started clients cannot
+    /// find any broker.
     pub name_servers: usize,
     pub groups: Vec<BrokerGroupPrediction>,
 }
 
-/// The topics that a loss affects.
+/// The topics that are affected by the loss of a node or zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AffectedTopics {
     /// Topics for which no group accepts messages any more.
     pub stopped: BTreeSet<String>,
-    /// Ordered topics that lose some of their queues, and with them some of their keys.
+    /// Ordered topics that lose some of their queues. Messages whose keys map to those queues
+    /// cannot be sent.
     pub partly_stopped: BTreeSet<String>,
     /// Topics of which some messages cannot be read.
     pub unreadable: BTreeSet<String>,
@@ -165,7 +169,7 @@ pub fn predict(
         .count();
     let has_controller = name_servers > name_server_rows().count() / 2;
 
-    // The rows are sorted by group.
+    // `chunk_by` is enough, because `status.brokers` is sorted by group.
     let groups = status.brokers.chunk_by(|a, b| a.name == b.name);
     LossPrediction {
         lost_pods: placements(status)

@@ -1,11 +1,12 @@
-//! Wording that conditions and refusals share.
+//! Text helpers that are shared by the messages of status conditions and of refusals.
 
 use std::fmt::Write as _;
 
-/// A message names at most this many pods; the others are counted.
+/// The maximum number of pods that a message lists by name. For the remaining pods, it gives only
+/// their number.
 pub(crate) const MAX_LISTED_PODS: usize = 5;
 
-/// Joins the first [`MAX_LISTED_PODS`] sentences, and appends the number of the others.
+/// Joins the first [`MAX_LISTED_PODS`] sentences, and appends how many sentences were left out.
 pub(crate) fn list(sentences: &[String]) -> String {
     let mut text = sentences
         .iter()

@@ -1,13 +1,14 @@
 //! Topics, consumer groups and users as objects (`RocketTopic`, `RocketConsumerGroup`,
 //! `RocketUser`): decides what each broker has to change, and what the status of each object says.
 //!
-//! An object sets only the fields that its spec has; everything else stays as a broker has it. If
-//! several objects have the same name in RocketMQ, the oldest one owns the name. Topics and groups
-//! without an object are not touched.
+//! An object sets only the fields that appear in its spec. All other fields keep the values that
+//! the broker has. If several objects have the same name in RocketMQ, the oldest object owns the
+//! name. Topics and groups without an object are not touched.
 //!
 //! There are no finalizers, so deleting an object never waits for the operator. Instead, the
-//! operator keeps *notes*: the names that are to be deleted together with their objects. It deletes
-//! a noted name from the brokers when the name no longer has an object.
+//! operator keeps *notes*: a list of the topics, groups and users that must be deleted together
+//! with their objects. When a noted name no longer has an object, the operator deletes it from the
+//! brokers.
 
 pub mod accounts;
 mod patch;
@@ -50,7 +51,7 @@ const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// Topics, consumer groups or users of a broker, by name.
 pub type BrokerMetadataTable = BTreeMap<String, BrokerMetadataEntry>;
 
-/// What an object stands for.
+/// What a Kubernetes object declares: a topic, a consumer group or a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MetadataResourceKind {
     Topic,
@@ -68,7 +69,7 @@ impl MetadataResourceKind {
         }
     }
 
-    /// The kind of the object.
+    /// The Kubernetes kind of the custom resource, such as `RocketTopic`.
     pub fn resource(self) -> &'static str {
         match self {
             Self::Topic => "RocketTopic",
@@ -77,7 +78,7 @@ impl MetadataResourceKind {
         }
     }
 
-    /// The spec field that holds the name in RocketMQ.
+    /// The spec field that holds the RocketMQ name of the topic, consumer group or user.
     fn name_field(self) -> &'static str {
         match self {
             Self::Topic => "spec.topic",
@@ -93,21 +94,24 @@ pub struct DesiredMetadata {
     /// `metadata.name`.
     pub object: String,
     pub namespace: String,
-    /// Whether its cluster is in another namespace.
+    /// Whether the object belongs to a tenant, which means that its RocketCluster is in another
+    /// namespace.
     pub is_tenant: bool,
-    /// Whether this reconcile is the first to claim the name for this namespace: see [`tenants`].
+    /// Whether the object's namespace claims the RocketMQ name for the first time in this
+    /// reconcile. See [`tenants`].
     has_new_claim: bool,
-    /// Whether it stands in for an object that cannot be read: see [`placeholder`].
+    /// Whether this is a placeholder for an object that cannot be parsed. See [`placeholder`].
     pub is_placeholder: bool,
     pub uid: Option<String>,
     pub created: Option<Time>,
     pub generation: Option<i64>,
-    /// The name in RocketMQ.
+    /// The name of the topic, consumer group or user in RocketMQ.
     pub name: String,
-    /// The fields that the spec has.
+    /// The fields that the object's spec sets, as a patch for the brokers' entries.
     patch: MetadataPatch,
     pub when_deleted: VolumeRetentionPolicy,
-    /// The Secret that the operator writes for a user. Its password becomes part of the patch.
+    /// The name of the Secret that the operator writes for a user. The password in that Secret
+    /// becomes part of `patch`.
     pub secret: Option<String>,
     /// The Secret from which a user's password comes; `None` if the operator generates the
     /// password.
@@ -117,7 +121,8 @@ pub struct DesiredMetadata {
     pub status: Option<MetadataResourceStatus>,
 }
 
-/// Why an object cannot become ready, whatever the brokers do. Each variant holds a status message.
+/// A problem that keeps an object from becoming ready, regardless of the state of the brokers. Each
+/// variant holds a status message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadataProblem {
     /// A Secret is missing, but another controller may still deliver it.
@@ -130,7 +135,7 @@ pub enum MetadataProblem {
 }
 
 impl MetadataProblem {
-    /// The condition that is true while the problem lasts, with its reason and message.
+    /// Returns the type, the reason and the message of the condition that reports this problem.
     fn parts(&self) -> (&'static str, &'static str, &str) {
         match self {
             Self::WaitsForSecret(message) => (RECONCILING, "WaitsForSecret", message),
@@ -154,11 +159,11 @@ impl MetadataProblem {
     }
 }
 
-/// A kind of object that stands for something in the brokers.
+/// A custom resource that declares a topic, a consumer group or a user.
 pub trait MetadataCustomResource {
     const KIND: MetadataResourceKind;
     fn cluster(&self) -> &ClusterReference;
-    /// Converts the object into the form that all three kinds share.
+    /// Converts the object into the form that topics, consumer groups and users share.
     fn declaration(&self) -> DesiredMetadata;
 }
 
@@ -255,7 +260,7 @@ impl MetadataCustomResource for RocketConsumerGroup {
     }
 }
 
-/// The parts of a [`DesiredMetadata`] that all kinds of objects have.
+/// Builds a [`DesiredMetadata`] from the fields that all kinds of objects have in common.
 fn declaration(
     meta: &ObjectMeta,
     cluster: &ClusterReference,
@@ -379,10 +384,12 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
     entries.into_values().collect()
 }
 
-/// Builds a stand-in for an object that cannot be parsed, and returns it with the object's cluster.
+/// Builds a placeholder for an object that cannot be parsed. Also returns the reference to the
+/// object's cluster.
 ///
-/// The placeholder owns the name and keeps what is recorded about it, but changes nothing. Returns
-/// `None` if not even the cluster and the name can be parsed.
+/// The placeholder owns the object's RocketMQ name and preserves what is recorded about that name,
+/// but it changes nothing in the brokers. Returns `None` if not even the cluster reference and the
+/// name can be parsed.
 pub fn placeholder<K: MetadataCustomResource + DeserializeOwned>(
     metadata: &ObjectMeta,
     spec: &Value,
@@ -402,8 +409,8 @@ pub fn placeholder<K: MetadataCustomResource + DeserializeOwned>(
     Some((object.cluster().clone(), declaration))
 }
 
-/// The first user of a cluster, whose name and password are in a Secret. No object may have the
-/// same name.
+/// Builds the declaration of a cluster's initial user, whose name and password come from a Secret.
+/// No `RocketUser` may have the same user name.
 pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata {
     DesiredMetadata {
         object: secret.to_owned(),
@@ -412,7 +419,7 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         has_new_claim: false,
         is_placeholder: false,
         uid: None,
-        // Without a creation time, it ranks before all objects.
+        // Without a creation time, the initial user ranks before all objects, and so owns its name.
         created: None,
         generation: None,
         name: name.to_owned(),
@@ -456,15 +463,16 @@ impl DesiredMetadata {
 pub struct BrokerGroupMetadata {
     /// The broker name.
     pub name: String,
-    /// The master's entries for the names of the objects and notes, or why they cannot be read.
+    /// The master's entries for the names that have an object or are noted for deletion. The error
+    /// says why the entries cannot be read.
     pub table: Result<BrokerMetadataTable, String>,
-    /// For each topic that [`shrinking`] returns: the number of queues up to the last one that has
-    /// messages.
+    /// For each topic that [`shrinking`] returns, the number of queues in use. The count includes
+    /// all queues up to the last queue that has messages.
     pub queues_in_use: BTreeMap<String, i32>,
     /// The group is being removed, so nothing new is created on it.
     pub is_leaving: bool,
-    /// The cluster status that lists this group lags behind the spec, so groups may be about to be
-    /// added or removed.
+    /// Whether this group was taken from a cluster status that lags behind the cluster's spec. If
+    /// so, broker groups may be about to be added or removed.
     pub is_outdated: bool,
     /// The ordered topics that belong on this group; see [`place_ordered_topics`].
     pub placed_topics: BTreeSet<String>,
@@ -493,14 +501,15 @@ impl BrokerGroupMetadata {
 /// The changes that make the brokers match the objects.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MetadataReconcilePlan {
-    /// The names to delete when their objects are gone. They must be stored before anything is
-    /// changed.
+    /// The names of the topics, consumer groups or users that must be deleted from the brokers once
+    /// their Kubernetes objects are deleted. The caller must store these notes before it changes
+    /// any broker.
     pub notes: BTreeSet<String>,
     pub changes: Vec<PlannedMetadataChange>,
     pub deletions: Vec<PlannedMetadataDeletion>,
 }
 
-/// A row that a broker has to create or change.
+/// A topic, consumer group or user that must be created or changed on one broker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedMetadataChange {
     /// The broker name.
@@ -515,10 +524,10 @@ pub struct PlannedMetadataChange {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedMetadataDeletion {
     pub name: String,
-    /// The broker names that have it.
+    /// The names of the broker groups that still have the topic or consumer group.
     pub brokers: Vec<String>,
-    /// Whether all broker groups could be queried, so that `brokers` is complete. Otherwise the
-    /// name stays in the notes, and its deletion is tried again.
+    /// Whether all broker groups could be queried, so that `brokers` is complete. If not, the name
+    /// stays noted for deletion, and the deletion is retried later.
     pub all_groups_answered: bool,
 }
 
@@ -641,8 +650,9 @@ fn plan_change(
     })
 }
 
-/// The object that owns each name. That is the oldest one, except that the cluster's own namespace
-/// wins over tenants. Objects that were created in the same second are ordered by their names.
+/// Returns the object that owns each RocketMQ name. An object in the cluster's own namespace wins
+/// over the objects of tenants. Otherwise the oldest object wins. Objects that were created in the
+/// same second are ordered by their object names.
 pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetadata> {
     let mut owners: BTreeMap<&str, &DesiredMetadata> = BTreeMap::new();
     for declaration in declarations {
@@ -661,7 +671,8 @@ pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) 
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
         let desired_queues = owner.patch.queues()?;
         let topic = table.get(name)?.as_topic()?;
-        // While there are more write queues, producers still write to the surplus queues.
+        // As long as the topic has more write queues than desired, producers still write to the
+        // surplus queues.
         let no_more_writes = topic.write_queue_nums <= desired_queues;
         (no_more_writes && topic.read_queue_nums > desired_queues).then(|| name.to_owned())
     };
@@ -674,16 +685,16 @@ pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) 
 /// Why a change was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataChangeFailure {
-    /// The broker has rejected this change. If this is false, a retry may succeed.
+    /// Whether the broker has rejected the change. If this is false, a retry may succeed.
     pub refused: bool,
     pub why: String,
 }
 
-/// The changes that were not made, by broker name and by the name of the topic, consumer group or
-/// user.
+/// The changes that were not made. The key is the broker name and the name of the topic, consumer
+/// group or user.
 pub type MetadataChangeFailures = BTreeMap<(String, String), MetadataChangeFailure>;
 
-/// Why nothing can be done for a cluster.
+/// Why the topics, consumer groups and users of a cluster cannot be reconciled now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataReconcileBlocker {
     pub reason: &'static str,
@@ -692,8 +703,8 @@ pub struct MetadataReconcileBlocker {
 }
 
 impl MetadataReconcileBlocker {
-    /// Whether the cluster is paused or hibernated, or its spec is rejected. Only the user can end
-    /// that.
+    /// Whether the cluster is paused, is hibernated, or has a rejected spec. Only the user can end
+    /// these states.
     pub fn is_stopped_by_user(&self) -> bool {
         [PAUSED, HIBERNATED, INVALID_SPEC, CLUSTER_NOT_READABLE].contains(&self.reason)
     }
@@ -713,13 +724,13 @@ pub fn blocked_status(
     };
     let progress = ConditionUpdate::new(kind, true, blocker.reason, &blocker.message);
 
-    // Keep the last known numbers of groups.
+    // Keep the last known counts of ready and total broker groups.
     let last = declaration.status.as_ref();
     let groups = last.and_then(|last| last.ready_broker_groups.zip(last.total_broker_groups));
     let mut status = status_with(declaration, vec![ready, progress], groups, now);
 
-    // `whenDeleted: Delete` takes effect only once a plan has noted the name. No plan runs now, so
-    // keep reporting the last value.
+    // `whenDeleted: Delete` takes effect only after a plan has noted the name for deletion. No plan
+    // runs while the cluster is blocked, so keep reporting the previous value.
     if status.when_deleted == Some(VolumeRetentionPolicy::Delete) {
         status.when_deleted = last.and_then(|last| last.when_deleted);
     }
@@ -781,7 +792,8 @@ fn name_conflict_status(
     let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
     let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
 
-    // The user's account has the owner's password now, so this object no longer has credentials.
+    // The RocketMQ user now has the password of the owning object, so this object no longer has
+    // valid credentials.
     MetadataResourceStatus {
         credentials: None,
         binding: None,
@@ -789,8 +801,8 @@ fn name_conflict_status(
     }
 }
 
-/// Which broker groups have one object, and why the others do not. Groups that are being removed
-/// are left out.
+/// The state of one topic, consumer group or user across the broker groups: how many groups have
+/// it, and why the others do not. Broker groups that are being removed are left out.
 #[derive(Default)]
 struct GroupFindings {
     total_groups: usize,
@@ -800,7 +812,7 @@ struct GroupFindings {
     waits: Vec<String>,
     /// A sentence for each group that keeps more read queues than the object asks for.
     surplus_queues: Vec<String>,
-    /// The names of the groups that an ordered topic stays off.
+    /// For an ordered topic, the names of the broker groups on which it must not be created.
     excluded_groups: Vec<String>,
 }
 
@@ -957,7 +969,8 @@ impl GroupFindings {
     }
 }
 
-/// The status of an object with these conditions. Its credentials and binding stay as they were.
+/// Builds an object's status with the given conditions. The credentials and the binding are copied
+/// from the previous status.
 fn status_with(
     declaration: &DesiredMetadata,
     updates: Vec<ConditionUpdate>,

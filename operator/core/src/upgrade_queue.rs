@@ -10,25 +10,29 @@ use k8s_openapi::jiff::{Timestamp, ToSpan};
 
 use crate::api::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, RocketCluster, UpdatePolicy};
 
-/// Condition: the pods still have the settings of another version of the operator.
+/// The condition type that says that a cluster's pods still have the settings of another operator
+/// version.
 pub const UPDATE_PENDING: &str = "UpdatePending";
 
-/// With a version as its value, this annotation lets the update to this version begin at once.
+/// The annotation that starts a cluster's pending update immediately. Its value must be the
+/// operator version that the update leads to.
 pub const ANNOTATION_UPDATE_TO: &str = "rocketcluster.io/update-to";
 
 /// Reason of the condition `UpdatePending`: the update has begun.
 pub const UPDATING: &str = "Updating";
-/// Reason of the condition `UpdatePending`: other clusters come first.
+/// Reason of the condition `UpdatePending`: the cluster waits for other clusters to be updated
+/// first.
 pub const WAITS_FOR_TURN: &str = "WaitsForTurn";
 
 /// An update that has not been applied to a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingUpgrade {
-    /// The version whose settings the pods have, if it is known.
+    /// The operator version that generated the current settings of the pods, if it is known.
     pub from: Option<String>,
     /// The version of this operator.
     pub to: String,
-    /// Why the update has not begun; `None` until the controller has decided.
+    /// Why the update has not begun. It is `None` until the controller has decided whether the
+    /// update may begin.
     pub blocker: Option<UpgradeBlocker>,
 }
 
@@ -36,9 +40,9 @@ pub struct PendingUpgrade {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeBlocker {
     pub reason: &'static str,
-    /// A sentence for the status.
+    /// A sentence that explains the delay in the cluster's status.
     pub message: String,
-    /// The number of clusters that come first.
+    /// The number of clusters that are ahead of this cluster in the upgrade queue.
     pub ahead: u32,
 }
 
@@ -51,13 +55,15 @@ impl UpgradeBlocker {
         }
     }
 
-    /// The blocker of a hibernated cluster, in which no pod could show whether the update works.
+    /// Returns the blocker for a hibernated cluster. Such a cluster runs no pods, so there is no
+    /// way to tell whether the update works.
     pub fn hibernated() -> Self {
         Self::new("Hibernated", "the cluster is hibernated")
     }
 }
 
-/// Whether the user wants this update at once, whatever other clusters do.
+/// Whether the user has asked for this update to begin immediately, without waiting for other
+/// clusters.
 pub fn is_forced(cluster: &RocketCluster, update: &PendingUpgrade) -> bool {
     let annotations = cluster.metadata.annotations.as_ref();
     annotations.and_then(|values| values.get(ANNOTATION_UPDATE_TO)) == Some(&update.to)
@@ -68,7 +74,8 @@ pub fn is_updating(cluster: &RocketCluster) -> bool {
     reason(cluster) == Some(UPDATING)
 }
 
-/// The reason of the condition `UpdatePending`, if it is true.
+/// Returns the reason of the condition `UpdatePending`, or `None` unless the condition's status is
+/// `True`.
 fn reason(cluster: &RocketCluster) -> Option<&str> {
     let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
     let pending = conditions.find(|c| c.type_ == UPDATE_PENDING && c.status == "True")?;
@@ -128,10 +135,11 @@ pub fn policy_blocker(
 /// A cluster's place in the upgrade queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeQueueEntry {
-    /// Namespace and name.
+    /// The namespace and the name of the cluster.
     key: (String, String),
     updating: bool,
-    /// The cluster waits for its turn, or this version of the operator has not reconciled it yet.
+    /// Whether the cluster counts as waiting in the queue. That is the case if it waits for its
+    /// turn, or if this version of the operator has not reconciled it yet.
     in_line: bool,
 }
 
@@ -158,8 +166,9 @@ impl UpgradeQueueEntry {
     }
 }
 
-/// The blocker of a cluster that has to wait for another one: for the cluster that is being
-/// updated, or else for the first one in line before it.
+/// Returns a blocker if the given cluster has to wait for another cluster. The blocker names the
+/// cluster that is being updated. If no update is running, it names the first of the clusters that
+/// are ahead in the queue.
 pub fn queue_blocker(
     namespace: &str,
     name: &str,
@@ -195,8 +204,8 @@ fn weekday(day: DayOfWeek) -> Weekday {
     }
 }
 
-/// The time zone with this name, or UTC without a name. The time zone database is compiled in,
-/// because the operator's image has no such files.
+/// Returns the time zone `name`, or UTC if `name` is `None`. The time zone database is compiled in,
+/// because the operator's image contains no time zone files.
 pub fn time_zone(name: Option<&str>) -> Option<TimeZone> {
     let Some(name) = name else {
         return Some(TimeZone::UTC);
@@ -205,7 +214,8 @@ pub fn time_zone(name: Option<&str>) -> Option<TimeZone> {
     TimeZone::tzif(name, data).ok()
 }
 
-/// The starts of a window from the day before `now` to a week later. Each day has at most one.
+/// Returns the times at which a maintenance window opens, from the day before `now` until eight
+/// days after `now`. A window opens at most once per day.
 fn window_starts(window: &MaintenanceWindow, now: Timestamp) -> impl Iterator<Item = Timestamp> {
     let zone = time_zone(window.time_zone.as_deref());
     let start_time: Option<Time> = window.start.parse().ok();
@@ -295,8 +305,8 @@ mod tests {
         assert_eq!(says("a", &all), None);
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
 
-        // No update begins before the earlier clusters were reconciled, or while another cluster is
-        // being updated.
+        // A cluster's update does not begin until the clusters ahead of it have been reconciled. It
+        // also does not begin while another cluster is being updated.
         let all = [queue_entry("a", None, "1"), queue_entry("b", waits, "2")];
         assert_eq!(says("b", &all).unwrap(), "shop/a comes first");
         let all = [
@@ -305,7 +315,8 @@ mod tests {
         ];
         assert_eq!(says("a", &all).unwrap(), "shop/b is being updated");
 
-        // A cluster that waits for something else does not hold up the others.
+        // A cluster that is blocked by something other than the queue, here by a manual policy,
+        // does not hold up the clusters behind it.
         let all = [
             queue_entry("a", Some("Manual"), "2"),
             queue_entry("b", waits, "2"),

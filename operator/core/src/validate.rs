@@ -1,7 +1,7 @@
 //! Checks a spec completely and fills in defaults, so that later steps only get valid input.
 //!
-//! It also repeats the rules of the API server, because the laptop runner has no API server, and an
-//! old CRD may be installed.
+//! This module also repeats the validation rules of the CRD. The API server cannot be relied on to
+//! enforce them: the laptop runner has no API server, and a Kubernetes cluster may have an old CRD.
 
 mod failover;
 mod listeners;
@@ -47,15 +47,16 @@ pub struct OperatorDefaults {
     /// This is also the version of the operator, because all images of a release have the same tag.
     pub tag: String,
     pub pull_policy: PullPolicy,
-    /// Secrets for private registries, for pods that name none.
+    /// The default image pull secrets. They are used for pods whose spec names no pull secrets.
     pub image_pull_secrets: Vec<String>,
     /// User and group of the processes; `None` lets the platform choose.
     pub user_id: Option<i64>,
-    /// Namespace of the operator, which NetworkPolicies admit.
+    /// The namespace in which the operator runs. A cluster's NetworkPolicy admits the operator from
+    /// this namespace.
     pub operator_namespace: String,
 }
 
-/// User and group of the processes; any number except 0 works.
+/// The default user id and group id of the processes in the pods. Any number except 0 works.
 pub const USER_ID: i64 = 10_001;
 
 impl Default for OperatorDefaults {
@@ -76,7 +77,8 @@ impl Default for OperatorDefaults {
 pub struct ValidatedClusterSpec {
     pub name: String,
     pub namespace: String,
-    /// `None` without an API server; then the objects have no owner.
+    /// The uid of the RocketCluster. It is `None` if there is no API server, and the generated
+    /// objects then have no owner reference.
     pub uid: Option<String>,
     pub generation: Option<i64>,
     /// The fingerprint of the whole spec, without `paused`.
@@ -95,14 +97,14 @@ pub struct ValidatedClusterSpec {
     /// Additional labels of all objects.
     pub labels: BTreeMap<String, String>,
     pub network_policy: Option<NetworkPolicySpec>,
-    /// In the order of their names.
+    /// The listeners, sorted by name.
     pub listeners: Vec<ListenerSpec>,
     pub operator_namespace: String,
     /// Fingerprints of the pod settings that the user has written in the spec, without defaults.
     pub pod_spec_hashes: SpecHash,
     /// Version of this operator.
     pub operator_version: String,
-    /// New images reach the servers without a check.
+    /// Whether a new image is rolled out to the servers without being checked first.
     pub skip_image_check: bool,
     /// The state of the current rollout. Only [`crate::plan`] sets this.
     pub rollout: RolloutFindings,
@@ -113,22 +115,25 @@ pub struct ValidatedClusterSpec {
 pub struct RolloutFindings {
     /// What the check of a new image waits for; `None` if no check is pending.
     pub image_check: Option<String>,
-    /// Groups that have passed a send check in this rolling restart, and fail it now.
+    /// The broker groups that passed a send check earlier in this rolling restart but fail it now,
+    /// by group number.
     pub send_failures: BTreeMap<i32, SendCheckFailure>,
-    /// The uids of pods that failed with settings that are rolled back.
+    /// The uids of the pods whose failure caused their settings to be rolled back.
     pub failed_pods: BTreeSet<String>,
-    /// Pods have the last good settings instead of those of the spec.
+    /// Whether a rollback is in effect: pods get the last settings that worked, instead of the
+    /// settings in the spec.
     pub is_rolled_back: bool,
-    /// The rollback concerns more than images, so an update of the operator does not repair it.
+    /// Whether the settings that failed differ from the last good settings in more than their
+    /// images. If so, updating the operator does not fix the failure.
     pub has_bad_settings: bool,
 }
 
-/// A message did not get through a broker group.
+/// A failed send check: a test message could not be sent through a broker group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SendCheckFailure {
     pub why: String,
-    /// The brokers' settings have changed since the group passed, so a restart may repair the
-    /// group.
+    /// Whether the brokers' pod settings in the spec have changed since the group last passed the
+    /// send check. If so, a restart with the new settings may repair the group.
     pub has_other_spec: bool,
 }
 
@@ -158,28 +163,31 @@ pub struct ValidatedBrokerSpec {
     pub groups: BTreeMap<i32, Arc<BrokerPool>>,
     /// The numbers of the groups that the spec has.
     pub desired_groups: BTreeSet<i32>,
-    /// The numbers of the groups that `spec.broker.groups` counts; `None` if every pool sets its
-    /// own number of groups.
+    /// The numbers of the groups whose count is set by `spec.broker.groups`. `None` if every pool
+    /// sets its own number of groups.
     pub scaled_groups: Option<std::ops::Range<i32>>,
     /// The pools of the spec, including those without groups.
     pub pools: Vec<Arc<BrokerPool>>,
-    /// Pods whose volumes do not have the storage class of their pool, and are replaced. Only
-    /// [`crate::plan`] sets this.
+    /// The pods whose volumes are being replaced, because the volumes do not have the storage class
+    /// of the pod's pool. Only [`crate::plan`] sets this.
     pub replaced_volumes: BTreeSet<String>,
-    /// The requested number of brokers in a group. [`Self::replicas`] is the current one.
+    /// The number of brokers per group that the spec requests. [`Self::replicas`] returns the
+    /// number that a group should have now.
     pub replicas_per_group: i32,
     /// The current size of each group that has not reached [`Self::replicas_per_group`] yet. Only
     /// [`crate::plan`] sets this.
     pub staged: BTreeMap<i32, i32>,
     /// Groups that accept no new messages, with the reason. Only [`crate::plan`] sets this.
     pub closed: BTreeMap<i32, BrokerGroupCloseReason>,
-    /// Groups that have lost all their volumes, and lack topics of the others. Only [`crate::plan`]
-    /// sets this.
+    /// The groups that have lost all their volumes, and so lack topics that the other groups have.
+    /// Only [`crate::plan`] sets this.
     pub emptied: BTreeSet<i32>,
     pub scale_in: ScaleInSpec,
-    /// Ordered topics that spread to new groups, even though that moves their keys to other queues.
+    /// The ordered topics that may be extended to new broker groups, even though that moves message
+    /// keys to other queues.
     pub rebalance_topics: BTreeSet<String>,
-    /// The prefix of the group names that `names` does not list; see [`Self::name`].
+    /// The prefix of generated group names. A group gets a generated name if `names` has no entry
+    /// for it; see [`Self::name`].
     pub name_prefix: String,
     names: Vec<String>,
     pub migration: Option<MigrationSettings>,
@@ -194,10 +202,10 @@ pub struct ValidatedBrokerSpec {
     pub shutdown_drain_ms: u32,
     pub storage: StorageSpec,
     pub backup: Option<BackupSpec>,
-    /// The backup with which the brokers begin.
+    /// The backup from which the brokers are restored before their first start.
     pub restore: Option<RestoreSpec>,
-    /// The brokers have started from [`Self::restore`], so no volume may be filled from it any
-    /// more.
+    /// Whether the brokers have already started from the backup in [`Self::restore`]. From then on,
+    /// no volume may be restored from that backup.
     pub restored: bool,
     pub resources: Option<ResourceRequirements>,
     pub pod: PodOverrides,
@@ -207,9 +215,10 @@ pub struct ValidatedBrokerSpec {
 pub struct ValidatedConsoleSpec {
     /// The console's pages may change the cluster.
     pub allow_changes: bool,
-    /// Everybody has to sign in with a user of the brokers.
+    /// Whether the console requires a sign-in with the name and password of a broker user.
     pub sign_in: bool,
-    /// The authenticating proxy at which users sign in instead.
+    /// An authenticating proxy in front of the console. Users sign in at this proxy instead of at
+    /// the console.
     pub proxy: Option<AuthProxySpec>,
     pub ingress: Option<ConsoleIngressSpec>,
     pub resources: Option<ResourceRequirements>,
@@ -221,8 +230,8 @@ pub struct ValidatedConsoleSpec {
 pub enum BrokerGroupCloseReason {
     /// The group has never accepted messages, and does not have all topics and consumer groups yet.
     New,
-    /// The group opens when it has all topics and consumer groups. Its volumes may have unread
-    /// messages.
+    /// The group starts accepting messages once it has all topics and consumer groups. Its volumes
+    /// may hold unread messages.
     Joining,
     /// The group will be removed.
     Leaving,
@@ -289,7 +298,7 @@ const MAX_VALUE_BYTES: usize = 4_096;
 /// Longest key in `config`.
 const MAX_KEY_BYTES: usize = 128;
 
-// What sets a reserved key. Error messages insert these texts after "belongs to".
+// The owners of the reserved config keys. Error messages insert these texts after "belongs to".
 const IDENTITY: &str = "the operator, which gives every broker its identity";
 const MODE: &str = "spec.mode";
 const FAILOVER: &str = "spec.broker.failover";
@@ -297,7 +306,8 @@ const NETWORK: &str = "the operator, whose Services and probes depend on it";
 const STORAGE: &str = "spec.broker.storage and the operator, which mounts the volume";
 const DISCOVERY: &str = "the operator, which gives every broker the name servers of this cluster";
 
-/// Keys of broker.conf that users cannot set here, and what sets them.
+/// The keys of broker.conf that users cannot set in `config`. Each key is paired with a description
+/// of what sets it instead.
 const BROKER_OWNED: &[(&str, &str)] = &[
     ("brokerClusterName", "spec.clusterName"),
     ("brokerName", "spec.broker.namePrefix"),
@@ -342,7 +352,8 @@ const BROKER_OWNED: &[(&str, &str)] = &[
 
 const NAMESRV_STORAGE: &str = "spec.nameServer.storage and the operator, which mounts the volume";
 
-/// Keys of namesrv.conf that users cannot set here, and what sets them.
+/// The keys of namesrv.conf that users cannot set in `config`. Each key is paired with a
+/// description of what sets it instead.
 const NAME_SERVER_OWNED: &[(&str, &str)] = &[
     ("listenPort", NETWORK),
     ("bindAddress", NETWORK),
@@ -584,8 +595,8 @@ fn check_replicas(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) -> i
     replicas
 }
 
-/// Removes `shutdownDrainMs` from the user's keys, because `build` always writes it, and returns
-/// its value.
+/// Removes `shutdownDrainMs` from the user's config keys, and returns its value. The key is removed
+/// because the `build` module always writes it.
 fn take_shutdown_drain_ms(
     config: &mut BTreeMap<String, String>,
     problems: &mut SpecFieldErrors,
@@ -659,8 +670,9 @@ fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks that the fenced pods have the names of broker pods. Only a plan knows whether such a pod
-/// exists, because a pod that is being removed may be fenced, too.
+/// Checks that each name in `spec.broker.fenced` has the form of a broker pod's name. Whether the
+/// pod exists is left to the plan, because a pod that the spec no longer has may be fenced while it
+/// is being removed.
 fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     for pod in &spec.broker.fenced {
         let prefix = format!("{name}-broker-");
@@ -743,7 +755,8 @@ impl SpecFieldErrors {
         }
     }
 
-    /// Adds an error for each of `keys` that is in `config`, because the field `owner` sets them.
+    /// Adds an error for each of `keys` that appears in `config`. These keys are reserved, because
+    /// the spec field `owner` sets them.
     fn owned_keys(&mut self, path: &str, config: &ConfigProperties, keys: &[&str], owner: &str) {
         let is_set = |key: &&&str| config.0.keys().any(|name| name.eq_ignore_ascii_case(key));
         for key in keys.iter().filter(is_set) {
@@ -795,8 +808,8 @@ fn check_rocketmq_name(path: &str, name: &str, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks a `config` section, and returns its valid entries as text. `owned` has the keys that
-/// users cannot set, each with what sets it.
+/// Checks a `config` section, and returns its valid entries as text. `owned` lists the keys that
+/// users cannot set, each with a description of what sets it instead.
 fn check_config(
     path: &str,
     config: &ConfigProperties,
@@ -842,7 +855,7 @@ fn property_text(value: &Value) -> Result<Option<String>, String> {
         Value::String(text) => text.clone(),
         Value::Bool(flag) => flag.to_string(),
         Value::Number(number) => number_text(number),
-        // This is what a template produces for a field that it leaves empty.
+        // A template produces null for a field that it leaves empty, so omit the property.
         Value::Null => return Ok(None),
         Value::Array(_) => {
             return Err(format!(
@@ -923,8 +936,8 @@ fn check_size(path: &str, size: &str, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Rejects the user's containers that have the name of the container that `field` adds to the
-/// brokers' pods.
+/// The spec field `field` adds a container to the brokers' pods. Rejects any of the user's
+/// containers that has the same name.
 fn check_container_name(
     name: &str,
     field: &str,
@@ -937,14 +950,15 @@ fn check_container_name(
     }
 }
 
-/// The user's containers, each with the name of its field.
+/// Returns the containers that the user adds to a pod, each with the name of the spec field that
+/// lists it.
 fn additional_containers(pod: &PodOverrides) -> impl Iterator<Item = (&'static str, &Container)> {
     let sidecars = pod.sidecars.iter().map(|c| ("sidecars", c));
     sidecars.chain(pod.init_containers.iter().map(|c| ("initContainers", c)))
 }
 
-/// Rejects the user's volumes that have the name of a volume that `field` adds to the brokers'
-/// pods.
+/// The spec field `field` adds volumes to the brokers' pods. Rejects any of the user's volumes that
+/// has the same name as one of them.
 fn check_volume_names(
     names: [&str; 2],
     field: &str,
@@ -1014,7 +1028,7 @@ pub const AUTHENTICATION_KEYS: [&str; 6] = [
     "otherInnerClientAuthenticationCredentials",
     "aclEnable",
 ];
-/// Keys of both files that `spec.security.tls` sets.
+/// The keys of broker.conf and namesrv.conf that `spec.security.tls` sets.
 pub const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
 /// Checks `spec.security`. `config` may contain the keys for access control or TLS only if

@@ -95,8 +95,9 @@ fn no_field_is_nullable() {
     }
 }
 
-/// Server-side apply turns an object that loses its last field into `null`, unless the object is
-/// atomic. Other objects must not be atomic, or each could have only one field manager.
+/// Some objects in the spec turn a feature on just by being present. These objects must be atomic,
+/// because server-side apply turns a non-atomic object into `null` when it loses its last field.
+/// All other objects must not be atomic, because an atomic object can have only one field manager.
 #[test]
 fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
     fn walk(pointer: &str, schema: &Value, spec: &Value, atomic: &mut Vec<String>) {

@@ -1,6 +1,6 @@
-//! Requests to name servers and brokers. The operator reads which configuration each of them runs
-//! with, whether every name server lists each broker, and how far brokers are behind. It also sets
-//! keys in running brokers and changes the members of dledger groups.
+//! Requests to name servers and brokers. The operator reads the configuration that each server runs
+//! with, whether every name server lists each broker, and how far brokers are behind. The operator
+//! also sets config keys in running brokers, and changes the members of dledger groups.
 //!
 //! Requests go to the IPs of the pods, so they work without DNS and Services.
 
@@ -43,7 +43,8 @@ pub struct InspectServersRequest {
     pub inventory: bool,
     /// Whether the inventories also include the masters' users.
     pub users: bool,
-    /// Whether the inventories also include the consumer groups that have offsets for each topic.
+    /// Whether the inventories also list, for each topic, the consumer groups that have offsets in
+    /// it.
     pub readers: bool,
     /// The group (`brokerName`) whose master is asked how many of its messages are still unread.
     pub unread: Option<String>,
@@ -87,8 +88,8 @@ pub enum ReplicationQuery {
 /// A client for the servers of a cluster. Tests substitute their own implementation.
 #[async_trait]
 pub trait ClusterAdmin: Send + Sync + 'static {
-    /// Returns a copy that sends its requests through `client`, for servers that require
-    /// authentication or TLS.
+    /// Returns a copy of this admin that sends its requests through `client`. Use it for servers
+    /// that require authentication or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn ClusterAdmin>;
 
     /// Queries the name servers and brokers in `request`. Returns the report of each server that
@@ -290,9 +291,9 @@ impl ClusterAdmin for RemotingClusterAdmin {
         to: &str,
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError> {
-        // In a cluster with users, where our client signs its requests, copy the users first. The
-        // target accepts messages as soon as it has the topics, and must be able to authenticate
-        // the producers by then.
+        // If the cluster has users (our client then signs its requests), copy the users first. The
+        // target broker accepts messages as soon as it has the topics, so it must be able to
+        // authenticate the producers by then.
         if self.admin.client().signs() {
             self.admin.copy_missing_users(from, to).await?;
         }
@@ -404,8 +405,8 @@ pub fn is_master(replication: &ReplicationStatus) -> bool {
 }
 
 impl RemotingClusterAdmin {
-    /// Returns a name server's pod name, its report and its table of registered brokers, or `None`
-    /// if it does not respond.
+    /// Returns a name server's pod name, its report and its table of registered brokers. Returns
+    /// `None` if the name server does not respond.
     async fn inspect_name_server(
         &self,
         target: &NameServerToInspect,
@@ -497,7 +498,8 @@ impl RemotingClusterAdmin {
         Some((report, table))
     }
 
-    /// A client for requests to `name_server`, or through it to the controller's leader.
+    /// Returns a client that sends requests to `name_server`, or to the controller's leader by way
+    /// of `name_server`.
     fn admin_via(&self, name_server: &str) -> AdminClient {
         AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }
@@ -606,8 +608,8 @@ impl RemotingClusterAdmin {
     }
 }
 
-/// Logs the error of a failed request, because the cluster's status says only that the server does
-/// not respond.
+/// Converts a response to an `Option`, and logs the error if the request failed. The cluster's
+/// status does not show the error: it says only that the server does not respond.
 fn ok_or_log<T>(response: admin::Result<T>) -> Option<T> {
     response
         .inspect_err(|error| tracing::info!(%error, "cannot observe a server"))
@@ -618,8 +620,8 @@ fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
     config.get(key).is_some_and(|value| value == "true")
 }
 
-/// Whether the config `values` belong to the broker `target`, and not to another pod that has
-/// inherited its address. A broker that reports no `advertisedHost` is assumed to be the right one.
+/// Whether the config `values` come from the broker `target`, and not from another pod that now has
+/// the same address. If `values` has no `advertisedHost`, it is assumed to come from `target`.
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerToInspect) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
@@ -680,7 +682,7 @@ fn member_from_dledger(status: &DLedgerStatus) -> ObservedRaftMember {
     }
 }
 
-/// Returns the identity that a dledger member reports, if it is the leader.
+/// Returns the identity that a dledger member reports, if the member is the leader.
 fn dledger_leader(status: DLedgerStatus) -> Option<MemberIdentity> {
     member_from_dledger(&status)
         .leads
@@ -690,7 +692,7 @@ fn dledger_leader(status: DLedgerStatus) -> Option<MemberIdentity> {
         })
 }
 
-/// Returns the identity that a member of a failover group reports, if it is the master.
+/// Returns the identity that a member of a failover group reports, if the member is the master.
 fn failover_master(status: ReplicaFailoverStatus) -> Option<MemberIdentity> {
     status.is_master.then_some(MemberIdentity::Failover {
         cluster: status.report.cluster,

@@ -1,6 +1,6 @@
-//! Changes running brokers: sets dynamic config keys, changes the members of dledger groups, and
-//! copies topics and consumer groups to the brokers that need them when groups are added or
-//! removed.
+//! Applies changes to running brokers. It sets dynamic config keys and changes the members of
+//! dledger groups. When broker groups are added or removed, it also copies topics and consumer
+//! groups to the brokers that need them.
 
 use std::collections::BTreeMap;
 
@@ -90,7 +90,8 @@ struct ReconcilePlanExecutor<'a> {
 impl ReconcilePlanExecutor<'_> {
     /// The `ip:port` of the server in `pod`, if the pod has an IP.
     fn address(&self, pod: &str) -> Option<String> {
-        // Only broker pods belong to a group.
+        // Choose the default port by the kind of pod. A pod that belongs to a group is a broker,
+        // and any other pod is a name server.
         let default_port = names::group_of(pod).map_or(NAME_SERVER_PORT, |_| BROKER_PORT);
         let pod = self.observed.pod(pod)?;
         Some(host_port(
@@ -173,9 +174,10 @@ impl ReconcilePlanExecutor<'_> {
             })
     }
 
-    /// Publishes the listeners' external addresses to the name servers. Returns a message about the
-    /// first address that Kubernetes has not assigned yet or, failing that, about the first name
-    /// server that has not accepted the addresses.
+    /// Publishes the listeners' external addresses to the name servers. If Kubernetes has not
+    /// assigned an address yet, returns a message about the first such address. Otherwise, if a
+    /// name server has not accepted the addresses, returns a message about the first such name
+    /// server.
     async fn publish_external_addresses(&self) -> Option<String> {
         if self.plan.cluster.listeners.is_empty() {
             return None;
@@ -200,7 +202,8 @@ impl ReconcilePlanExecutor<'_> {
         problem
     }
 
-    /// Sets keys in the Apache masters from which the cluster takes over.
+    /// Sets config keys in the source masters of a migration. These are the Apache RocketMQ masters
+    /// that the cluster takes over from.
     async fn configure_sources(&self, report: &mut PlanExecutionReport) {
         for SourceConfigUpdate { address, changes } in &self.plan.migration.updates {
             let pairs = describe(changes);

@@ -23,7 +23,8 @@ pub enum HttpError {
     Status { status: StatusCode, body: String },
 }
 
-/// Returns the text of the innermost error, because hyper's own is only "client error (Connect)".
+/// Returns the text of the innermost cause of `error`, because hyper's outer error only says
+/// "client error (Connect)".
 fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }

@@ -79,7 +79,7 @@ pub(super) async fn add_users(
     admin: &AdminClient,
     broker: &str,
 ) -> Option<Arc<BrokerMetadataInventory>> {
-    // Our client signs its requests exactly if the cluster has users.
+    // The admin client signs its requests if and only if the cluster has users.
     if admin.client().signs() {
         let users = admin.users(broker, "").await.ok()?.into_iter();
         Arc::make_mut(&mut inventory).users = users

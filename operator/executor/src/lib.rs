@@ -1,8 +1,8 @@
 //! The part of a reconcile that talks to brokers and name servers.
 //!
 //! The operator and `rocketctl up` both run [`observe()`], `operator_core::plan::plan` and
-//! [`execute()`]; they differ only in how they start and stop pods. [`metadata`] does the same for
-//! topics, consumer groups and users. Invariant: this crate has no Kubernetes client.
+//! [`execute()`]. They differ only in how they start and stop pods. Both also use [`metadata`] to
+//! reconcile topics, consumer groups and users. Invariant: this crate has no Kubernetes client.
 
 pub mod backup_agent;
 mod cluster_admin;

@@ -24,19 +24,19 @@ use serde::de::DeserializeOwned;
 
 use crate::error::AdminRequestError;
 
-/// Maximum number of topics or consumer groups in one request. A broker creates this many well
-/// within the timeout.
+/// The maximum number of topics or consumer groups in one request. A broker can create this many
+/// long before the request times out.
 const BATCH_SIZE: usize = 1_000;
-/// Up to this many names are read with one request each, concurrently. For more names, the whole
-/// table is read.
+/// The maximum number of names that are read individually, with one concurrent request for each
+/// name. If more names are needed, the whole table is read instead.
 const MAX_SINGLE_READS: usize = 64;
 
 /// A client for the topics, consumer groups and users of a cluster. Tests substitute their own
 /// implementation.
 #[async_trait]
 pub trait MetadataAdmin: Send + Sync + 'static {
-    /// Returns a copy that sends its requests through `client`, for brokers that require
-    /// authentication or TLS.
+    /// Returns a copy of this admin that sends its requests through `client`. Use it for brokers
+    /// that require authentication or TLS.
     fn with_client(&self, client: &RemotingClient) -> Arc<dyn MetadataAdmin>;
 
     /// Returns the version of the broker's table, which changes whenever a row does. Returns `None`
@@ -251,7 +251,7 @@ impl Default for RemotingMetadataAdmin {
     }
 }
 
-/// The topics that are deleted with a topic, consumer group or user.
+/// Returns the topics that must be deleted when this topic, consumer group or user is deleted.
 fn owned_topics(kind: MetadataResourceKind, name: &str) -> Vec<String> {
     match kind {
         MetadataResourceKind::Topic => vec![name.to_owned()],

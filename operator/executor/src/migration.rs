@@ -8,8 +8,9 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 use protocol::constants::MASTER_ID;
 use protocol::{RemotingCommand, json, request_code};
 
-/// How many times a slave's metadata is compared with a snapshot of its master's before it is
-/// reported as incomplete. A slave copies offsets every second, and topics every third second.
+/// How many times a slave's metadata is compared with a snapshot of its master's metadata before
+/// the slave is reported as incomplete. A slave needs time to catch up: it copies offsets every
+/// second, and topics every three seconds.
 const COMPARISONS: u32 = 8;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(500);
 
@@ -20,7 +21,8 @@ pub struct SourceToInspect {
     pub name_servers: String,
     pub cluster_name: String,
     pub broker_name: String,
-    /// `ip:port` of the broker that is to take over, while it is a slave.
+    /// The `ip:port` of the broker that is to take over. It is set only while that broker is a
+    /// slave.
     pub successor: Option<String>,
 }
 

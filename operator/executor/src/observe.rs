@@ -150,8 +150,7 @@ async fn check_sends(
     }
 }
 
-/// During a migration, inspects the masters of the Apache cluster from which this cluster takes
-/// over.
+/// During a migration, inspects the masters of the Apache cluster that this cluster replaces.
 async fn observe_sources(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
@@ -161,7 +160,8 @@ async fn observe_sources(
         return;
     };
 
-    // The successor is the group's first broker, as long as it replicates from the old master.
+    // The successor of an Apache master is the first broker of our corresponding group, but only
+    // while that broker replicates from the Apache master.
     let successor = |group: i32| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));

@@ -59,8 +59,8 @@ pub(crate) async fn add_to(
     Ok(inventory)
 }
 
-/// Registers consumer groups as readers of topics: commits for each group the offset of the oldest
-/// message, in each queue of its topics.
+/// Registers consumer groups as readers of topics. For each group, and each queue of the group's
+/// topics, it commits the offset of the oldest message.
 pub(crate) async fn register(
     admin: &AdminClient,
     broker: &str,

@@ -105,9 +105,10 @@ pub(super) async fn apply(
     Ok((changed_sets, refusals))
 }
 
-/// Removes from `services` those that would open a listener, or change its type, before the cluster
-/// has the NetworkPolicies, TLS and authentication that the spec demands. A later reconcile applies
-/// them. `has_policies` says whether all NetworkPolicies were applied.
+/// Removes from `services` each Service that would expose a listener too early. A listener must not
+/// be opened, or change its type, until the cluster has the NetworkPolicies, TLS and authentication
+/// that the spec demands. A later reconcile applies the withheld Services. `has_policies` says
+/// whether all NetworkPolicies were applied.
 fn withhold_unprotected_listeners(
     services: &mut Vec<Service>,
     cluster: &RocketCluster,
@@ -235,8 +236,8 @@ async fn apply_optional<K: ManagedResource>(
     Ok(refusals)
 }
 
-/// Applies the Deployment and the Ingress of the console. Returns the name of the Deployment if it
-/// has changed.
+/// Applies the Deployment and the Ingress of the console. If the Deployment has changed, returns
+/// its name.
 pub(super) async fn console(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -357,14 +358,15 @@ where
 /// Returns a version string that changes whenever an object's spec, labels, annotations or owners
 /// change, but not when its status does.
 ///
-/// For kinds without a `generation`, this is the resource version. That is good enough, because
-/// they have no status, or one that seldom changes.
+/// For kinds without a `generation`, the resource version is returned. That is good enough, because
+/// objects of these kinds either have no status, or their status seldom changes.
 fn version(meta: &ObjectMeta) -> Option<String> {
     let Some(generation) = meta.generation else {
         return meta.resource_version.clone();
     };
 
-    // The generation does not cover the metadata.
+    // The `generation` does not change when the metadata changes, so also hash the labels,
+    // annotations and owners.
     let mut hasher = DefaultHasher::new();
     (&meta.labels, &meta.annotations).hash(&mut hasher);
     let owners: Vec<&str> = meta
@@ -381,8 +383,8 @@ fn version(meta: &ObjectMeta) -> Option<String> {
     ))
 }
 
-/// Fails if an object with this name exists and does not belong to `cluster`, because a forced
-/// apply would take it over.
+/// Fails if an object with this name exists and does not belong to `cluster`. Without this check, a
+/// forced server-side apply would take over the foreign object.
 async fn refuse_foreign<K: ManagedResource>(
     api: &Api<K>,
     cluster: &RocketCluster,
@@ -510,8 +512,9 @@ pub(super) async fn remove_pod(
     }
 }
 
-/// The reason why Kubernetes refuses an eviction. It answers 429 while a PodDisruptionBudget allows
-/// no disruption, and 500 when two budgets select the same pod.
+/// Returns the reason if `error` means that Kubernetes has refused an eviction. Kubernetes answers
+/// 429 while a PodDisruptionBudget allows no disruption, and 500 when two budgets select the same
+/// pod.
 fn eviction_refused(error: &kube::Error) -> Option<String> {
     let kube::Error::Api(status) = error else {
         return None;
@@ -660,8 +663,9 @@ trait ManagedResource:
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Returns a merge patch that removes the entries that somebody else has added to a list or
-    /// map, if there are any. Server-side apply keeps such entries, even if they are harmful.
+    /// Returns a merge patch that removes foreign entries from the live object, or `None` if there
+    /// are none. Foreign entries are list or map entries that somebody other than the operator has
+    /// added. Server-side apply keeps such entries, even if they are harmful.
     fn foreign_fields_patch(&self, _live: &Self) -> Option<Value> {
         None
     }
@@ -688,8 +692,9 @@ impl ManagedResource for Service {
                 .collect()
         };
 
-        // In a merge patch, null removes a key from the selector, and the list of ports replaces
-        // the live one.
+        // A merge patch treats the selector and the ports differently. Each stray key of the
+        // selector must be set to null to remove it. The list of ports in the patch replaces the
+        // live list as a whole.
         let desired_selector = desired.selector.clone().unwrap_or_default();
         let stray_labels: serde_json::Map<String, Value> = live
             .selector
@@ -717,8 +722,9 @@ impl ManagedResource for StatefulSet {
     const NAME: &'static str = "StatefulSet";
 
     fn text(&self) -> String {
-        // The claim templates of an existing StatefulSet cannot be changed. A plan repeats them
-        // with the defaults that the API server has added, which would look like a change.
+        // Leave out the claim templates, which cannot be changed in an existing StatefulSet. The
+        // operator's plan copies them from the live object, including the defaults that the API
+        // server has added. Those defaults would look like a change.
         let mut set = self.clone();
         if let Some(spec) = &mut set.spec {
             spec.volume_claim_templates = None;
@@ -782,12 +788,12 @@ fn template_foreign_fields_patch(
     }))
 }
 
-/// `kubectl rollout restart` sets this annotation in the pod template. It is kept, so that the
-/// operator restarts the pods one by one.
+/// The annotation that `kubectl rollout restart` sets in the pod template. The operator keeps the
+/// annotation, and reacts to it by restarting the pods one by one.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// Whether the field tree `theirs` has a field that is in none of `ours`, apart from
-/// [`RESTARTED_AT`].
+/// Whether the field tree `theirs` contains a field that none of the trees in `ours` contains. The
+/// annotation [`RESTARTED_AT`] is ignored.
 ///
 /// The trees come from `managedFields`: each key names a field (`f:name`) or a list item, and a
 /// leaf is an empty object.

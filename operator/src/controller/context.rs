@@ -21,14 +21,16 @@ use crate::controller::topics::{MetadataObjectCache, UserSecretCache};
 use crate::controller::zones::NodeZoneCache;
 use crate::metrics::OperatorMetrics;
 
-/// The operator's name for the API server, as the owner of fields and the sender of events.
+/// The name under which the operator appears to the API server, both as field manager and as the
+/// sender of events.
 pub const FIELD_MANAGER: &str = "rocketcluster-operator";
 
-/// Pause after the first failure.
+/// The pause before the next reconcile after an object's first failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest pause after repeated failures.
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// How long clusters that wait for their turn to be updated reuse the list of all clusters.
+/// How long the cached list of all clusters is reused by clusters that are waiting for their turn
+/// to be updated.
 const FLEET_CACHE_TTL: Duration = Duration::from_secs(5);
 /// Default for the maximum number of clusters that use the API server at the same time.
 const CONCURRENCY: usize = 8;
@@ -43,13 +45,14 @@ pub struct ReconcileContext {
     pub metrics: Arc<OperatorMetrics>,
     /// The namespaces whose RocketClusters are reconciled. An empty list means all of them.
     pub(crate) namespaces: Vec<String>,
-    /// The upgrade queue: all clusters as they were last listed, and the time of that list. A
-    /// cluster holds the lock from checking the queue until its status announces its update.
+    /// The upgrade queue: the last list of all clusters, and the time at which they were listed. A
+    /// cluster's reconcile takes the lock before it checks the queue, and holds it until the
+    /// cluster's status announces the update.
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
     /// How long waiting clusters reuse the list in [`Self::fleet`].
     pub(crate) fleet_cache_ttl: Duration,
     pub(crate) applied: ServerSideApplyCache,
-    /// The objects of each cluster.
+    /// The cached Kubernetes objects of each cluster.
     pub(crate) snapshots: ClusterSnapshotCache<CompressedClusterSnapshot>,
     /// The topics, consumer groups and users of each cluster.
     pub(crate) metadata: MetadataObjectCache,
@@ -62,7 +65,7 @@ pub struct ReconcileContext {
     /// for its servers holds no permit, so it does not delay the others.
     api_permits: Semaphore,
     reporter: Reporter,
-    /// Number of consecutive failures, by namespace and name.
+    /// The number of consecutive failed reconciles of each object, by namespace and name.
     failures: Mutex<HashMap<(String, String), u32>>,
 }
 
@@ -137,9 +140,9 @@ impl ReconcileContext {
             secondary: None,
         };
 
-        // Each event needs a new recorder. A shared one would combine events with the same reason
-        // and drop the notes of all but the first. Callers report only changes, so no event
-        // repeats.
+        // Each event needs a new recorder. A shared recorder would combine events with the same
+        // reason, and would keep only the note of the first one. Combining is not needed, because
+        // callers report only changes, so no event repeats.
         let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
         if let Err(error) = recorder.publish(&event, about).await {
             tracing::debug!(%error, reason, "event not written");
@@ -193,7 +196,7 @@ fn hash(text: &str) -> u64 {
 const MAX_CACHE_ENTRIES: usize = 100_000;
 
 impl ServerSideApplyCache {
-    /// Whether exactly this text was applied last, and the object has not changed since.
+    /// Whether the object was last applied with exactly this text, and has not changed since.
     /// `live_version` is the version that the object has now.
     pub(crate) fn is_current(
         &self,

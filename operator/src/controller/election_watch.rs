@@ -1,6 +1,7 @@
-//! Detects elections between two reconciles, and immediately points the former master's Service at
-//! the new master ([`operator_core::plan::lending`]). The change to the Service triggers a
-//! reconcile, which decides whether the Service stays lent.
+//! Detects elections between two reconciles, and immediately *lends* the former master's Service to
+//! the new master, so that the Service selects the new master's pod
+//! ([`operator_core::plan::lending`]). The change to the Service triggers a reconcile, which
+//! decides whether the Service stays lent.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -22,7 +23,8 @@ use tokio::task::JoinHandle;
 use super::RESYNC_INTERVAL;
 use super::snapshot::ClusterSnapshot;
 
-/// How often each slave is polled. A client whose send has timed out reconnects after 3 s, and an
+/// How often each slave is asked whether it has been elected. The Service should be redirected
+/// before clients reconnect: a client whose send has timed out reconnects after 3 s, and an
 /// election after a silent failure takes more than 2 s.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A watch ends after this time unless a reconcile replaces it first. The limit matters when the
@@ -77,7 +79,8 @@ impl ElectionWatcher {
     }
 }
 
-/// Waits until one of the group's candidates is elected, and then points the Services at it.
+/// Waits until one of the group's candidates is elected, and then points the Services at the new
+/// master.
 async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionWatch) {
     // Poll each candidate independently, so that one on a failed node, whose requests time out,
     // does not delay the others.

@@ -1,10 +1,12 @@
 //! What the operator records about the topics, consumer groups and users of a cluster.
 //!
-//! The record is one ConfigMap, which a pass writes only if its content has changed. Unlike a
-//! status, it survives a restore of the Kubernetes objects.
+//! The record is one ConfigMap. A reconcile pass writes the ConfigMap only if the content has
+//! changed. Unlike an object's status, a ConfigMap survives a backup and restore of the Kubernetes
+//! objects.
 //!
-//! A *note* marks a name that is to be deleted from the brokers when its object is gone. A tenant's
-//! *claim* reserves a name for the tenant's namespace.
+//! A *note* says that a topic, consumer group or user is to be deleted from the brokers once the
+//! Kubernetes object that declares it is gone. A *claim* reserves a name for the namespace of a
+//! tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,13 +27,13 @@ use crate::controller::api;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
 
-/// The ConfigMap key with the UID of the RocketCluster for which the notes were recorded.
+/// The ConfigMap key that holds the UID of the RocketCluster to which the recorded notes belong.
 const CLUSTER_UID: &str = "clusterUid";
-/// The ConfigMap key with the placements of ordered topics. It has one line for each set of broker
-/// groups: `broker-0,broker-1 topic topic`.
+/// The ConfigMap key that records which broker groups each ordered topic is placed on. Each line
+/// has a set of broker groups, followed by their topics: `broker-0,broker-1 topic topic`.
 pub(super) const PLACEMENTS: &str = "orderedTopics";
-/// The ConfigMap keys of each kind: first the key of its notes, then the key of its claims. A note
-/// is a line with a name, and a claim is a line `name namespace queues`.
+/// The two ConfigMap keys for each kind of resource: first the key for its notes, then the key for
+/// its claims. Each note is a line with just a name. Each claim is a line `name namespace queues`.
 const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
     (MetadataResourceKind::Topic, "topics", "tenantTopics"),
     (
@@ -42,20 +44,22 @@ const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
     (MetadataResourceKind::User, "users", "tenantUsers"),
 ];
 
-/// What is recorded about names of one kind.
+/// What the operator has recorded about one kind of resource: topics, consumer groups or users.
 #[derive(Default)]
 pub(super) struct RecordedNames {
-    /// The names that are deleted when their objects are gone.
+    /// The names of the topics, consumer groups or users that the operator deletes from the brokers
+    /// once the Kubernetes objects that declare them are gone.
     pub(super) notes: BTreeSet<String>,
-    /// The broker groups of each ordered topic. This is empty for the other kinds.
+    /// The broker groups on which each ordered topic is placed. This is empty for consumer groups
+    /// and users.
     pub(super) placements: TopicPlacements,
     pub(super) claims: TenantClaims,
 }
 
 impl RecordedNames {
-    /// Removes and returns the notes and placements of the names in `scope`, or of all names if it
-    /// is `None`. The claims are taken regardless of `scope`, because checking a tenant's quota
-    /// needs all of them.
+    /// Removes and returns the notes and placements of the names in `scope`, or of all names if
+    /// `scope` is `None`. All claims are taken regardless of `scope`, because checking a tenant's
+    /// quota needs all of them.
     pub(super) fn take(&mut self, scope: Option<&BTreeSet<String>>) -> Self {
         let Some(scope) = scope else {
             return std::mem::take(self);
@@ -84,7 +88,8 @@ impl RecordedNames {
             .chain(self.claims.keys())
     }
 
-    /// Forgets a name that no broker has any more.
+    /// Removes a topic, consumer group or user from the record, after it has been deleted from all
+    /// brokers.
     pub(super) fn remove(&mut self, name: &str) {
         self.notes.remove(name);
         self.placements.remove(name);
@@ -196,9 +201,12 @@ impl MetadataRecord {
         data
     }
 
-    /// Makes one volume claim of each broker group an owner of the record, so that the placements
-    /// outlive the cluster for as long as its messages do. Once the record has such owners, only a
-    /// full pass lists the claims again to find replaced ones.
+    /// Makes one volume claim of each broker group an owner of the record's ConfigMap. If the
+    /// cluster is deleted, the recorded topic placements are then kept as long as the volumes with
+    /// the messages.
+    ///
+    /// Once the ConfigMap has such owners, only a full pass lists the volume claims again to find
+    /// out whether any were replaced.
     pub(super) async fn follow_volumes(
         &mut self,
         context: &ReconcileContext,
@@ -267,7 +275,7 @@ impl MetadataRecord {
     }
 }
 
-/// The first volume claim of each broker group that has one.
+/// Returns the first volume claim of each broker group. Groups without a volume claim are left out.
 pub(super) async fn first_claims(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -279,7 +287,8 @@ pub(super) async fn first_claims(
         .await
         .during(|| "list persistentvolumeclaims".to_owned())?;
 
-    // The list is reversed so that the first claim of each group overwrites the others.
+    // A later entry overwrites an earlier one of the same group. Reverse the list, so that the
+    // first claim of each group is the one that remains.
     Ok(claims
         .items
         .into_iter()
@@ -288,7 +297,7 @@ pub(super) async fn first_claims(
         .collect())
 }
 
-/// Reads the value of [`PLACEMENTS`].
+/// Parses the text that is stored under the ConfigMap key [`PLACEMENTS`].
 pub(super) fn parse_placements(text: Option<&String>) -> TopicPlacements {
     let mut placements = TopicPlacements::new();
     let lines = text.into_iter().flat_map(|text| text.lines());

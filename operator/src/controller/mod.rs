@@ -1,10 +1,10 @@
-//! The controller of RocketClusters. One reconcile: validate → observe → plan (which builds the
-//! objects) → apply → execute → restart → prune → status.
+//! The controller of RocketClusters. A reconcile runs these steps: validate → observe → plan (which
+//! builds the objects) → apply → execute → restart → prune → status.
 //!
-//! Each change is based only on what was just read from the cluster, including what the last plan
-//! has recorded in its objects. The process may therefore stop after any step, and the next
-//! reconcile continues from there. Objects are applied before a pod restarts, and obsolete objects
-//! are deleted last, so that their replacements already exist.
+//! Each change is based only on what was just read from the cluster. That includes what the
+//! previous reconcile has recorded in the Kubernetes objects. The operator may therefore stop after
+//! any step, and the next reconcile continues from there. Objects are applied before a pod
+//! restarts. Obsolete objects are deleted last, when their replacements already exist.
 
 mod apply;
 pub mod backups;
@@ -60,7 +60,8 @@ use crate::error::Error;
 /// Events within this time cause only one reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// Time until the next reconcile of a cluster that matches its spec. Watches report most changes
-/// immediately, but not, for example, that a broker has lost its registration.
+/// immediately. The periodic reconcile finds the others, such as a broker that has lost its
+/// registration.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until the next reconcile while a change is in progress.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
@@ -216,8 +217,8 @@ where
     Controller::for_stream(objects, reader)
 }
 
-/// Removes `managedFields`, the API server's record of who has set which field. It needs more
-/// memory than the rest of an object.
+/// Removes `managedFields`, the API server's record of who has set which field. That record takes
+/// more memory than the rest of the object.
 fn strip_managed_fields(object: &mut impl Resource) {
     object.meta_mut().managed_fields = None;
 }
@@ -232,8 +233,8 @@ where
     }
 }
 
-/// Returns a function that maps a changed object to its cluster by its label, and invalidates the
-/// cached snapshot of that cluster.
+/// Returns a function that finds the cluster of a changed object from the object's label. The
+/// function also invalidates the cached snapshot of that cluster.
 fn map_to_cluster<K>(
     context: &Arc<ReconcileContext>,
 ) -> impl Fn(PartialObjectMeta<K>) -> Option<ObjectRef<RocketClusterParseResult>> + Send + Sync + 'static
@@ -345,8 +346,8 @@ async fn reconcile_cluster(
     )))
 }
 
-/// Adds Kubernetes' warnings about missing pods to `observed`. They are also stored with the cached
-/// snapshot, where they stay in effect until the objects are read again.
+/// Adds Kubernetes' warning events about missing pods to `observed`. The events are also stored in
+/// the cached snapshot, so that they still apply until the cluster's objects are read again.
 async fn add_pod_warnings(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -362,7 +363,8 @@ async fn add_pod_warnings(
         .modify(&validated.namespace, &validated.name, store_events);
 }
 
-/// Adds the outcome of executing a plan to that plan, from which the status is derived.
+/// Merges the report of a plan's execution into `plan`, because the cluster's status is derived
+/// from `plan`.
 fn merge_report(plan: &mut ReconcilePlan, report: PlanExecutionReport) {
     let was_disruption_refused = report.waiting.contains(WaitReason::MembershipChangeFailed)
         || report.waiting.contains(WaitReason::EvictionRefused);
@@ -375,8 +377,8 @@ fn merge_report(plan: &mut ReconcilePlan, report: PlanExecutionReport) {
 
 /// Reads the cluster's objects and queries its servers.
 ///
-/// If no object has changed since the last read, and the servers give no reason to change anything,
-/// the cached objects are used. In that case the plan that showed this is returned too.
+/// The cached objects are used if no object has changed since the last read, and a plan made from
+/// the cached objects would change nothing. In that case, that plan is returned too.
 async fn observe(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -413,8 +415,8 @@ async fn observe_cached(
     operator_executor::observe(&*snapshot.servers, validated, &mut snapshot.observed).await;
     let plan = plan(validated, &snapshot.observed);
 
-    // Whatever the plan waits for may have happened without a watch reporting it, so a waiting plan
-    // trusts the cache only for a short time.
+    // The event that the plan waits for may have happened without a watch reporting it. So if the
+    // plan is waiting, trust the cache only for a short time.
     let age = context.snapshots.age(namespace, name);
     let is_fresh = plan.waiting.is_empty() || age.is_some_and(|age| age < STALLED_REQUEUE_INTERVAL);
     (is_noop(&plan) && is_fresh).then_some((snapshot, plan))
@@ -594,15 +596,15 @@ async fn restart_pods(
     Ok(())
 }
 
-/// Reports an error in the status, if possible, and returns it.
+/// Reports `error` in the cluster's status, if possible, and then returns `error`.
 async fn report_failure(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     progress: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: Error,
 ) -> Result<Action, Error> {
-    // Drop the cached snapshot. It may have been read for an earlier spec, and the next reconcile
-    // could then find nothing to do and not retry the failed step.
+    // Drop the cached snapshot, which may have been read for an earlier spec. With such a snapshot,
+    // the next reconcile could find nothing to do, and would not retry the failed step.
     let namespace = cluster.namespace().unwrap_or_default();
     context
         .snapshots
@@ -670,8 +672,8 @@ pub fn error_policy(
     retry(&context, &*object, &object.name_any(), "reconcile", error)
 }
 
-/// Logs a failed reconcile, and schedules the next one. The object's failures are counted under
-/// `backoff_key`, and `activity` names the reconcile in the log.
+/// Logs a failed reconcile, and schedules the next one. `backoff_key` is the key under which the
+/// object's failures are counted. `activity` describes the reconcile in the log message.
 fn retry(
     context: &ReconcileContext,
     object: &impl ResourceExt,

@@ -22,10 +22,11 @@ use crate::controller::context::ReconcileContext;
 const QUERY_AFTER_SECONDS: i64 = 5;
 /// Maximum number of pods whose events are read. Status messages do not name more pods either.
 const MAX_QUERIED_PODS: usize = 5;
-/// An event may be this much older than the reconcile that first missed the pod.
+/// An event is still considered if it occurred up to this many seconds before a reconcile first
+/// found the pod missing.
 const EVENT_SLACK_SECONDS: i64 = 60;
 
-/// The reason of a pod's event that says that Kubernetes has lost contact with its node.
+/// The event reason with which Kubernetes reports that it has lost contact with a pod's node.
 const NODE_LOST: &str = "NodeNotReady";
 
 /// An object whose warnings may explain why a pod does not run.
@@ -153,7 +154,8 @@ async fn warnings(api: &Api<Event>, source: &WarningSource) -> Vec<Event> {
 
     match api.list(&ListParams::default().fields(&selector)).await {
         Ok(list) => list.items,
-        // No decision depends on the events. The status message just lacks the cause.
+        // Ignore the error, because no decision depends on the events. The status message then just
+        // lacks the cause.
         Err(error) => {
             tracing::debug!(%error, kind, name, "events not read");
             Vec::new()
@@ -246,7 +248,8 @@ mod tests {
             Some("pods \"demo-broker-0-1\" is forbidden: exceeded quota: few")
         );
 
-        // Kubernetes has not tried to create this pod yet.
+        // Kubernetes has not tried to create this pod yet, so the failure of another pod of the
+        // StatefulSet is reported.
         assert_eq!(
             latest_message("demo-broker-0-2", &events, begin).as_deref(),
             Some("no PriorityClass with name urgent was found")

@@ -1,9 +1,11 @@
 //! The Secrets of a cluster with users or TLS, and the client that reaches its servers with them.
 //!
-//! An existing Secret is used as it is, whoever created it, so nothing that happens to the status
-//! or to the operator changes a password. Only certificates that the operator has issued itself are
-//! renewed. The operator's Secrets are kept as long as the brokers' volumes, because the users
-//! stored there are encrypted with them.
+//! An existing Secret is used as it is, no matter who created it. So a password never changes
+//! because the status is lost or the operator restarts. The operator renews only the certificates
+//! that it has issued itself.
+//!
+//! The operator's Secrets are kept as long as the brokers' volumes, because the users on those
+//! volumes are encrypted with credentials from these Secrets.
 
 mod authority;
 
@@ -41,10 +43,11 @@ struct OperatorClientCredentials {
     tls: Option<ClientTlsPemBundle>,
 }
 
-/// Maximum number of entries in each of the caches below. A cache that reaches it is cleared.
+/// Maximum number of entries in `AdminClientCache` and in `BrokerPasswordCache`. A cache that
+/// reaches this size is cleared.
 const MAX_CACHE_ENTRIES: usize = 10_000;
 
-/// The clients for clusters with users or TLS, by namespace and name.
+/// The admin clients for clusters with users or TLS, by the namespace and name of the cluster.
 #[derive(Default)]
 pub(crate) struct AdminClientCache(
     Mutex<HashMap<(String, String), (OperatorClientCredentials, RemotingClient)>>,
@@ -66,7 +69,8 @@ impl AdminClientCache {
         self.get(namespace, name).map(|(_, client)| client)
     }
 
-    /// The secret that the operator shares with the pods of a cluster with users.
+    /// The signing key that the operator shares with the pods of a cluster. Only a cluster with
+    /// users has one.
     pub(super) fn secret(&self, namespace: &str, name: &str) -> Option<signature::SigningKey> {
         let (credentials, _) = self.get(namespace, name)?;
         credentials
@@ -74,7 +78,7 @@ impl AdminClientCache {
             .map(|(_, password)| signature::SigningKey::new(&password))
     }
 
-    /// The CAs that the operator trusted last for a cluster, in PEM format.
+    /// The CA certificates that the operator most recently trusted for a cluster, in PEM format.
     pub(super) fn trust(&self, namespace: &str, name: &str) -> Option<String> {
         self.get(namespace, name)?.0.tls?.ca_certificate
     }
@@ -265,8 +269,8 @@ impl SecretReconciler<'_> {
         Ok(Some(OperatorClientCredentials { user, tls }))
     }
 
-    /// Returns the operator's certificate and the CAs that it trusts, or `None` if the cluster is
-    /// paused and the Secret does not exist yet.
+    /// Returns the operator's certificate and the CAs that the operator trusts. Returns `None` if
+    /// the cluster is paused and the TLS Secret does not exist yet.
     async fn client_tls(
         &self,
         tls: &ValidatedTlsSpec,
@@ -276,7 +280,8 @@ impl SecretReconciler<'_> {
             return Ok(None);
         };
 
-        // While the cluster moves to another TLS Secret, the CAs of both are trusted.
+        // While the cluster switches to another TLS Secret, trust the CAs of both the old and the
+        // new Secret.
         if let Some(secret) = &tls.extra_ca
             && let Some(extra) = self.pem(secret, observed).await?
         {
@@ -286,7 +291,7 @@ impl SecretReconciler<'_> {
                 .map(|(a, b)| format!("{a}\n{b}"));
         }
 
-        // Without a CA, the operator does not verify the servers' certificates.
+        // Remove the CA, so that the operator does not verify the servers' certificates.
         if !tls.verifies_peers {
             bundle.ca_certificate = None;
         }
@@ -315,12 +320,12 @@ impl SecretReconciler<'_> {
         Ok(Some(pem))
     }
 
-    /// Ensures that the admin's and the brokers' Secrets exist, and returns the name and password
-    /// of the internal user that the brokers, the console and the operator share. Returns `None` if
-    /// a Secret is missing and the cluster is paused.
+    /// Ensures that the admin's Secret and the brokers' Secret exist. Returns the name and password
+    /// of the internal user, which is shared by the brokers, the console and the operator. Returns
+    /// `None` if a Secret is missing and the cluster is paused.
     ///
-    /// During a password rotation, the brokers know both the old and the new user, so both Secrets
-    /// are needed.
+    /// During a password rotation, the brokers know both the old and the new internal user, so the
+    /// Secrets of both users are needed.
     async fn ensure_users(
         &self,
         rotation: PasswordRotation,
@@ -442,8 +447,8 @@ impl SecretReconciler<'_> {
             .map(Some)
     }
 
-    /// The owners for the operator's Secrets. Kubernetes deletes a Secret with its owner, so there
-    /// is none if the volumes outlive the cluster.
+    /// The owner references for the operator's Secrets. Kubernetes deletes a Secret together with
+    /// its owner. So if the brokers' volumes outlive the cluster, the Secrets get no owner.
     fn owners(&self) -> Vec<OwnerReference> {
         if self.keeps_volumes {
             return Vec::new();
@@ -451,8 +456,8 @@ impl SecretReconciler<'_> {
         Vec::from_iter(self.cluster.controller_owner_ref(&()))
     }
 
-    /// Updates the owners of a Secret that the operator has created, so that it is kept as long as
-    /// the brokers' volumes.
+    /// Updates the owners of a Secret that the operator has created, so that the Secret is kept as
+    /// long as the brokers' volumes.
     async fn set_owners(&self, secret: &Secret) -> Result<(), Error> {
         let label = |key: &str| secret.labels().get(key).map(String::as_str);
         let is_ours = label(LABEL_CLUSTER) == Some(self.validated.name.as_str())

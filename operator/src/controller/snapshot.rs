@@ -59,18 +59,18 @@ pub(crate) struct ClusterSnapshot {
     pub(super) ingresses: OwnedKubeObjects,
 }
 
-/// Objects of one kind that belong to exactly this RocketCluster, by name.
+/// The Kubernetes objects of one kind that belong to this RocketCluster, by name.
 pub(super) type OwnedKubeObjects = BTreeMap<String, ObjectMeta>;
 
 /// A pod may stay unscheduled for this long before it is reported as failing, because a new node
 /// may still appear.
 const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
 
-/// How long a kubelet is given to expand a mounted file system. It checks each pod about once a
-/// minute.
+/// How long a kubelet is given to expand a mounted file system. The kubelet checks each pod about
+/// once a minute.
 const ONLINE_RESIZE_SECONDS: i64 = 300;
 
-/// The objects of a cluster as they were read.
+/// The Kubernetes objects of a cluster, as they were read from the API server.
 #[derive(Serialize, Deserialize)]
 pub(super) struct LiveKubeObjects {
     service_accounts: OwnedKubeObjects,
@@ -86,8 +86,8 @@ pub(super) struct LiveKubeObjects {
     topic_placements: Option<String>,
 }
 
-/// A [`LiveKubeObjects`] in a tenth of the memory, which is cached while the cluster does not
-/// change.
+/// A compressed [`LiveKubeObjects`], which needs about a tenth of the memory. It is cached as long
+/// as the cluster does not change.
 #[derive(Clone)]
 pub(crate) struct CompressedClusterSnapshot {
     /// The objects as zlib-compressed JSON.
@@ -105,9 +105,11 @@ impl CompressedClusterSnapshot {
         }
     }
 
-    /// Restores the snapshot. Returns `None` if that fails, so that the objects are read again.
+    /// Decompresses the snapshot. Returns `None` if that fails, in which case the caller reads the
+    /// objects from Kubernetes again.
     pub(super) fn unpack(&self, cluster: &ValidatedClusterSpec) -> Option<ClusterSnapshot> {
-        // serde_json parses a string several times as fast as a stream.
+        // Decompress into a string first, because serde_json parses a string several times faster
+        // than a stream.
         let json = read_to_string(ZlibDecoder::new(&*self.objects)).ok()?;
         let objects: LiveKubeObjects = serde_json::from_str(&json).ok()?;
         let mut snapshot = objects.into_snapshot(cluster, &self.servers);
@@ -435,9 +437,9 @@ where
         .collect())
 }
 
-/// Whether an object belongs to this RocketCluster, and not to an earlier one with the same name
-/// that is still being deleted. The objects of an earlier cluster that was deleted with
-/// `--cascade=orphan` have no owner, and are adopted.
+/// Whether an object belongs to this RocketCluster, rather than to an earlier cluster with the same
+/// name that is still being deleted. If an earlier cluster was deleted with `--cascade=orphan`, its
+/// objects have no owner, and this cluster adopts them.
 fn is_owned(cluster: &ValidatedClusterSpec, meta: &ObjectMeta) -> bool {
     let Some(uid) = &cluster.uid else { return true };
     let owners = meta.owner_references.as_deref().unwrap_or_default();
@@ -447,7 +449,8 @@ fn is_owned(cluster: &ValidatedClusterSpec, meta: &ObjectMeta) -> bool {
 /// Whether a pod belongs to one of `sets`, or has no owner.
 fn belongs_to(pod: &Pod, sets: &[StatefulSet]) -> bool {
     let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
-    // A recreated StatefulSet has no pods for a moment, and then adopts those of its predecessor.
+    // Accept pods without an owner. While a StatefulSet is recreated, its pods have no owner until
+    // the new StatefulSet adopts them.
     owners.is_empty()
         || owners.iter().any(|owner| {
             sets.iter()
@@ -553,8 +556,8 @@ fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a k8s_openapi::api::core:
         .find(|c| c.type_ == kind)
 }
 
-/// The reasons for which Kubernetes reports a waiting container that will start by itself. Any
-/// other reason needs intervention.
+/// The waiting reasons which mean that a container will start by itself. A container that waits for
+/// any other reason needs intervention.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 /// Returns why a pod is failing, or `None` if it is running, starting or stopping normally.
@@ -640,9 +643,9 @@ fn with_message(reason: String, message: Option<String>) -> String {
     }
 }
 
-/// A terminating pod is reported as stuck this long after its deletion deadline. A healthy node
-/// confirms shortly after the deadline that the pod has stopped. A lost node never does, and
-/// Kubernetes then waits for a person to confirm it.
+/// How long after its deletion deadline a terminating pod is reported as stuck. A healthy node
+/// confirms shortly after the deadline that the pod has stopped. A lost node never confirms that,
+/// so Kubernetes waits until a person does.
 const GONE_AFTER_SECONDS: i64 = 30;
 
 /// Returns why a terminating pod still exists well after its deletion `deadline`.
@@ -668,13 +671,15 @@ fn stuck_terminating_reason(pod: &Pod, deadline: &Time) -> Option<String> {
     ))
 }
 
-/// Maximum number of characters of a process's last line that a message quotes.
+/// The maximum number of characters that a failure message quotes from the last output line of a
+/// process.
 const MAX_TERMINATION_MESSAGE: usize = 500;
 
 /// The last line that a process wrote before it failed.
 fn termination_message(container: &ContainerStatus) -> Option<String> {
     let termination = container.last_state.as_ref()?.terminated.as_ref()?;
-    // The process was killed before it could write anything.
+    // After an out-of-memory kill there is no last line, because the process had no chance to write
+    // one.
     if termination.reason.as_deref() == Some("OOMKilled") {
         return Some("OOMKilled: it needed more memory than its limit".to_owned());
     }

@@ -1,8 +1,8 @@
 //! Caches the last snapshot of each cluster, so that an unchanged cluster costs no API requests.
 //!
 //! Watches report every change to a cluster's objects, and [`ClusterSnapshotCache::invalidate`]
-//! then drops its snapshot. A plan that changes anything is never based on a cached snapshot: it is
-//! made again after the objects have been read again.
+//! then drops that cluster's snapshot. Changes are never made on the basis of a cached snapshot. If
+//! a plan would change anything, the objects are read again, and the plan is recomputed from them.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After this time the objects are read again even if no change was reported. A watch that was
-/// interrupted reports only the objects that still exist, so it can miss a deletion.
+/// The maximum age of a cached snapshot. After this time, the cluster's objects are read again even
+/// if no change was reported. This is needed because an interrupted watch can miss a deletion: it
+/// reports only the objects that still exist.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1_200);
 /// Maximum number of cached clusters. When it is reached, the whole cache is cleared.
 const MAX_CLUSTERS: usize = 10_000;
 
-/// Namespace and name.
+/// The namespace and the name of a cluster.
 type ClusterKey = (String, String);
 
 struct ClusterSnapshotCacheEntry<T> {

@@ -50,7 +50,8 @@ async fn reconcile_once(
 ) -> Result<Action, Error> {
     let object = fake.get("rocketclusters", name).unwrap();
     let object: RocketClusterParseResult = serde_json::from_value(object).unwrap();
-    // Without optimization, each caller would keep copies of this large future on the stack.
+    // Box this large future. In an unoptimized build, each caller would otherwise keep copies of it
+    // on the stack.
     Box::pin(reconcile(Arc::new(object), context.clone())).await
 }
 
@@ -148,7 +149,7 @@ async fn nothing_is_written_when_nothing_changed() {
         fake.tick();
     }
 
-    // A new process applies all objects once, which changes nothing.
+    // A newly started operator applies all objects once. That must not change any of them.
     let versions = fake.normalized_objects();
     reconcile_once(&fake, &fake.context(), "demo")
         .await
@@ -516,7 +517,7 @@ async fn a_master_is_synchronous_only_while_it_has_a_slave() {
     fake.state().writes.clear();
     fake.user_applies("demo", multi_master());
 
-    // The slaves stay until their masters no longer wait for copies.
+    // The slaves are not removed until their masters have stopped waiting for replication.
     reconcile_once(&fake, &context, "demo").await.unwrap();
     fake.tick();
     reconcile_once(&fake, &context, "demo").await.unwrap();
@@ -534,7 +535,7 @@ async fn a_master_is_synchronous_only_while_it_has_a_slave() {
     let state = fake.state();
     assert_eq!(state.violations, [""; 0]);
     assert_eq!(state.worst_of_group, 1);
-    // The key that only replicated clusters need is reset to its default.
+    // `slaveReadEnable` is needed only in clusters with slaves, so it is reset to its default.
     assert_eq!(state.values["demo-broker-0-0"]["slaveReadEnable"], "false");
 }
 
@@ -570,7 +571,8 @@ async fn a_dledger_group_restarts_its_leader_last_and_keeps_its_majority() {
     assert_eq!(status["brokerGroups"][0]["readyReplicas"], 3);
     assert!(status["brokerGroups"][0]["term"].is_number());
 
-    // The leader is not the member that the ordinals suggest.
+    // Make member 1 the leader, so that the operator cannot assume that the member with ordinal 0
+    // leads.
     fake.state()
         .elected
         .get_mut("demo-broker-0")
@@ -631,7 +633,7 @@ async fn members_are_added_and_removed_one_at_a_time_without_restarts() {
 #[tokio::test]
 async fn a_change_that_would_break_the_majority_is_refused_with_the_member_counts() {
     let (fake, context) = running(dledger(json!({"replicasPerGroup": 5}))).await;
-    // Two of five members are too far behind, so no other may be removed.
+    // Two of the five members are too far behind, so none of the other three may be removed.
     for pod in ["demo-broker-0-1", "demo-broker-0-2"] {
         fake.state().lag.insert(pod.to_owned(), 1 << 40);
     }
@@ -649,8 +651,8 @@ async fn a_change_that_would_break_the_majority_is_refused_with_the_member_count
         "n4 of broker-0 is not removed: 2 of the 4 other members are up and caught up, and 3 are needed"
     );
 
-    // A rolling restart of the same group begins with these two members, and restarts none of the
-    // other three.
+    // A rolling restart of the same group begins with the two lagging members, and restarts none of
+    // the other three.
     fake.user_applies(
         "demo",
         dledger(json!({"replicasPerGroup": 5, "config": {"flushDiskType": "SYNC_FLUSH"}})),
@@ -700,8 +702,8 @@ async fn dynamic_keys_are_set_and_reset_without_a_restart() {
         )
     );
 
-    // If the key is in the spec, a manual change is reverted. If it is removed from the spec, the
-    // default is set.
+    // A manual change to a key that is in the spec is reverted. When the key is removed from the
+    // spec, it is reset to its default.
     fake.state()
         .values
         .get_mut("demo-broker-0-0")
@@ -928,8 +930,8 @@ async fn failures_back_off_separately_for_each_cluster() {
 /// new process continue. The result must always be the same, two pods of a group must never restart
 /// at the same time, and no forbidden action may occur.
 ///
-/// Only every `stride`-th write is tested, with different offsets for "before" and "after".
-/// `CRASH_AT_EVERY_WRITE=1` tests all.
+/// Only every `stride`-th write is tested. The "before" crashes and the "after" crashes start at
+/// different writes. Set `CRASH_AT_EVERY_WRITE=1` to test all writes.
 async fn may_die_at_any_write(
     steps: &[Value],
     stride: usize,
@@ -1069,9 +1071,9 @@ async fn a_process_may_die_at_any_write_while_members_come_and_go() {
     .await;
 }
 
-/// Users change the spec at any time, the operator crashes or is replaced by another version at any
-/// time, and pods are lost while the cluster is healthy. At the end the cluster must be as
-/// requested, and nothing forbidden may have happened on the way.
+/// Runs random histories. At any time, users may change the spec, and the operator may crash or be
+/// replaced by another version. Pods may be lost while the cluster is healthy. At the end, the
+/// cluster must match its spec, and nothing forbidden may have happened on the way.
 async fn any_history_ends_as_asked(specs: &[Value]) {
     let seeds = seeds::selected_seeds(0..1);
     let mut ends = BTreeMap::new();
@@ -1098,7 +1100,7 @@ async fn any_history_ends_as_asked(specs: &[Value]) {
                     _ => {}
                 }
 
-                // A failed call ends this process.
+                // Treat a failed call as a crash, and continue with a new operator process.
                 if reconcile_once(&fake, &context, "demo").await.is_err() {
                     context = fake.context();
                 }
@@ -1200,7 +1202,7 @@ async fn a_master_that_misses_status_queries_is_still_restarted_after_its_slave(
     );
 }
 
-/// Moves the start of all waits far into the past.
+/// Moves the recorded start time of everything that the cluster is waiting for far into the past.
 fn backdate_waits(fake: &FakeKube, name: &str) {
     fake.edit("rocketclusters", name, |object| {
         for wait in object["status"]["waiting"].as_array_mut().unwrap() {
@@ -1256,7 +1258,8 @@ async fn the_default_number_of_groups_is_only_in_the_status() {
     }
 }
 
-/// An operator whose default images have this tag. Every other tag is another version.
+/// Returns the context of an operator whose default images have this tag. Each tag stands for a
+/// different operator version.
 fn version(fake: &FakeKube, tag: &str) -> Arc<ReconcileContext> {
     fake.context_of(OperatorDefaults {
         tag: tag.to_owned(),
@@ -1282,7 +1285,8 @@ async fn five_clusters() -> FakeKube {
 /// Reconciles all clusters `rounds` times.
 async fn reconcile_all(fake: &FakeKube, context: &Arc<ReconcileContext>, rounds: usize) {
     for _ in 0..rounds {
-        // Reconcile in reverse, so that the update order does not stem from this loop.
+        // Reconcile the clusters in reverse order, to show that the order of their updates does not
+        // depend on the order of the reconciles.
         for name in SHOPS.iter().rev() {
             reconcile_once(fake, context, name).await.unwrap();
         }
@@ -1344,7 +1348,8 @@ async fn an_update_that_gets_stuck_stops_at_the_first_cluster() {
     );
     assert_eq!(condition(&fake, "b", "Ready").0, "True");
 
-    // The next version passes the check of its images, and is rolled back.
+    // The next operator version passes the image check, but its pods crash. So the update is rolled
+    // back.
     reconcile_all(&fake, &version(&fake, "crashes"), 14).await;
     assert_eq!(condition(&fake, "a", "Degraded").1, "RolledBack");
     assert_eq!(condition(&fake, "a", "Available").0, "True");
@@ -1462,7 +1467,7 @@ fn kstatus(fake: &FakeKube, name: &str) -> &'static str {
         }
     }
 
-    // Without this condition, the tools would not wait at all.
+    // If the `Ready` condition were missing, the deployment tools would not wait at all.
     let ready = conditions.iter().find(|c| c["type"] == "Ready").unwrap();
     if ready["status"] == "True" {
         "Current"
@@ -1502,7 +1507,8 @@ async fn deployment_tools_see_when_a_change_is_done_or_has_failed() {
     assert_eq!(kstatus(&fake, "demo"), "Failed");
 
     fake.user_applies("demo", dledger(json!({})));
-    // The first reconcile writes the default number of groups, which is another change.
+    // Reconcile twice, because the first reconcile changes the spec again by writing the default
+    // number of groups.
     for _ in 0..2 {
         reconcile_once(&fake, &context, "demo").await.unwrap();
     }
@@ -1840,7 +1846,8 @@ async fn a_volume_that_others_need_is_kept_and_the_status_says_why() {
         let told = fake.state().warnings.clone();
         let refusals = told.iter().filter(|t| t.starts_with("RebuildRefused: "));
         assert_eq!(refusals.count(), 1, "{told:?}");
-        // The spec has been applied, so deployment tools do not wait.
+        // The spec itself has been applied, so deployment tools must not see the refused rebuild as
+        // a failure.
         assert_ne!(kstatus(&fake, "demo"), "Failed");
         assert_eq!((restarts(&fake), claims(&fake)), (Vec::new(), before));
     }
@@ -1872,7 +1879,8 @@ async fn a_rolling_restart_continues_past_an_ignored_pod() {
         reconcile_once(&fake, &context, "demo").await.unwrap();
         fake.tick();
     }
-    // The new pod has no annotation, so it is no longer ignored.
+    // The restart replaced the ignored pod. The new pod lacks the `ignore` annotation, so it is no
+    // longer ignored.
     assert_eq!(restarts(&fake), ["demo-namesrv-0", "demo-broker-0-1"]);
 
     fake.state().silent.clear();

@@ -1,6 +1,6 @@
-//! Handles objects that this operator cannot read, most often because a newer CRD has more fields.
-//! The operator changes nothing for such an object, because a field that it would ignore might ask
-//! for a protection.
+//! Handles objects that this operator cannot parse, most often because a newer CRD has more fields.
+//! The operator changes nothing for such an object. If it just ignored the unknown fields, it might
+//! ignore a safeguard that the user has asked for.
 
 use std::borrow::Cow;
 use std::fmt::Debug;
@@ -18,9 +18,9 @@ use super::context::ReconcileContext;
 use super::status::{now, patch};
 use super::warn;
 
-/// Like kube's type of the same name, this lets a list or a watch continue past an object that
-/// cannot be read. In addition, it rejects unknown fields in the spec, and keeps the spec and
-/// status of such an object.
+/// Lets a list or a watch continue past an object that cannot be parsed, like kube's type of the
+/// same name. Unlike kube's type, it treats unknown fields in the spec as a parse error, and keeps
+/// the spec and status of an object that it cannot parse.
 #[derive(Clone, Debug)]
 pub struct DeserializeGuard<K>(pub Result<K, UnreadableObject>);
 

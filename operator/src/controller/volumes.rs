@@ -2,8 +2,8 @@
 //!
 //! The claim templates of a StatefulSet are immutable, so the claims are changed first. When all
 //! volumes have the new size, the StatefulSet is deleted without its pods and recreated. Every step
-//! can be repeated, and the size in the StatefulSet shows whether work remains. Until the
-//! StatefulSet is recreated, the user can lower a size that was rejected.
+//! is idempotent, and work remains as long as the StatefulSet has the old size. If Kubernetes
+//! rejects a size, the user can still lower it, because the StatefulSet has not been recreated yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,17 +29,19 @@ use super::reference;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_not_found};
 
-/// How often to check whether a deleted StatefulSet is gone. Kubernetes needs a moment to release
-/// its pods.
+/// How many times to check whether a deleted StatefulSet is gone. The deletion takes a moment,
+/// because Kubernetes must first orphan the StatefulSet's pods.
 const RELEASE_POLL_ATTEMPTS: u32 = 50;
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the cluster must have waited for a pod before its volume is checked for loss.
+/// How long the operator must have waited for a pod before it checks whether the pod's volume is
+/// lost.
 const LOST_AFTER_SECONDS: i64 = 30;
 
-/// The condition of a claim whose volume has grown, but not yet its file system.
+/// The condition that a claim has when its volume has been expanded, but the file system on the
+/// volume has not.
 pub(super) const FILE_SYSTEM_RESIZE_PENDING: &str = "FileSystemResizePending";
-/// The annotation of a claim that lists the keys of its labels from `spec.labels`, separated by
-/// commas.
+/// The annotation that records which labels of a claim came from `spec.labels`. Its value is the
+/// label keys, separated by commas.
 const ANNOTATION_LABELS: &str = "rocketcluster.io/labels";
 
 /// What the expansion of volumes still waits for, and which sizes were rejected.
@@ -237,8 +239,8 @@ pub(super) async fn expand(
     Ok(progress)
 }
 
-/// Whether `step` has to expand this claim: it belongs to the step's StatefulSet, is bound to a
-/// volume, and is not about to be replaced.
+/// Whether `step` has to expand this claim. That is the case if the claim belongs to the step's
+/// StatefulSet, is bound to a volume, and is not about to be replaced.
 fn is_expanded_by(claim: &PersistentVolumeClaim, step: &VolumeExpansion) -> bool {
     let name = claim.name_any();
     let prefix = format!("{CLAIM}-{}-", step.stateful_set);
@@ -510,10 +512,12 @@ async fn replace_if_lost(
     Ok(())
 }
 
-/// Restarts a broker with an empty volume. Returns the reason when Kubernetes refuses that for now.
+/// Restarts a broker with an empty volume. If Kubernetes refuses the restart for now, returns the
+/// reason.
 ///
-/// Kubernetes keeps a deleted claim until its pod is gone. The pod carries the rebuild request and
-/// is deleted last, so after a crash the next reconcile finishes the job.
+/// The claim is deleted first, and Kubernetes keeps it until the pod is gone. The pod is deleted
+/// last, because it carries the rebuild request. If the operator crashes in between, the next
+/// reconcile sees the request and finishes the rebuild.
 pub(super) async fn rebuild(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -526,8 +530,8 @@ pub(super) async fn rebuild(
         .await
         .during(|| format!("read {name}"))?;
 
-    // Make sure with a dry run that the pod may be evicted, and that it is still the same pod. The
-    // claim that was read before then belongs to this pod, and not to its successor.
+    // Use a dry run to check that the pod may be evicted, and that it has not been replaced. If it
+    // has not, the claim that was read above belongs to this pod, and not to its successor.
     match apply::remove_pod(context, cluster, broker, PodRemovalMode::Dry).await? {
         PodRemovalOutcome::Done => {}
         PodRemovalOutcome::Replaced => return Ok(None),

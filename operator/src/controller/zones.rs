@@ -1,8 +1,8 @@
 //! Finds out in which zones pods run.
 //!
-//! Newer versions of Kubernetes copy the zone label of a node to its pods. Otherwise the Node is
-//! read. An operator that is restricted to some namespaces usually may not do that, and the zone
-//! then stays unknown.
+//! Newer versions of Kubernetes copy the zone label of a node to its pods. If a pod lacks the
+//! label, the operator reads the pod's Node. An operator that is restricted to some namespaces
+//! usually may not read Nodes, and the zone then stays unknown.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

@@ -15,7 +15,8 @@ fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut observer = LeaderLeaseObserver::default();
-    // The timestamp in the Lease is decades old, but only the locally observed time matters.
+    // The timestamp in the Lease is decades old. The observer still waits, because it counts from
+    // the time at which it saw the Lease change.
     assert_eq!(
         observer.decide(&held_by("other", 1), "me", at(0)),
         LeaderLeaseAction::Wait
@@ -108,7 +109,7 @@ async fn a_leader_that_cannot_renew_stops() {
             lease["spec"]["holderIdentity"] = "thief".into()
         });
         term.cancelled().await;
-        // Never finish, like a controller that is still waiting for its initial list.
+        // Never finish, like a controller that is still waiting for the initial list of its watch.
         std::future::pending::<()>().await;
     };
     let led = elector.lead(CancellationToken::new(), work);

@@ -22,13 +22,13 @@ pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
 /// The interval at which a long-running process checks whether objects of the newest backup are
 /// missing from the repository, for example because somebody moved or deleted them.
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
-/// The maximum number of attempts at a backup. An attempt fails when retention deletes a file that
-/// it was about to read.
+/// The maximum number of attempts at a backup. An attempt fails if retention deletes a file that
+/// the attempt was about to read.
 const ATTEMPTS: usize = 10;
-/// The file that exists while a broker uses the store.
+/// The name of the marker file that exists while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
-/// How long to wait until a running member of a dledger group has recorded again how far its log is
-/// synced and committed. The member does that once a second.
+/// How long to wait for a running dledger member to update its recorded position, which says how
+/// far its log is synced and committed. The member updates this position once a second.
 const POSITION_REFRESH_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The store of a broker, which may be running.
@@ -39,9 +39,11 @@ pub struct BackupSourceStore {
     /// The newest backup, with its name.
     last_backup: Option<(String, BackupManifest)>,
     /// The name of the backup that this process last wrote, or found to be up to date. It is `None`
-    /// before the first backup, and while the store lags or has another log.
+    /// before the first backup. It is also `None` while the store lags behind the newest backup, or
+    /// contains a different log than that backup.
     last_backup_by_this_process: Option<String>,
-    /// When the repository was last checked for missing objects, and these were uploaded again.
+    /// The time at which this process last checked the repository for missing objects and uploaded
+    /// them again.
     last_object_reupload_ms: i64,
 }
 
@@ -51,7 +53,8 @@ pub struct BackupCreateOutcome {
     /// Time of the newest backup.
     pub time_ms: i64,
     /// The number of bytes that were uploaded. If nothing has changed since the last backup, no new
-    /// backup is made, and this counts only the missing objects that were uploaded again.
+    /// backup is made. This field then counts only objects that were missing from the repository
+    /// and were uploaded again.
     pub uploaded_bytes: u64,
     /// The saved part of the log.
     pub saved_phy_offsets: Range<u64>,
@@ -65,21 +68,22 @@ pub struct BackupCreateOutcome {
 
 /// How the store's log relates to the log of the last backup.
 enum BackupLogContinuity {
-    /// The store continues the backup. The value is the number of leading parts that are unchanged.
+    /// The store's log continues the log of the backup. The value is the number of saved parts,
+    /// counted from the first, that are unchanged in the store.
     Continues(usize),
-    /// Retention has deleted from the store everything that was saved.
+    /// Retention has deleted the whole saved range of the log from the store.
     SavedLogExpired,
-    /// The store has only a prefix of what was saved, so it is still copying the log from another
-    /// broker of its group.
+    /// The store's log is only a prefix of the saved log. This means that the broker is still
+    /// copying the log from another broker of its group.
     StoreLags,
-    /// No saved part is unchanged in the store. Either it has another log, or its log was truncated
-    /// within the first part.
+    /// None of the saved parts is unchanged in the store. Either the store contains a different
+    /// log, or its log was truncated within the first saved part.
     Diverged,
 }
 
 impl BackupSourceStore {
-    /// Describes the store in `root`, which is the broker's `storePathRootDir`. `commit_log` is its
-    /// `storePathCommitLog` or `storePathDLedgerCommitLog`, if that is set.
+    /// Describes the store in `root`, which is the broker's `storePathRootDir`. `commit_log` is the
+    /// broker's `storePathCommitLog` or `storePathDLedgerCommitLog`, if that key is set.
     pub fn new(root: PathBuf, commit_log: Option<PathBuf>) -> Self {
         Self {
             root,
@@ -97,13 +101,13 @@ impl BackupSourceStore {
         now_ms: i64,
     ) -> Result<BackupCreateOutcome, BackupError> {
         if self.last_backup_by_this_process.is_none() {
-            // It is not known yet that the cached backup belongs to this store. Forget it and list
-            // the repository afresh, because the user may have moved the backups of another log
-            // away.
+            // The cached backup is not yet known to belong to this store. It may be a backup of a
+            // different log, which the user may have moved out of the repository since. So forget
+            // the cached backup, and list the repository again.
             self.last_backup = None;
         }
 
-        // Load the newest backup, if there is one after the cached backup.
+        // Load the newest backup, if the repository has one that is newer than the cached backup.
         let known_name = self.last_backup.as_ref().map(|(name, _)| name.as_str());
         if let Some(newest) = repository.manifests(known_name).await?.pop() {
             let manifest = repository.manifest(&newest).await?;
@@ -126,7 +130,8 @@ impl BackupSourceStore {
             .is_some_and(|(name, _)| self.last_backup_by_this_process.as_ref() == Some(name))
     }
 
-    /// Like [`crate::prune()`], but only for backups that this store's log is known to continue.
+    /// Like [`crate::prune()`], but prunes only backups that are known to contain an earlier state
+    /// of this store's log.
     pub async fn prune(
         &self,
         repository: &BackupRepository,
@@ -141,7 +146,8 @@ impl BackupSourceStore {
         }
     }
 
-    /// Gives the newest backup a name, which protects it from [`crate::prune()`] until `keep_until`.
+    /// Gives the newest backup a name. The name protects the backup from [`crate::prune()`] until
+    /// `keep_until`.
     pub async fn name(
         &self,
         repository: &BackupRepository,
@@ -376,8 +382,9 @@ impl BackupSourceStore {
     }
 }
 
-/// Adds the small files to `next`, and uploads those that have changed since `last` or are among
-/// `missing_objects`. Returns the number of uploaded bytes.
+/// Adds the store's small files to the manifest `next`. Uploads each file that has changed since
+/// the backup `last`, or whose object is in `missing_objects`. Returns the number of uploaded
+/// bytes.
 async fn upload_files(
     repository: &BackupRepository,
     files: BTreeMap<String, Vec<u8>>,
@@ -392,8 +399,8 @@ async fn upload_files(
             _ => BackupObjectDescriptor::of(next.time, &bytes),
         };
 
-        // An object has the time of the backup that uploads it, so a changed file has the time of
-        // `next`.
+        // Each object carries the time of the backup that first uploaded it. So an object with the
+        // time of `next` belongs to a changed file, and must be uploaded.
         let name = object_name(object.backup_time_ms, &path);
         if object.backup_time_ms == next.time || missing_objects.contains(&name) {
             uploaded_bytes += object.length;
@@ -550,9 +557,10 @@ async fn is_prefix_of_backup(
     )
 }
 
-/// Whether the store has the same record header as the last backup at the start of the first part
-/// that both contain. If so, a log that has diverged is still the same log, and was only truncated
-/// within that part.
+/// Whether the store's log and the last backup start with the same record header. The headers are
+/// compared at the start of the first saved part that is still within the store's log. If they are
+/// equal although the logs have diverged, the store still has the same log, which was only
+/// truncated within that part.
 ///
 /// Always `false` for a dledger log, because its saved entries are committed and never truncated.
 async fn has_same_start(
@@ -633,8 +641,8 @@ fn check_continuity(
     Ok(BackupLogContinuity::Diverged)
 }
 
-/// Reads all small files, and then the range of the log that can be saved. The files are keyed by
-/// their path in the store's directory.
+/// Reads the store's small files, and then determines the range of the log that can be saved. The
+/// files are keyed by their path relative to the store's directory.
 fn read_store_state(
     root: &Path,
     log: &ReadOnlyCommitLog,
@@ -655,24 +663,26 @@ fn read_store_state(
         files.insert(USERS_FILE.to_owned(), users);
     }
 
-    // The saved log must contain everything that the files refer to. But a running dledger member
-    // records only once a second how far its log can be saved, so wait until it has done so again.
+    // The saved log must contain everything that the small files refer to. But a running dledger
+    // member records only once a second how far its log can be saved. So wait until the member has
+    // updated that position.
     if log.is_dledger() && root.join(IN_USE_FILE).exists() {
         std::thread::sleep(POSITION_REFRESH_DELAY);
     }
     Ok((files, log.extent()?))
 }
 
-/// Adds the content of all small files, by their path in the store's directory.
+/// Reads the small files in the store's state directories into `files`, keyed by their path
+/// relative to `root`.
 fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), BackupError> {
     for directory in STATE_DIRS {
         let directory_path = root.join(directory);
         for name in list_files_to_save(&directory_path)? {
             let path = directory_path.join(&name);
 
-            // The timer progress in the file `newest` may count messages as delivered that are not
-            // on disk yet. So if the file `synced` has a progress, save that under the name
-            // `newest`.
+            // The timer progress in the file `newest` may count timer messages as delivered
+            // although the delivered messages are not on disk yet. So if the file `synced` contains
+            // a timer progress, save that progress instead, under the name `newest`.
             let synced_progress = if name == "newest" {
                 let file = path.with_file_name("synced");
                 store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?
@@ -691,8 +701,8 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
     Ok(())
 }
 
-/// Returns the names of the files in a state directory that belong in a backup, in the order in
-/// which they must be read. A directory that does not exist has none.
+/// Returns the names of the files that must be backed up from a state directory, in the order in
+/// which they must be read. Returns an empty list if the directory does not exist.
 fn list_files_to_save(directory: &Path) -> Result<Vec<String>, BackupError> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -733,7 +743,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
     }
 }
 
-/// Runs work that reads files on a thread that may wait for the disk.
+/// Runs `work`, which reads files, on a thread that is allowed to block.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
@@ -741,7 +751,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     }
 }
 
-/// Uploads a part of the log. Returns `None` if its file was deleted.
+/// Uploads a part of the log. Returns `None` if the log file that contained the part was deleted.
 async fn upload_part(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,

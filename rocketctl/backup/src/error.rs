@@ -77,7 +77,8 @@ pub enum BackupObjectDamage {
 }
 
 impl BackupError {
-    /// Whether the object store has responded, but has no backup with the requested time or name.
+    /// Whether this error means that the object store is reachable, but has no backup with the
+    /// requested time or name.
     pub fn is_absence(&self) -> bool {
         matches!(
             self,

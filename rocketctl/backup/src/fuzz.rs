@@ -4,8 +4,8 @@
 use crate::manifest::{BackupManifest, NamedBackup, checksum};
 use crate::plan;
 
-/// Checks that a manifest with a correct checksum is either rejected, or can be continued by a
-/// backup and encoded again.
+/// Decodes `bytes` as a backup manifest with a correct checksum. If the manifest is accepted,
+/// checks that the next backup can be planned from it, and that it can be encoded again.
 pub fn manifest(bytes: &[u8]) {
     let _ = serde_json::from_slice::<NamedBackup>(bytes);
     let name = format!("backups/1-{}", checksum(bytes));

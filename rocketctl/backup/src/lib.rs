@@ -9,8 +9,8 @@
 //! - `backups/<time>-<checksum>`: the [`BackupManifest`], which lists all objects that belong to
 //!   the backup made at this time
 //! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
-//! - `conflicts/<time>`: an empty marker, which records that a store with a different log was
-//!   rejected after the backup of this time
+//! - `conflicts/<time>`: an empty marker. It records that, after the backup made at this time, an
+//!   attempt to back up a store with a different log was rejected
 //! - `notes/<name>`: data that other programs keep about the directory, such as the result of the
 //!   last restore drill
 //!

@@ -29,8 +29,8 @@ pub struct BackupManifest {
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
     /// files in `files` were read after this time, and the log was read after those files.
     pub time: i64,
-    /// The time of the first backup after the log last had a gap or was truncated, or 0 if that
-    /// never happened. Earlier backups have messages that the current log lacks, so they are pruned
+    /// The time of the first backup after the last gap or truncation in the log, or 0 if there
+    /// never was one. Earlier backups have messages that the current log lacks, so they are pruned
     /// only on request.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub continuous_since: i64,
@@ -42,8 +42,9 @@ pub struct BackupManifest {
     /// The CommitLog position just past the last message.
     #[serde(rename = "end")]
     pub end_phy_offset: u64,
-    /// The checksum of the last bytes of the log (see [`crate::plan::tail`]), without the terms of
-    /// a Raft log. It shows whether a store's log continues the saved log.
+    /// The checksum of the last bytes of the log (see [`crate::plan::tail`]). In a Raft log, the
+    /// term numbers are excluded. The checksum shows whether a store's log continues the log in
+    /// this backup.
     #[serde(rename = "tail")]
     pub tail_checksum: String,
     /// The parts of the CommitLog, in order and without gaps. No part spans two files.
@@ -67,8 +68,8 @@ pub struct NamedBackup {
     pub time: i64,
     /// The total size of the backup's objects, including those that it shares with other backups.
     pub bytes: u64,
-    /// Identifies who requested the backup. With it, a requester can tell its own backup from
-    /// another one that was made under the same name.
+    /// Identifies who requested the backup. A requester uses this id to tell its own backup from
+    /// another backup with the same name.
     #[serde(rename = "id")]
     pub requester_id: String,
     /// The time until which the backup is kept, in milliseconds since 1970. `None` keeps it
@@ -197,8 +198,8 @@ impl BackupManifest {
             .ok_or(InvalidManifest::Damaged)
     }
 
-    /// Whether the sizes, the order of the log parts and the file paths are ones that a backup can
-    /// have.
+    /// Whether the manifest is plausible: its sizes are valid, its log parts are in order, and its
+    /// file paths are allowed.
     fn is_consistent(&self) -> bool {
         // Check the sizes before the order, because `range` adds a position and a length, which
         // could overflow.

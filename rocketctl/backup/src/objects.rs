@@ -65,7 +65,8 @@ impl BackupRepository {
         })
     }
 
-    /// Like [`Self::open`], but first creates a local directory that does not exist yet.
+    /// Like [`Self::open`], but if `url` names a local directory that does not exist yet, creates
+    /// it first.
     pub fn create(url: &str) -> Result<Self, BackupError> {
         if let Some(path) = local_path(url) {
             std::fs::create_dir_all(&path).map_err(BackupError::io("create", path))?;
@@ -73,7 +74,8 @@ impl BackupRepository {
         Self::open(url)
     }
 
-    /// Uses a directory of any object store as a repository. `url` names it in error messages.
+    /// Uses a directory of any object store as a repository. `url` is the repository's name in
+    /// error messages.
     pub fn from_store(store: Arc<dyn ObjectStore>, directory: &str, url: &str) -> Self {
         Self {
             store,
@@ -84,8 +86,8 @@ impl BackupRepository {
         }
     }
 
-    /// Calls `progress` with the transferred and the total bytes of the CommitLog during a backup
-    /// or a restore.
+    /// Sets a callback that reports progress during a backup or a restore. `progress` receives the
+    /// number of CommitLog bytes transferred so far, and the total.
     #[must_use]
     pub fn with_progress(self, progress: fn(u64, u64)) -> Self {
         Self {
@@ -186,11 +188,12 @@ impl BackupRepository {
         }
     }
 
-    /// Records that a store with a different log was rejected after the backup `newest`.
+    /// Stores a marker which says that a store was rejected after the backup `newest`, because its
+    /// log differs from the log in that backup.
     ///
-    /// Once retention has deleted the start of that store's log, the two logs can no longer be
-    /// compared. Without the marker, the store would then be taken for a continuation of the
-    /// backup.
+    /// The marker is needed because the two logs can no longer be compared once retention has
+    /// deleted the start of the store's log. Without the marker, the store would then be mistaken
+    /// for a continuation of the backup.
     pub(crate) async fn mark_conflict(&self, newest: &BackupManifest) -> Result<(), BackupError> {
         if !self.has_conflict(newest).await? {
             self.put(&conflict_marker(newest), Vec::new()).await?;
@@ -220,7 +223,8 @@ impl BackupRepository {
         self.find_json(&format!("{NOTES}/{name}")).await
     }
 
-    /// Stores a small value beside the backups. No restore reads it, and no prune deletes it.
+    /// Stores a small value, called a note, beside the backups. Restoring never reads a note, and
+    /// pruning never deletes one.
     pub async fn put_note(&self, name: &str, note: &impl Serialize) -> Result<(), BackupError> {
         let bytes = serde_json::to_vec(note).map_err(BackupError::Encode)?;
         self.put(&format!("{NOTES}/{name}"), bytes).await
@@ -355,8 +359,8 @@ fn conflict_marker(newest: &BackupManifest) -> String {
     format!("conflicts/{:015}", newest.time)
 }
 
-/// The text of the innermost cause of an error. The outer errors only repeat it, together with long
-/// addresses. If S3 credentials are missing, the text says so before it gives the cause.
+/// Returns the text of an error's innermost cause. The outer errors only repeat that text and add
+/// long addresses. If S3 credentials are missing, the result says so before it gives the cause.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -394,7 +398,7 @@ pub struct ReloadingBackupRepository {
 }
 
 impl ReloadingBackupRepository {
-    /// Does not open the repository yet. `url` has the same forms as for
+    /// Creates the handle without opening the repository yet. `url` has the same forms as for
     /// [`BackupRepository::create`].
     pub fn new(url: &str) -> Self {
         Self {

@@ -1,20 +1,21 @@
-//! The decisions of backups, as functions over plain data.
+//! The decisions made during a backup or a restore, as functions over plain data.
 
 use std::collections::HashSet;
 use std::ops::Range;
 
 use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, object_time};
 
-/// The maximum size in bytes of a CommitLog part, which is one object. Two parts are in memory at
-/// once.
+/// The maximum size of a CommitLog part, in bytes. Each part is stored as one object in the backup.
+/// Two parts are held in memory at once.
 pub const MAX_PART: u64 = 64 << 20;
 /// This many bytes at the end of a saved log are compared with the store.
 const TAIL: u64 = 4096;
-/// A message can be in the log for this long before it is synced and therefore in a backup
-/// (`flushCommitLogThoroughInterval` is 10 s).
+/// How long a message can be in the log before it is synced to disk. Only synced messages are
+/// included in a backup. (`flushCommitLogThoroughInterval` is 10 s.)
 const SYNC_DELAY_MS: i64 = 60_000;
 
-/// The last bytes of a log that ends at `end`, within one file.
+/// Returns the range of the last `TAIL` bytes of a log that spans `start..end`. The range is
+/// shortened if necessary, so that it lies within one log file.
 pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
     if end == 0 || segment_size == 0 {
         return end..end;
@@ -25,8 +26,9 @@ pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
     end.saturating_sub(TAIL).max(file_start).max(start)..end
 }
 
-/// Converts a range of a log to the form in which it is compared. A restore changes the headers in
-/// the log of a dledger group, but that log must still be recognized as continuing its backups.
+/// Converts a range of a log to the form in which it is compared with a backup. A restore changes
+/// the headers in the log of a dledger group, but the restored log must still be recognized as a
+/// continuation of the earlier backups.
 pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     if is_dledger {
@@ -35,8 +37,9 @@ pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
     bytes
 }
 
-/// The log position at which a full part that contains `position` ends. Each file of the log is
-/// divided into parts of `max_part` bytes, and its last part may be shorter.
+/// Returns the log position at which the part that contains `position` ends once that part is full.
+/// Each log file is divided into parts of `max_part` bytes, and the last part of a file may be
+/// shorter.
 fn end_of_full_part(position: u64, segment_size: u64, max_part: u64) -> u64 {
     let file_start = position - position % segment_size;
     let offset_in_file = position - file_start;
@@ -112,11 +115,11 @@ pub fn choose(times: &[i64], time_ms: Option<i64>) -> Option<(usize, usize)> {
     Some((state_index, log_index.min(newest)))
 }
 
-/// The number of bytes at the start of a segment that distinguishes logs: the header of a record,
-/// with its checksum, hosts and timestamps.
+/// How many bytes at the start of a segment are compared to tell two logs apart. They hold the
+/// header of the first record, with its checksum, hosts and timestamps.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
-/// The number of bytes at the start of a segment that distinguishes Raft logs. One record header is
-/// not enough, because all Raft logs begin with the same entries.
+/// How many bytes at the start of a segment are compared to tell two Raft logs apart. One record
+/// header is not enough, because all Raft logs begin with the same entries.
 ///
 /// Backups have only committed entries, so the backups of one group never differ in these bytes
 /// once they are [`normalized`].
@@ -127,17 +130,18 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 pub struct RestoreCandidateFreshness {
     /// The end of the saved log.
     pub end_phy_offset: u64,
-    /// The version of the saved users file. It can differ between backups with the same log,
-    /// because a slave copies this file some seconds after the log. The newest matters, because a
-    /// cluster that is restored with new Secrets has only the permissions in this file.
+    /// The version of the saved users file. Backups with the same log can have different versions,
+    /// because a slave copies the users file some seconds after the log. The newest version is
+    /// preferred, because a cluster that is restored with new Secrets has only the permissions in
+    /// this file.
     pub users_file_version: i64,
     /// The time at which the consumer offsets were saved.
     pub consumer_offsets_time_ms: i64,
 }
 
-/// Chooses among the backups of all brokers of a group, and returns the index of the one whose log
-/// ends last. Ties go to the newest users, and then to the newest offsets. Log positions mean the
-/// same in all backups of a group.
+/// Chooses among the backups of all brokers of a group, and returns the index of the backup whose
+/// log reaches furthest. Ties are broken by the newest users file, and then by the newest consumer
+/// offsets. Log positions are comparable across all backups of a group.
 pub fn most_complete(candidates: &[RestoreCandidateFreshness]) -> Option<usize> {
     candidates
         .iter()
@@ -155,8 +159,9 @@ pub fn most_complete(candidates: &[RestoreCandidateFreshness]) -> Option<usize> 
 /// Returns the objects that no backup needs any more. `oldest` is the oldest backup that remains,
 /// apart from the named backups in `kept`.
 ///
-/// An object is used by consecutive backups, beginning with the one that uploaded it. So an object
-/// of an earlier time that `oldest` does not use is not used by any later backup.
+/// An object is used by an unbroken series of backups, beginning with the backup that uploaded it.
+/// So if an object is older than `oldest` and `oldest` does not use it, no later backup uses it
+/// either.
 pub fn unused<'a>(
     names: impl Iterator<Item = &'a str>,
     oldest: &BackupManifest,
@@ -174,12 +179,13 @@ pub fn unused<'a>(
     names.filter(is_unused).collect()
 }
 
-/// Adds to the JSON table `table` of the file `older` the rows that only the file `newer` has.
+/// Merges the JSON table `table` of two files: rows that exist only in the file `newer` are added
+/// to the file `older`.
 ///
-/// Returns the new content of `older`, or `None` if it should stay as it is. That is the case if
-/// there are no rows to add, if one of the files has no such table, or if both files begin with a
-/// checksum. A broker that writes such a checksum has the table in its log, and would prefer a
-/// changed file to the log.
+/// Returns the new content of `older`, or `None` if that file should stay as it is. The file stays
+/// as it is if there are no rows to add, if one of the files has no such table, or if both files
+/// begin with a checksum. A broker that writes such a checksum also has the table in its log. If
+/// the file were changed, that broker would use the file instead of the log.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if [older, newer]
         .iter()
@@ -202,8 +208,8 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     serde_json::to_vec_pretty(&older_json).ok()
 }
 
-/// Removes the passwords from a users file, if its broker also has them in the log, where they are
-/// encrypted. Returns `None` if the file is damaged, because it is then unknown what it contains.
+/// Removes the passwords from a users file, if the broker also stores those passwords, encrypted,
+/// in its log. Returns `None` if the file is damaged, because a damaged file may contain anything.
 pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
     let mut table: serde_json::Value = serde_json::from_slice(&file).ok()?;
     if table["passwordLocation"] != "fileAndLog" {
@@ -268,7 +274,8 @@ mod tests {
                 }
 
                 assert_eq!(at, end);
-                // 3 full parts in a file, and up to log2(400) + 1 smaller ones.
+                // Each log file has 3 full parts. In addition, there are up to log2(400) + 1
+                // smaller parts, where 400 is `PART`.
                 assert!(parts.len() as u64 <= end / SEGMENT * 3 + 2 + 9);
                 if end > 10 * SEGMENT {
                     break;

@@ -10,8 +10,8 @@ pub struct BackupPruneSummary {
     pub deleted_object_count: usize,
 }
 
-/// Deletes the backups that no restore to `since_ms` or later needs, and the objects that only they
-/// use. A named backup remains until its name expires.
+/// Deletes the backups that are not needed to restore to `since_ms` or any later time. Also deletes
+/// the objects that only those backups use. A named backup is kept until its name expires.
 pub async fn prune(
     repository: &BackupRepository,
     since_ms: i64,

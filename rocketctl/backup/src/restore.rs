@@ -14,14 +14,15 @@ use crate::{BackupError, BackupRepository};
 /// The directory into which a restore writes first, so that no broker can start with an incomplete
 /// store.
 const STAGING_DIR: &str = "restoring";
-/// The files with the tables of topics and consumer groups, each with the name of its table.
+/// The files that store the topics and the consumer groups. Each file is paired with the name of
+/// the JSON table in it.
 const METADATA_FILES: [(&str, &str); 2] = [
     ("config/topics.json", "topicConfigTable"),
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// [`STAGING_DIR`] is renamed to this directory when its content is complete, but not yet moved
-/// into place.
+/// The name that [`STAGING_DIR`] gets once a restore has written everything into it. The content is
+/// then moved into place from this directory.
 const COMPLETE_DIR: &str = "restored";
 
 /// Restored files are accessible only to their owner, because they may contain passwords.
@@ -32,7 +33,7 @@ const FILE_MODE: u32 = 0o600;
 pub enum RestorePoint {
     /// The newest backup.
     Newest,
-    /// The state of this time, in milliseconds since 1970.
+    /// The state that the broker had at this time, in milliseconds since 1970.
     Time(i64),
     /// The backup with this name.
     Name(String),
@@ -47,7 +48,7 @@ impl From<Option<i64>> for RestorePoint {
 /// Result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreSummary {
-    /// Time of the topics, consumer groups and consumer offsets.
+    /// The time at which the restored topics, consumer groups and consumer offsets were backed up.
     pub metadata_time_ms: i64,
     /// The log position just past the last message.
     pub end_phy_offset: u64,
@@ -72,8 +73,8 @@ pub async fn list(repository: &BackupRepository) -> Result<Vec<i64>, BackupError
         .collect())
 }
 
-/// The sizes in bytes of the `newest` most recent backups, by their times. A backup whose manifest
-/// cannot be read is left out.
+/// Returns the size in bytes of each recent backup, keyed by the time of the backup. `newest` is
+/// the number of backups to look at. A backup whose manifest cannot be read is left out.
 pub async fn sizes(
     repository: &BackupRepository,
     newest: usize,
@@ -169,7 +170,7 @@ async fn find_manifests(
     Ok((state.clone(), state))
 }
 
-/// The backup whose log a restore would write.
+/// Returns the manifest of the backup from which a restore to `point` would take the commit log.
 pub async fn log_manifest(
     repository: &BackupRepository,
     point: &RestorePoint,
@@ -221,7 +222,8 @@ async fn logs_differ(
     Some(plan::normalized(&first_head, is_dledger) != plan::normalized(&second_head, is_dledger))
 }
 
-/// The version of the users in a backup; 0 if it has none, or if their file is damaged.
+/// Returns the version of the user table in a backup. Returns 0 if the backup has no user table, or
+/// if the table's file is damaged.
 async fn users_version(
     repository: &BackupRepository,
     state: &BackupManifest,
@@ -411,9 +413,10 @@ async fn restore_files(
         let name = object_name(object.backup_time_ms, path);
         let mut content = repository.read(&name, object).await?.to_vec();
 
-        // The restored log may have messages of topics that were created after `state` was saved.
-        // So if `log` is a later backup, add its new topics and groups to their files. A dledger
-        // group does not need this, because it has them in the log itself.
+        // The backup `log` may be later than the backup `state`. The restored log may then have
+        // messages of topics that `state` does not know. So add the new topics and groups of `log`
+        // to the restored metadata files. A dledger group does not need this, because it stores its
+        // topics and groups in the log itself.
         if !log.dledger
             && log.time != state.time
             && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
@@ -449,8 +452,9 @@ async fn download_log(
         .await
 }
 
-/// Removes the messages after the time `at_ms`, if given, from the downloaded log, and prepares a
-/// dledger log for its new group. Returns the new end of the log.
+/// Finishes the downloaded log. If `at_ms` is given, removes the messages that were stored after
+/// that time. A dledger log is also prepared for use by a new group. Returns the new end of the
+/// log.
 async fn finalize_log(
     directory: PathBuf,
     state: &BackupManifest,
@@ -489,8 +493,8 @@ fn entries(directory: &Path) -> Result<Vec<OsString>, BackupError> {
     Ok(names)
 }
 
-/// Checks that the directory is empty, except for the remains of an unfinished restore. Returns a
-/// new, empty staging directory in it.
+/// Checks that the directory `to` is empty, except for the remains of an unfinished restore. Then
+/// creates an empty staging directory in `to`, and returns its path.
 fn prepare_staging_dir(to: &Path) -> Result<PathBuf, BackupError> {
     fs::create_dir_all(to).map_err(BackupError::io("create", to))?;
     if !entries(to)?.is_empty() {
@@ -568,8 +572,8 @@ async fn download_part(
     Ok(part.object.length)
 }
 
-/// Whether this directory contains a broker's store. If a restore was interrupted after it had
-/// downloaded everything, this finishes it first.
+/// Returns whether this directory contains a broker's store. If a restore was interrupted after it
+/// had downloaded everything, this function first completes that restore.
 pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
     let complete = directory.join(COMPLETE_DIR);
     if complete.exists() {
@@ -583,7 +587,8 @@ pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
     }
 }
 
-/// Moves the content of `complete` into `to`, the log last.
+/// Moves the content of the directory `complete` into the directory `to`. The commit log is moved
+/// last.
 fn move_into_place(complete: &Path, to: &Path) -> Result<(), BackupError> {
     let mut names = entries(complete)?;
     names.sort_by_key(|name| name != "timers" && name != "config");

@@ -12,10 +12,10 @@ use object_store::{Certificate, ClientOptions, CredentialProvider, RetryConfig};
 use crate::BackupError;
 use crate::manifest::checksum;
 
-/// Limit for the transfer of one object of [`crate::plan::MAX_PART`] bytes.
+/// The timeout for transferring one object of [`crate::plan::MAX_PART`] bytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a failed request is retried. Missing credentials are also reported only after this
-/// time.
+/// How long a failed request is retried. As a consequence, missing credentials are reported only
+/// after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The environment variable that names the directory with the settings files. Unlike variables,
 /// files can change while a container runs.
@@ -28,9 +28,10 @@ const PREFIX: &str = "AWS_";
 /// so that credentials cannot be logged.
 pub(crate) struct S3Settings {
     values: BTreeMap<String, String>,
-    /// Whether a settings directory is configured, but is missing or empty, as when its Secret does
-    /// not exist. The client must then not fall back to the machine's IAM role: the Secret may also
-    /// hold the endpoint, so the requests could go to the wrong server.
+    /// Whether a settings directory is configured but is missing or empty, which happens when its
+    /// Secret does not exist. In that case, the client must not fall back to the machine's IAM
+    /// role. The missing Secret may also hold the endpoint, so requests could go to the wrong
+    /// server.
     lacks_secret: bool,
 }
 
@@ -143,9 +144,9 @@ impl S3Settings {
 #[error("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
 pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error);
 
-/// Wraps the errors of `object_store`'s credential provider in [`MissingS3Credentials`], because
-/// they otherwise have the same type as S3 errors. With `None`, which stands for a missing Secret,
-/// every request for credentials fails.
+/// A credential provider that wraps the errors of `object_store`'s provider in
+/// [`MissingS3Credentials`]. Otherwise these errors would have the same type as S3 errors. An inner
+/// value of `None` stands for a missing Secret, and makes every request for credentials fail.
 #[derive(Debug)]
 struct RoleCredentialProvider(Option<AwsCredentialProvider>);
 

@@ -55,8 +55,8 @@ impl BackupFixture {
         Self::open(tempfile::tempdir().unwrap(), config)
     }
 
-    /// Opens the store in `dir`, which may already have data, as the leader of a dledger group in
-    /// this term.
+    /// Opens the store in `dir` as the leader of a dledger group in `term`. The directory may
+    /// already contain data.
     fn dledger(dir: tempfile::TempDir, term: u64) -> Self {
         let rig = Self::open(dir, |root| StoreConfig {
             commit_log_path: Some(root.join("dledger-n0")),
@@ -126,8 +126,8 @@ impl BackupFixture {
         created.uploaded_bytes
     }
 
-    /// Restores a backup, and returns the offset range of the queue and the number in the metadata
-    /// table.
+    /// Restores a backup. Returns the queue's minimum and maximum offsets, and the message count
+    /// that `send` wrote into the metadata table.
     async fn restore(&self, at: Option<i64>) -> Result<(i64, i64, i64), BackupError> {
         let root = self.dir.path().join("restored");
         let _ = fs::remove_dir_all(&root);
@@ -163,7 +163,7 @@ async fn corrupted_users_file_is_not_silently_skipped() {
     let mut rig = BackupFixture::new();
     rig.send(1);
     let config = rig.dir.path().join("store/config");
-    // The broker creates an empty file before it writes the first users.
+    // The broker creates an empty `users.json` before it writes the first users into it.
     fs::write(config.join("users.json"), "").unwrap();
     rig.back_up(1).await;
     fs::write(config.join("users.json"), r#"{"users": [{"#).unwrap();
@@ -420,8 +420,8 @@ async fn resyncing_store_is_not_backed_up_while_it_is_behind_its_last_backup() {
     assert_eq!(rig.restore(None).await.unwrap(), (0, 100, 100));
 }
 
-/// Returns an empty store whose backup directory holds two backups of another log, with 25 and 50
-/// messages.
+/// Returns a fixture with an empty message store. Its backup directory holds two backups of another
+/// log, one with 25 messages and one with 50.
 async fn empty_successor() -> BackupFixture {
     let mut old = BackupFixture::new();
     for at in [100_000, 200_000] {
@@ -434,7 +434,7 @@ async fn empty_successor() -> BackupFixture {
     new
 }
 
-/// Lets the log grow, deletes all its files but the last, and starts a new backup process.
+/// Lets the log grow, deletes all log files except the last one, and starts a new backup process.
 fn expire_log(rig: &mut BackupFixture) {
     rig.send(100);
     let root = rig.dir.path().join("store");

@@ -19,17 +19,19 @@ pub(crate) struct BenchRequestTemplate {
     unique_key_counter_pos: Option<usize>,
     pull_offset_pos: Option<usize>,
     born_timestamp_pos: Option<usize>,
-    /// Position of the queue id, if it changes with each message, and the number of queues.
+    /// The position of the queue id in the frame, and the number of queues. `None` unless the queue
+    /// id changes with each message.
     queue_id_pos_and_count: Option<(usize, u32)>,
     /// The position and the length of the [`NUMBER`] placeholder, if a property contains it.
     message_number_span: Option<(usize, usize)>,
 }
 
-/// A placeholder in the properties of a message, which is replaced by the last three digits of the
-/// message's number. Each further `#` adds one digit.
+/// A placeholder for use in the properties of a message. It is replaced by the last three digits of
+/// the message's number. Each additional `#` after it adds one digit.
 pub const NUMBER: &str = "###";
 
-/// The number of digits of a queue id that changes with each message. Java accepts leading zeros.
+/// The width of the queue id field, for requests whose queue id changes with each message. Shorter
+/// ids are padded with leading zeros, which Java accepts.
 const QUEUE_DIGITS: usize = 5;
 
 /// Encodes a frame. Returns its bytes, and the position of the header in them.
@@ -72,7 +74,8 @@ pub(crate) struct PullOptions<'a> {
     pub(crate) long_poll_timeout_ms: u64,
 }
 
-/// The opaque of slot 0. It is large, so that every opaque has the same number of digits.
+/// The `opaque` (request id) of slot 0. It is large, so that the `opaque` of every slot has the
+/// same number of digits.
 pub(crate) const FIRST_OPAQUE: u32 = 1_000_000;
 
 impl BenchRequestTemplate {
@@ -348,8 +351,9 @@ pub(crate) fn acknowledge(
     message_count
 }
 
-/// Appends the END_TRANSACTION (37) request that commits the half message of this response. Returns
-/// false if the response does not belong to a half message.
+/// Appends to `out` the END_TRANSACTION (37) request that commits a half message. `half_message` is
+/// the broker's response to sending that message. Returns false if it is a response to something
+/// else.
 pub(crate) fn end_transaction(half_message: &BenchResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
         (half_message.field("queueOffset"), half_message.phy_offset())
@@ -378,7 +382,7 @@ fn decimal(into: &mut [u8], mut value: u64) {
     }
 }
 
-/// The parts of a response that are read.
+/// The parts of a response that the load generator needs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BenchResponseView<'a> {
     pub(crate) code: i32,
@@ -456,7 +460,7 @@ impl<'a> BenchResponseView<'a> {
         std::str::from_utf8(value).ok()
     }
 
-    /// Position of the message in the log, which is in the last 16 digits of its id.
+    /// The position of the message in the log, taken from the last 16 digits of the message id.
     fn phy_offset(&self) -> Option<u64> {
         let key = b"\"msgId\":\"";
         let id_pos = self.header.windows(key.len()).position(|w| w == key)? + key.len();
@@ -471,7 +475,8 @@ impl<'a> BenchResponseView<'a> {
         std::iter::from_fn(move || {
             let size = u32::from_be_bytes(*rest.first_chunk()?) as usize;
             let record = rest.split_off(..size)?;
-            // A record includes its own size field. A smaller size is malformed.
+            // A record's size includes the 4 bytes of the size field, so a size below 4 is
+            // malformed.
             (size >= 4).then_some(record)
         })
     }

@@ -1,8 +1,8 @@
-//! Puts load on one broker: many connections with several requests in flight, in one thread with
-//! one epoll, so that the generator itself needs little CPU time.
+//! Puts load on one broker, over many connections that each have several requests in flight. The
+//! generator runs in one thread with one epoll instance, so that it needs little CPU time itself.
 //!
 //! In a closed loop, each response is followed by the next request. In an open loop, requests are
-//! due at fixed times, and latency is measured from that time rather than from the actual send,
+//! due at fixed times. Latency is then measured from the due time rather than from the actual send,
 //! which avoids coordinated omission.
 
 mod grpc;
@@ -32,15 +32,16 @@ use crate::socket::{self, BufferedConnection};
 
 /// Longest wait for missing responses at the end of the measurement.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Identifies the events of the timer of an open loop. Connections are numbered from 0.
+/// The epoll token of the timer that drives an open loop. The tokens of the connections are
+/// numbered from 0.
 const TIMER_EVENT: u64 = u64::MAX;
 /// The response code of a pull that found no message at its offset (PULL_NOT_FOUND).
 const QUEUE_END: i32 = 19;
 /// The response code of a pull whose filter matched none of the messages that the broker scanned
 /// (PULL_RETRY_IMMEDIATELY).
 const NO_MATCH: i32 = 20;
-/// If an open loop sends later than due by more than this share of the measured latency, the result
-/// is invalid.
+/// The limit for how late an open loop may send its requests, as a fraction of the measured
+/// latency. Both are taken at the 99th percentile. Above this limit, the result is invalid.
 const MAX_LATENESS: f64 = 0.5;
 /// If the generator uses more than this share of one core, it is the bottleneck, and the result is
 /// invalid.
@@ -54,12 +55,12 @@ pub enum BenchWorkloadKind {
     Pull {
         count: u32,
     },
-    /// A half message and its commit count as one message.
+    /// Sends transactional messages. A half message and its commit together count as one message.
     Transactions {
         body_size: usize,
     },
-    /// Pops messages (5.x) from any queue. With `acknowledge`, each message is acknowledged by a
-    /// request of its own, as Java's consumer does.
+    /// Pops messages (5.x) from any queue. With `acknowledge`, each message is acknowledged in a
+    /// separate request, as Java's consumer does.
     Pop {
         count: u32,
         acknowledge: bool,
@@ -70,12 +71,14 @@ pub enum BenchWorkloadKind {
 pub struct BenchWorkload {
     pub kind: BenchWorkloadKind,
     pub broker: SocketAddr,
-    /// If set, clients use gRPC at this address instead of the remoting protocol. They can only
-    /// send or pop.
+    /// If set, clients use gRPC at this address instead of the remoting protocol. With gRPC, only
+    /// sends and pops are supported.
     pub grpc: Option<SocketAddr>,
-    /// If set, sends go to many topics, on which these consumers wait.
+    /// If set, the messages are sent to many topics, and these subscribers wait for messages on
+    /// those topics.
     pub subscribers: Option<BenchSubscribers>,
-    /// How many popped messages one gRPC call acknowledges. Stock clients make a call for each.
+    /// The number of popped messages that are acknowledged in one gRPC call. Stock clients make one
+    /// call per message.
     pub acks_per_call: usize,
     pub connections: usize,
     pub in_flight_per_connection: usize,
@@ -83,13 +86,15 @@ pub struct BenchWorkload {
     pub queues: u32,
     /// The consumer group that pops.
     pub consumer_group: String,
-    /// Each message goes to the next queue. Otherwise each connection uses one queue.
+    /// Whether each message is sent to the next queue in turn. If false, each connection always
+    /// uses the same queue.
     pub rotates_queues: bool,
-    /// Properties that messages have besides tag and key, each as `name\u{1}value\u{2}`. In a
-    /// value, [`NUMBER`] stands for the last three digits of the message's number.
+    /// Additional message properties besides the tag and the key, each encoded as
+    /// `name\u{1}value\u{2}`. In a value, [`NUMBER`] stands for the last three digits of the
+    /// message's number.
     pub properties: String,
-    /// An SQL92 expression for pulls. If it is set, every message that the broker has scanned is
-    /// counted, whether it matches or not.
+    /// An SQL92 filter expression for pulls. If it is set, the result counts every message that the
+    /// broker has scanned, including those that do not match.
     pub filter: Option<String>,
     /// The total rate of requests over all connections. `None` means a closed loop.
     pub requests_per_second: Option<f64>,
@@ -97,19 +102,20 @@ pub struct BenchWorkload {
     pub duration: Duration,
     /// If set, the measurement ends early after this many messages, or after the first failure.
     pub message_limit: Option<u64>,
-    /// Processes whose CPU time is divided by the number of messages.
+    /// The ids of the broker processes. Their CPU time is measured to report the CPU time per
+    /// message.
     pub broker_pids: Vec<u32>,
-    /// The user who signs sends.
+    /// The credentials with which send requests are signed.
     pub signed_by: Option<Credentials>,
     /// Connections use TLS 1.3.
     pub tls: bool,
 }
 
-/// Number of different signed requests of each slot.
+/// How many different requests are signed in advance for each request slot.
 const SIGNED_REQUESTS_PER_SLOT: u64 = 32;
 
 impl BenchWorkload {
-    /// A closed loop of sends, as used by the comparison.
+    /// Returns a closed-loop workload of sends, as used by the benchmark comparison.
     pub fn sends(broker: SocketAddr, connections: usize, window: usize) -> Self {
         BenchWorkload {
             kind: BenchWorkloadKind::Send { body_size: 1024 },
@@ -226,15 +232,17 @@ pub struct BenchLoadReport {
     pub p99_ms: f64,
     pub p999_ms: f64,
     pub max_ms: f64,
-    /// The median time from when a send was due until a subscriber has received its message.
+    /// The median delivery latency. It is measured from the time at which a send was due until a
+    /// subscriber receives the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery_p50_ms: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery_p99_ms: Option<f64>,
-    /// `None` if the broker's process is not visible.
+    /// The broker's CPU time per message, in microseconds. `None` if the broker's process is not
+    /// visible.
     pub broker_cpu_us_per_message: Option<f64>,
     pub client_cores: f64,
-    /// How much later than due the requests of an open loop were sent.
+    /// The 99th percentile of how long after their due time the requests of an open loop were sent.
     pub lateness_p99_ms: Option<f64>,
     /// Whether the result is invalid, because the generator was the bottleneck.
     pub void: bool,
@@ -247,14 +255,14 @@ struct RequestSlot {
     scheduled_send_at: Instant,
     /// The number of messages that the last pop returned.
     popped_count: u64,
-    /// The number of acknowledgements of these messages that have no response yet.
+    /// The number of acknowledgements for the last pop that are still waiting for a response.
     pending_ack_count: u64,
 }
 
 impl RequestSlot {
-    /// Continues an operation that consists of several requests, by appending the acknowledgements
-    /// of a pop or the commit of a transaction to `out`. Returns whether the slot still waits for
-    /// responses.
+    /// Continues an operation that consists of several requests. After a pop, appends the
+    /// acknowledgements to `out`. After a half message, appends the commit. Returns whether the
+    /// slot still waits for responses.
     #[inline]
     fn follow_up(
         &mut self,
@@ -276,7 +284,8 @@ impl RequestSlot {
                     return self.pending_ack_count > 0;
                 }
 
-                // Otherwise it is the response to the pop. Acknowledge its messages.
+                // No acknowledgement is pending, so this is the response to the pop. Acknowledge
+                // the popped messages.
                 self.popped_count = acknowledge(response, &load.topic, &load.consumer_group, out);
                 self.pending_ack_count = self.popped_count;
                 true
@@ -373,7 +382,7 @@ pub fn run(load: &BenchWorkload) -> Result<BenchLoadReport> {
     generator.measure(started_at, timer.as_ref())
 }
 
-/// Opens the connections of a workload, each with the requests of its slots.
+/// Opens the connections of a workload, and prepares the requests for the slots of each connection.
 fn connect_all(load: &BenchWorkload, poll: &OwnedFd) -> Result<Vec<LoadGeneratorConnection>> {
     let body_size = match load.kind {
         BenchWorkloadKind::Send { body_size } | BenchWorkloadKind::Transactions { body_size } => {
@@ -552,8 +561,8 @@ impl SendSchedule {
         let gap = Duration::from_secs_f64(1.0 / rate);
         let schedule = Self {
             next_number: 0,
-            // The timer is armed after this instant is taken, so a request is already due at each
-            // tick.
+            // The timer is armed after `Instant::now()` is read here. So each tick comes slightly
+            // after the due time of its request, never before it.
             next_due: Instant::now() + gap,
             gap,
         };
@@ -566,7 +575,7 @@ impl SendSchedule {
         Ok((schedule, timer))
     }
 
-    /// Takes the number and the time of the next request, if it is due.
+    /// If the next request is due, returns its number and its due time, and advances the schedule.
     fn next_due(&mut self, now: Instant) -> Option<(u32, Instant)> {
         if self.next_due > now {
             return None;
@@ -606,7 +615,7 @@ struct LoadGenerator<'a> {
     epoll: OwnedFd,
     connections: Vec<LoadGeneratorConnection>,
     unique_key_counter: u64,
-    /// Set in an open loop.
+    /// The send schedule of an open loop. `None` in a closed loop.
     schedule: Option<SendSchedule>,
     /// The connection that sends next in an open loop.
     next_connection: usize,
@@ -859,8 +868,9 @@ impl LoadGenerator<'_> {
     }
 }
 
-/// Moves `pull_offset` past the response to a pull. Returns the number of messages to count: all
-/// that the broker has scanned if there is a filter, and otherwise those in the response.
+/// Advances `pull_offset` according to the response to a pull. Returns the number of messages to
+/// count for this pull. With a filter, these are all messages that the broker has scanned. Without
+/// a filter, they are the messages in the response.
 #[inline]
 fn advance_pull_offset(
     load: &BenchWorkload,
@@ -964,7 +974,8 @@ mod tests {
             ..load(None)
         })
         .unwrap();
-        // The responses to all eight requests in flight may be read at once.
+        // The count can exceed the limit of 100, because the responses to all eight requests in
+        // flight may be read at once.
         assert!((100..108).contains(&report.messages), "{report:?}");
     }
 

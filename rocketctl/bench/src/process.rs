@@ -41,7 +41,7 @@ pub fn memory(pid: u32) -> Result<(u64, u64)> {
 }
 
 /// Finds the process that listens on `address`, or on the same port of the wildcard address.
-/// Returns `None` if there is none that this user may inspect.
+/// Returns `None` if there is no such process, or if the current user may not inspect it.
 pub fn listener_of(address: SocketAddr) -> Option<u32> {
     let mut inodes = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
@@ -61,7 +61,7 @@ pub fn listener_of(address: SocketAddr) -> Option<u32> {
         .find(|pid| owns_any_socket(*pid, &inodes))
 }
 
-/// Whether the process has one of the sockets with these inodes open.
+/// Whether the process `pid` has an open socket whose inode is in `inodes`.
 fn owns_any_socket(pid: u32, inodes: &[u64]) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
         return false;

@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, ProtocolVersion};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Initial size of a read buffer; it grows to the largest response.
+/// The initial size of a read buffer, in bytes. The buffer grows to fit the largest response.
 const READ_BUFFER: usize = 256 * 1024;
 
 /// The settings of a client that accepts every certificate.
@@ -38,8 +38,8 @@ pub(crate) struct BufferedConnection {
 }
 
 impl BufferedConnection {
-    /// Connects, with TLS 1.3 if `tls` is given, and registers the socket with `poll`, whose events
-    /// for it carry `index`.
+    /// Opens a connection, with TLS 1.3 if `tls` is given, and registers the socket with `poll`.
+    /// The socket's epoll events carry `index`.
     pub(crate) fn connect(
         address: SocketAddr,
         tls: Option<&Arc<ClientConfig>>,
@@ -60,7 +60,7 @@ impl BufferedConnection {
         })
     }
 
-    /// Appends what has arrived to the input.
+    /// Reads the bytes that have arrived on the socket, and appends them to `input`.
     pub(crate) fn read(&mut self) -> Result<()> {
         self.socket.read(&mut self.input, &mut self.input_len)
     }
@@ -118,7 +118,8 @@ impl NonBlockingSocket {
         Ok(Self { tcp, tls })
     }
 
-    /// Reads what has arrived into `input` from `filled` on. `input` grows if it is full.
+    /// Reads the bytes that have arrived on the socket into `input`, starting at the index
+    /// `filled`. Grows `input` if it is full.
     fn read(&mut self, input: &mut Vec<u8>, filled: &mut usize) -> Result<()> {
         let Some(tls) = &mut self.tls else {
             grow_if_full(input, *filled);
@@ -195,8 +196,8 @@ fn grow_if_full(input: &mut Vec<u8>, filled: usize) {
     }
 }
 
-/// The number of bytes that an operation has transferred, or `None` if it would block or was
-/// interrupted.
+/// Returns the number of bytes that an I/O operation has transferred, or `None` if the operation
+/// would block or was interrupted.
 fn unless_blocked(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Ok(bytes) => Ok(Some(bytes)),

@@ -1,9 +1,9 @@
-//! The responses of name servers and brokers, shared by all browsers.
+//! A cache of the responses of name servers and brokers. All browsers share it.
 //!
 //! A request is sent only when a page needs its response, and is not repeated while that response
-//! is fresh. A page waits only until its own deadline; the request continues, and the next page
-//! gets the response. A server that did not respond is not asked again for a while, so that pages
-//! do not keep waiting for it.
+//! is fresh. A page waits for a response only until the page's deadline. The request continues
+//! after the deadline, so that the next page gets the response. If a server does not respond, it is
+//! not asked again for a while, so that pages do not keep waiting for it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::Future;
@@ -37,12 +37,13 @@ const MAX_REQUESTS: usize = 32;
 const MAX_REQUESTS_PER_SERVER: usize = 8;
 /// A server that did not answer is asked again after this time.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// A response that has exceeded its TTL by this much is not shown while it is being refreshed.
+/// While a cached response is being refreshed, it is still shown, unless it has exceeded its TTL by
+/// this much.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Responses that no page has used for this long are evicted.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
-/// The maximum number of points in a trend. This is half an hour at the interval at which pages are
-/// refreshed.
+/// The maximum number of points in a trend. With one point for each page refresh, they cover half
+/// an hour.
 const MAX_POINTS: usize = 360;
 /// The maximum number of trends that are kept.
 const MAX_TRENDS: usize = 2_000;
@@ -51,26 +52,29 @@ const MAX_TRENDS: usize = 2_000;
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
 /// How old a response may be in a list.
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
-/// The average time between two requests of a page that queries all brokers. The more brokers there
-/// are, the less often each is queried.
+/// The average time between two requests of a page that queries all brokers. So the more brokers
+/// there are, the less often each broker is queried.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// How old a response may be if its content seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// The overview page spends most of its requests on the status of brokers. Its requests about
-/// consumers are therefore spaced further apart than [`REQUEST_SPACING`], by this factor.
+/// The factor by which the overview page spaces its requests about consumers further apart than
+/// [`REQUEST_SPACING`]. The page needs most of its requests for the status of brokers.
 const OVERVIEW_REQUEST_WEIGHT: usize = 6;
-/// A response with this many queues or topics costs about as much as a further request.
+/// The number of queues or topics in a response that cost about as much as one additional request.
 const ROWS_PER_REQUEST: usize = 200;
-/// The maximum age of the consumer figures on the overview page, however many groups there are.
+/// The maximum age of the consumer statistics on the overview page, no matter how many consumer
+/// groups there are.
 const MAX_OVERVIEW_TTL: Duration = Duration::from_secs(300);
 
-/// The TTL for a kind of response whose refresh costs the overview page `requests` requests.
+/// Returns the TTL for data on the overview page. `requests` is the number of requests that are
+/// needed to refresh that data.
 fn overview_ttl(requests: usize) -> Duration {
     cluster_wide_ttl(requests, OVERVIEW_REQUEST_WEIGHT).min(MAX_OVERVIEW_TTL)
 }
 
-/// Parses the quotas in the attributes of topics or groups. Owners without a quota are left out.
+/// Parses the quotas in the attributes of topics or groups. Topics and groups without a quota are
+/// left out.
 fn quotas_in(
     owners: impl Iterator<Item = (String, BTreeMap<String, String>)>,
 ) -> BTreeMap<String, Quota> {
@@ -88,7 +92,7 @@ fn cluster_wide_ttl(brokers: usize, requests_per_broker: usize) -> Duration {
 /// The last response to a request.
 #[derive(Debug)]
 pub(crate) struct CachedAdminResponse<T> {
-    /// `None` if the server has not answered.
+    /// The response, or `None` if the server has not answered.
     pub(crate) value: Option<Arc<T>>,
     pub(crate) fetched_at_ms: i64,
     /// The previous response and the time at which it was fetched, for computing rates.
@@ -109,7 +113,7 @@ pub(crate) fn missing_brokers<'a, T: 'a>(
     missing
 }
 
-/// Why nothing of the cluster can be shown.
+/// The reason why the console cannot show anything about the cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterUnavailable {
     #[error("No name server answers.")]
@@ -155,7 +159,7 @@ struct TtlCacheEntry<T> {
 /// subject is empty for a request about the whole server.
 type TtlCacheKey = (String, String);
 
-/// Responses to one kind of request.
+/// The cached responses to one kind of request.
 struct TtlCache<T>(Arc<Mutex<HashMap<TtlCacheKey, TtlCacheEntry<T>>>>);
 
 impl<T> Default for TtlCache<T> {
@@ -280,7 +284,8 @@ impl<T> CachedAdminResponse<T> {
         matches!(self.failure.as_deref(), Some(AdminError::Refused { .. }))
     }
 
-    /// Returns the value of a name server response that a page cannot be shown without.
+    /// Returns the value of a name server's response, or an error if there is no value. Use this
+    /// when a page cannot be shown without the response.
     pub(crate) fn require(self) -> Result<Arc<T>, ClusterUnavailable> {
         match (self.value, self.failure) {
             (Some(value), _) => Ok(value),
@@ -383,11 +388,11 @@ pub(crate) struct BrokerStatusReport {
     pub(crate) replication: Option<HARuntimeInfo>,
     pub(crate) dledger: Option<DLedgerStatus>,
     pub(crate) failover: Option<ReplicaFailoverStatus>,
-    /// Whether the broker has responded that it is not in dledger mode. It is not asked again until
-    /// it restarts.
+    /// Whether the broker has responded that it is not in dledger mode. If so, its dledger status
+    /// is not requested again until it restarts.
     pub(crate) lacks_dledger: bool,
-    /// Whether the broker has responded that it is not in controller mode. It is not asked again
-    /// until it restarts.
+    /// Whether the broker has responded that it is not in controller mode. If so, its failover
+    /// status is not requested again until it restarts.
     pub(crate) lacks_failover: bool,
 }
 
@@ -400,7 +405,8 @@ pub(crate) struct NameServerReport {
     pub(crate) latency_ms: u64,
 }
 
-/// The samples of all groups, each with the time of its last use.
+/// The history of samples of each consumer group, with the time at which that history was last
+/// used.
 #[derive(Default)]
 struct ConsumerGroupHistories {
     by_group: HashMap<String, (Instant, ConsumerGroupHistory)>,
@@ -412,8 +418,8 @@ struct ConsumerGroupHistories {
 pub(crate) struct PendingMessageStats {
     /// The number of messages with a delivery time, by topic. `None` if the broker has no timers.
     pub(crate) timer_message_count_by_topic: Option<BTreeMap<String, i64>>,
-    /// The offsets of the queue of each delay level, which include delivered messages. `None` if no
-    /// message has ever had a delay level.
+    /// The offset range of each delay level's queue. The range includes messages that were already
+    /// delivered. `None` if no message has ever had a delay level.
     pub(crate) delay_queues: Option<TopicStatsTable>,
     /// The delay of each level, such as `1s 5s 10s`; `None` if the user may not read the
     /// configuration.
@@ -422,14 +428,14 @@ pub(crate) struct PendingMessageStats {
     pub(crate) half_queue_progress: Option<ConsumeStats>,
 }
 
-/// The last route data of each broker group, and when it was seen. Name servers forget a broker
-/// that is down, but its row must not disappear from the page.
+/// The last route data of each broker group, and when that data was seen. Name servers forget a
+/// broker that is down, but the broker's row must not disappear from the page.
 #[derive(Default)]
 struct LastSeenBrokerGroupCache(BTreeMap<String, (Instant, BrokerData)>);
 
 impl LastSeenBrokerGroupCache {
-    /// Remembers the broker groups in `info`, and adds to `info` those that have disappeared
-    /// recently.
+    /// Remembers the broker groups that `info` lists. Then adds the groups that have recently
+    /// disappeared back to `info`.
     fn merge_recent_groups(&mut self, info: &mut ClusterInfo, now: Instant) {
         for (name, data) in &info.broker_addr_table {
             self.0.insert(name.clone(), (now, data.clone()));
@@ -447,7 +453,7 @@ impl LastSeenBrokerGroupCache {
     }
 }
 
-/// All responses of one cluster.
+/// All cached responses from the servers of one cluster.
 pub(crate) struct ClusterCache {
     client: Arc<ThrottledAdminClient>,
     cluster_info: TtlCache<ClusterInfo>,
@@ -482,7 +488,7 @@ pub(crate) struct ClusterCache {
     lag_history_by_consumer_group: Mutex<HashMap<String, VecDeque<(i64, i64)>>>,
 }
 
-/// One page's view of the responses, with its time limit.
+/// Gives one page access to the cached responses, and limits how long that page waits for them.
 pub(crate) struct CacheReader {
     client: Arc<ThrottledAdminClient>,
     cluster: Arc<ClusterCache>,
@@ -536,7 +542,7 @@ impl ClusterCache {
         self.reader_within(PAGE_WAIT)
     }
 
-    /// A reader that waits this long for all its responses together.
+    /// Creates a reader that waits at most `wait` in total for all its responses.
     pub(crate) fn reader_within(self: &Arc<Self>, wait: Duration) -> CacheReader {
         CacheReader {
             client: self.client.clone(),
@@ -545,7 +551,7 @@ impl ClusterCache {
         }
     }
 
-    /// The client without the cache, for making changes and reading messages.
+    /// The admin client, which bypasses the cache. Use it to make changes and to read messages.
     pub(crate) fn admin(&self) -> &AdminClient {
         &self.client.admin
     }
@@ -568,11 +574,11 @@ impl ClusterCache {
 const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
 /// The topic of half messages.
 pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
-/// Name servers keep the searches of all users in this namespace.
+/// The key-value namespace in which name servers store the saved searches of all users.
 pub(crate) const SEARCHES_NAMESPACE: &str = "CONSOLE_SEARCHES";
 
-/// The address under which responses of any name server are cached. [`AdminClient`] chooses a name
-/// server that responds.
+/// The placeholder address under which responses from name servers are cached. No real address is
+/// used, because [`AdminClient`] chooses any name server that responds.
 const NAME_SERVERS: &str = "";
 
 impl CacheReader {
@@ -592,7 +598,8 @@ impl CacheReader {
             .await
     }
 
-    /// Names and addresses of the masters. Fails if no name server answers, or none knows a broker.
+    /// Returns the names and addresses of the masters. Fails if no name server answers, or if no
+    /// name server knows any broker.
     pub(crate) async fn masters(&self) -> Result<Vec<(String, String)>, ClusterUnavailable> {
         let table = self.cluster_info().await.require()?;
         if table.broker_addr_table.is_empty() {
@@ -654,9 +661,9 @@ impl CacheReader {
             .await
     }
 
-    /// Why the backup sidecar at this address is failing, or `None` if it reports no failure. A
-    /// missing response is no failure, because the sidecar cannot be reached from outside
-    /// Kubernetes.
+    /// Returns why the backup sidecar at this address is failing, or `None` if it reports no
+    /// failure. A sidecar that does not respond is not treated as failing, because sidecars cannot
+    /// be reached from outside Kubernetes.
     pub(crate) async fn backup_error(&self, sidecar: &str) -> Option<String> {
         let url = format!("http://{sidecar}/health");
         let fetch = |_| async move {
@@ -1144,7 +1151,7 @@ impl CacheReader {
             .await
     }
 
-    /// The connected consumers of a group. The response holds `None` if there are none.
+    /// The connected consumers of a group. The response holds `None` if no consumer is connected.
     pub(crate) async fn members(
         &self,
         address: &str,
@@ -1161,7 +1168,8 @@ impl CacheReader {
             .await
     }
 
-    /// The running info of a consumer, requested through a broker that it is connected to.
+    /// The running info of a consumer. It is requested through a broker to which the consumer is
+    /// connected.
     pub(crate) async fn consumer_running_info(
         &self,
         address: &str,

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::cache::{CacheReader, now_ms};
 
-/// A group that has consumed a retry within this time may be failing.
+/// A consumer group that has consumed a retried message within this time may be failing.
 const RECENT_RETRY_MS: i64 = 60_000;
 
 /// The status of all consumer groups. The sums are `None` if a broker has not responded.
@@ -84,8 +84,8 @@ impl ConsumerGroupStatus {
         }
     }
 
-    /// A sort key that is larger for more urgent groups: first those that are behind or failing,
-    /// then by lag, and then by the number of dead letters.
+    /// A sort key that is larger for more urgent groups. Groups that are behind or failing are the
+    /// most urgent. Ties are decided by the lag, and then by the number of dead letters.
     fn urgency(&self) -> (bool, Option<i64>, Option<i64>) {
         let is_behind = matches!(self.trend.pace, ConsumerPace::Slow | ConsumerPace::Stalled);
         let dead_letters = self.dead_letters.map(|dead| dead.count);

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use crate::cache::{CacheReader, CachedAdminResponse, ClusterCache, DETAIL_TTL};
 use crate::consumers::{self, ConsumerGroupStatus, ConsumerOverview};
 
-/// The maximum number of consumer groups with findings. The most urgent ones are chosen.
+/// The maximum number of consumer groups for which findings are reported. The groups with the most
+/// urgent findings are chosen.
 const MAX_CONSUMER_GROUPS: usize = 20;
 /// The time limit for one round of observations. Name servers, brokers and sidecars are queried in
 /// turn, and each request may time out.
@@ -25,9 +26,9 @@ const ROUND_TIMEOUT: Duration = AdminClient::TIMEOUT.saturating_mul(4);
 
 /// Assesses the health of a cluster.
 ///
-/// While it is unclear whether a consumer group keeps up, and nothing is critical, this samples the
-/// group's offsets for at most `max_sampling_time`. `pod_at` maps a server's address to its pod
-/// name, for servers that do not report it.
+/// If nothing is critical, but it is unclear whether a consumer group keeps up, this function
+/// samples the group's offsets for at most `max_sampling_time`. `pod_at` maps a server's address to
+/// its pod name, and is used for servers that do not report their pod name.
 pub async fn check_health(
     admin: AdminClient,
     max_sampling_time: Duration,

@@ -1,4 +1,5 @@
-//! The console: web pages that show a cluster and, if it is allowed, change it.
+//! The console: web pages that show a cluster. If changes are enabled, the pages can also change
+//! the cluster.
 //!
 //! `cache` queries name servers and brokers, and shares their responses between all browsers.
 //! `pages` builds the data of each page from these responses, in pure functions. `web` serves this

@@ -1,4 +1,4 @@
-//! Users and configurations as the console keeps them: without passwords and other secrets.
+//! Removes passwords and other secrets from users and configurations before the console keeps them.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,8 @@ pub(crate) fn user_settings(
     users.into_iter().map(to_entry).collect()
 }
 
-/// Hides the values of keys that may hold a secret. Apache's brokers send them in clear text.
+/// Hides the values of config keys that may hold a secret. Apache's brokers send these values in
+/// clear text.
 pub(crate) fn redact(config: &mut BTreeMap<String, String>) {
     const SECRET_WORDS: [&str; 8] = [
         "password",

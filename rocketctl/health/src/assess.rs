@@ -158,8 +158,9 @@ fn expected_size(group: &BrokerGroupObservation) -> usize {
         None => reports().map(|report| report.replicas.expected).max(),
     };
 
-    // With fixed roles, the master is a particular broker, so if it is not registered, the group
-    // lacks one broker. With elections, any registered broker may become the master.
+    // With fixed roles, only one particular broker can be the master. If no master is registered,
+    // that broker is missing and must be counted too. With elections, any of the registered brokers
+    // may become the master.
     let has_registered_master = group.brokers.iter().any(|b| b.is_registered_as_master);
     let elects_master = reports().any(|report| report.elects_master);
     let lacks_fixed_master = !has_registered_master && !elects_master;

@@ -2,7 +2,8 @@
 //! For each difference, it describes the impact on clients and a remedy (`docs/health.md`).
 //!
 //! The console's overview page and `rocketctl health` show the result. The brokers export the same
-//! facts as metrics ([`protocol::health`]), and each [`Reason`] names the alert that fires on them.
+//! facts as metrics ([`protocol::health`]). Each [`Reason`] names the alert that is based on the
+//! corresponding metrics.
 
 #![warn(missing_docs)]
 

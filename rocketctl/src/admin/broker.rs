@@ -71,8 +71,8 @@ enum BrokerAccess {
 impl BrokerSelector {
     /// Returns the addresses of the selected brokers.
     ///
-    /// For reading, a slave stands in for a missing master. For a change, a missing master is an
-    /// error.
+    /// If a master is missing, a command that only reads uses one of its slaves instead. A command
+    /// that makes a change fails.
     async fn addresses(&self, admin: &AdminClient, access: BrokerAccess) -> Result<Vec<String>> {
         if let Some(address) = &self.address {
             return Ok(vec![address.clone()]);
@@ -96,8 +96,8 @@ impl BrokerSelector {
         Ok(masters(&groups).into_values().collect())
     }
 
-    /// Returns a client for the selected brokers, and replaces a pod name in `--broker` with its
-    /// address. A client for one address needs no name server.
+    /// Returns an admin client for the selected brokers. If `--broker` names a pod, replaces the
+    /// name with the pod's address. With `--broker`, the client needs no name server.
     async fn admin(&mut self, global: &GlobalArgs) -> Result<AdminClient> {
         match &mut self.address {
             Some(address) => {
@@ -229,7 +229,8 @@ async fn change_config(
     Ok(())
 }
 
-/// Returns how changing `key` from `old` to `new` can hide or delete stored messages, if it can.
+/// Returns how changing the config key `key` from `old` to `new` can hide or delete stored
+/// messages. Returns `None` if the change cannot lose any.
 fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();

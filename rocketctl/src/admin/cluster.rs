@@ -46,8 +46,8 @@ struct ClusterListBrokerRow {
     /// The used fraction of the disk, from 0 to 1.
     disk_ratio: Option<f64>,
     active: bool,
-    /// The error of the request to the broker. If it is set, the row has only the name server's
-    /// data.
+    /// The error, if the request to the broker has failed. In that case, the row contains only the
+    /// data from the name server.
     #[serde(skip)]
     failure: Option<AdminError>,
 }
@@ -76,8 +76,8 @@ pub(crate) async fn run(name_servers: &str, command: ClusterCommand) -> Result<(
 
 /// Prints the broker list from synchronous code, for `rocketctl up`.
 pub(crate) fn print_list(name_servers: &str) -> Result<()> {
-    // Use another thread: the supervisor's runtime uses this one, and a runtime cannot block inside
-    // another runtime.
+    // Run on another thread, because the supervisor's runtime uses the current thread, and a
+    // runtime cannot block inside another runtime.
     std::thread::scope(|scope| {
         let thread_result = scope
             .spawn(|| {

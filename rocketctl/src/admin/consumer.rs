@@ -265,8 +265,8 @@ pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()
     Err(failure)
 }
 
-/// Prints which brokers a command has covered. Name servers forget a broker that is down, so only
-/// the user can tell whether one is missing.
+/// Prints the brokers to which a command was applied. Name servers forget a broker that is down, so
+/// only the user can tell whether a broker is missing from the list.
 pub(super) fn note_covered_brokers(route: &TopicRouteData) {
     let names: Vec<&str> = route
         .broker_datas

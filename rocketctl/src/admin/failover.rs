@@ -49,8 +49,9 @@ pub(crate) enum ElectionStatus {
 }
 
 impl ElectionStatus {
-    /// Finds out the mode of a broker by requesting the status of each mode in turn. A broker
-    /// rejects the request of a mode that it is not in, so one that rejects both has a fixed role.
+    /// Finds out the election mode of a broker by requesting its status for each mode in turn. A
+    /// broker rejects the status request for a mode that it does not use. If a broker rejects both
+    /// the controller request and the dledger request, it has a fixed role.
     pub(crate) async fn of(admin: &AdminClient, broker: &str) -> admin::Result<Self> {
         let is_other_mode = |error: &AdminError| {
             let codes = [REQUEST_CODE_NOT_SUPPORTED, response_code::SYSTEM_ERROR];
@@ -146,10 +147,11 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
     Ok(())
 }
 
-/// Finds the group that `name` refers to, and returns it with the member to promote, if one is
-/// named.
+/// Finds the broker group that `name` refers to. Returns the group, and also the member to promote
+/// if the user has named one.
 ///
-/// `name` is the name of a group or, unless `to` is given, the pod of the member to promote.
+/// `name` is the name of a group. If `to` is not given, `name` can also be the pod of the member to
+/// promote.
 fn find_controller_group<'a>(
     groups: &'a [BrokerGroupFailoverStatus],
     name: &'a str,
@@ -220,8 +222,8 @@ impl DLedgerReplica {
         }
     }
 
-    /// Returns the current leader. A deposed leader may still claim the role, so the highest term
-    /// wins.
+    /// Returns the current leader. A deposed leader may still claim to be the leader, so the claim
+    /// with the highest term wins.
     fn leader(members: &[Self]) -> Option<&Self> {
         let leaders = members
             .iter()
@@ -266,8 +268,8 @@ async fn promote_dledger(
     Ok(())
 }
 
-/// Returns whether `name` refers to `pod`. A bare number does not: it is a member id, even though
-/// pod names end in a number too.
+/// Returns whether `name` refers to `pod`. A bare number never refers to a pod, even though pod
+/// names end in a number. Such a number is a member id.
 fn is_pod(pod: &str, name: &str) -> bool {
     name.contains('-') && is_called(pod, name)
 }
@@ -276,7 +278,8 @@ pub(crate) fn no_dledger_leader(group: &str) -> String {
     format!("{group} has no leader that could hand over: start a majority of its members")
 }
 
-/// Returns the id of the member that `name` refers to, by its address, its pod or its id.
+/// Returns the id of the member that `name` refers to. `name` can be the member's address, pod or
+/// id.
 fn member_id(status: &BrokerGroupFailoverStatus, name: &str) -> Result<ReplicaId> {
     let members = status
         .members
@@ -473,8 +476,8 @@ fn table_name(state: &BrokerGroupState, id: ReplicaId) -> String {
     }
 }
 
-/// Runs `cluster failover`: shows the controller's groups or, without a controller, the dledger
-/// groups.
+/// Runs `cluster failover`, which shows the broker groups that the controller manages. If there is
+/// no controller, it shows the dledger groups.
 pub(crate) async fn show(admin: &AdminClient, output: OutputFormat) -> Result<()> {
     match admin.controller_groups().await {
         Ok(groups) => output.show(&groups, || print(&groups_text(&groups))),

@@ -1,4 +1,5 @@
-//! `rocketctl health`: the findings of the health model, and an exit code for scripts.
+//! `rocketctl health`: prints the findings of the cluster's health check, and sets an exit code for
+//! scripts.
 
 use std::time::Duration;
 

@@ -71,8 +71,8 @@ async fn view(admin: &AdminClient, args: &MessageViewArgs) -> Result<()> {
     })
 }
 
-/// Looks up a message in the given topic or, without a topic, on the broker that its offset id
-/// names.
+/// Looks up a message by its id. If a topic is given, searches that topic. Otherwise the id must be
+/// an offset id, and the broker named in it is asked.
 async fn find_by_id(admin: &AdminClient, args: &MessageViewArgs) -> Result<Option<MessageExt>> {
     if let Some(topic) = &args.topic {
         let route = admin.require_route(topic).await?;

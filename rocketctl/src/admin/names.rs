@@ -1,5 +1,5 @@
-//! How commands and their output name a broker: by its pod, as `status` shows it, or by its address
-//! if it has no pod.
+//! The names by which commands and their output refer to brokers. A broker's name is its pod name,
+//! as `status` shows it. A broker without a pod is named by its address.
 
 use std::time::Duration;
 
@@ -87,8 +87,8 @@ fn select(brokers: Vec<RegisteredBroker>, name: &str) -> Result<RegisteredBroker
     }
 }
 
-/// Resolves the value of `--broker` to an address. A name server is queried only for a name that
-/// does not belong to a local pod.
+/// Resolves the value of `--broker` to an address. The name servers are queried only if the value
+/// is not the name of a pod in a local cluster.
 pub(crate) async fn address_of(global: &GlobalArgs, broker: &str) -> Result<String> {
     if broker.contains(':') {
         return Ok(broker.to_owned());

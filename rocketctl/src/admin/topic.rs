@@ -258,7 +258,8 @@ struct QueueOffsets {
 }
 
 impl TopicDescription {
-    /// Adds the settings, queue offsets and consumer lags that one broker has for the topic.
+    /// Adds what one broker reports about the topic: the settings, the queue offsets and the
+    /// consumer lags.
     async fn add_broker(&mut self, admin: &AdminClient, address: &str) -> admin::Result<()> {
         let topic = &self.summary.name;
         if let Some(config) = admin.topic_config(address, topic).await? {

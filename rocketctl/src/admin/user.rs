@@ -140,8 +140,8 @@ async fn delete(global: &GlobalArgs, args: UserDeleteArgs) -> Result<()> {
     Ok(())
 }
 
-/// Reads the password from the file or from standard input. There is no option for the password
-/// itself, because others could read it in the process list.
+/// Reads the password from the password file or from standard input. No command-line option takes
+/// the password itself, because other users could read it in the process list.
 fn password(args: &UserCreateArgs) -> Result<String> {
     let text = match &args.password_file {
         Some(path) => std::fs::read_to_string(path)
@@ -311,9 +311,10 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     Ok(())
 }
 
-/// Prints a warning if the broker does not authenticate clients against its users.
+/// Prints a warning if the broker does not authenticate clients, so that its users have no effect.
 pub(super) async fn warn_if_users_are_unused(admin: &AdminClient, broker: &str) {
-    // Ignore errors: a user who may change users may lack the permission to read the configuration.
+    // Ignore errors, because the caller may have permission to manage users but not to read the
+    // broker's configuration.
     if let Ok(config) = admin.broker_config(broker).await
         && let Some(why) = auth_disabled_reason(&config.values)
     {

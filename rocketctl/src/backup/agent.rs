@@ -1,11 +1,11 @@
 //! The backup agent, `backup create --every`, which makes backups until it is stopped.
 //!
-//! Over HTTP, the agent serves metrics and accepts requests for named backups. It also tells a
-//! member of its broker group that starts with an empty volume whether the agent's own broker has
-//! data. Besides, it runs the restore drills.
+//! Over HTTP, the agent serves metrics and accepts requests for named backups. It also reports
+//! whether its own broker has data. Other members of the broker group ask for this when they start
+//! with an empty volume. In addition, the agent runs the restore drills.
 //!
-//! The agent runs beside a broker, so it never exits because of the object store, and an HTTP
-//! request never waits for a backup.
+//! The agent runs beside a broker. For this reason, a failure of the object store never makes the
+//! agent exit, and an HTTP request never waits for a backup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -49,7 +49,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the final backup waits for the broker to exit. The broker gets its stop signal at the
 /// same time as the agent.
 const BROKER_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
-/// The timeout of the final backup, which delays a restart of the broker.
+/// The timeout of the final backup. A restart of the broker has to wait for that backup.
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the agent checks whether the broker has exited, before the final backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,10 +57,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OVERDUE_GRACE: Duration = Duration::from_secs(600);
 /// The file that exists in the store while a broker is using it.
 const ABORT_FILE: &str = "abort";
-/// The environment variable with the secret that the operator shares with the pods of a cluster
-/// that has users.
+/// The environment variable that holds the secret shared between the operator and a cluster's pods.
+/// Only clusters with users have this secret.
 const SECRET: &str = "ROCKETMQ_SECRET_KEY";
-/// The maximum number of named backups that the agent remembers. The object store has all of them.
+/// The maximum number of named backups that the agent keeps in memory. The object store still has
+/// all named backups.
 const MAX_NAMES: usize = 256;
 /// The maximum number of open connections. The operator and a metrics collector need one each.
 const MAX_CONNECTIONS: usize = 64;
@@ -107,8 +108,8 @@ struct BackupAgentStatus {
     /// Why the last backup has failed, or why old backups could not be deleted.
     error: Option<String>,
     has_last_attempt_failed: bool,
-    /// Whether the last attempt failed because the repository has backups of another log. Only the
-    /// user can resolve that.
+    /// Whether the last attempt failed because the repository holds backups of a different
+    /// CommitLog than this store's. Only the user can resolve this conflict.
     has_backups_of_other_log: bool,
     /// The URL of the repository that holds the backups.
     repository_url: String,
@@ -130,9 +131,9 @@ struct NamedBackupRequest {
 }
 
 impl BackupAgentStatus {
-    /// Returns the reason if backups are overdue: none has succeeded for too long, or none can
-    /// succeed because the repository has backups of another log. The alert rule
-    /// `RocketMQBackupsFail` uses the same time limit.
+    /// Returns the reason if backups are overdue. Either no backup has succeeded for too long, or
+    /// no backup can succeed because the repository holds backups of a different CommitLog. The
+    /// alert rule `RocketMQBackupsFail` uses the same time limit.
     fn overdue(&self, now_ms: i64) -> Option<String> {
         let limit_ms =
             i64::try_from((2 * self.interval + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
@@ -270,8 +271,8 @@ impl AgentState {
             .values()
             .filter(|entry| entry.result.is_none())
             .map(|entry| entry.requested_at + SYNC_DELAY)
-            // A request that was already due at the last attempt has failed with that attempt, so
-            // it waits for the planned retry.
+            // Skip requests that were already due at the last attempt. That attempt has failed for
+            // them, so they wait for the planned retry.
             .filter(|due_at| {
                 status
                     .last_attempt_at
@@ -504,7 +505,8 @@ impl BackupAgent {
         let is_due = self
             .last_pruned_at
             .is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL);
-        // Do not prune during a drill: the backup that it reads may no longer be the newest.
+        // Do not prune during a restore drill. The drill may be reading a backup that is no longer
+        // the newest, and pruning could delete that backup.
         let is_drill_running = self
             .shared
             .drills

@@ -37,8 +37,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(3_600);
 /// The number of consecutive interruptions after which a drill is reported as failed. A single
 /// interruption is normal during a restart.
 const MAX_INTERRUPTIONS: u32 = 2;
-/// The timeout for the start of the broker, which reads the whole log. It equals the time that a
-/// broker's pod is given to start.
+/// The timeout for starting the drill's broker, which reads the whole log at startup. A regular
+/// broker pod is given the same time to start.
 const START_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The timeout of one request. It is long because the drill's broker shares its CPU with a broker
 /// that serves clients.
@@ -69,7 +69,7 @@ pub(super) async fn run(args: &RestoreDrillArgs) -> Result<()> {
     Ok(())
 }
 
-/// The history of the drills of one repository. Times are milliseconds since 1970.
+/// The history of the restore drills of one backup repository. Times are milliseconds since 1970.
 ///
 /// It is stored beside the backups, so that a restart neither repeats a drill nor forgets its
 /// result.
@@ -81,7 +81,8 @@ struct RestoreDrillHistory {
     /// The number of drills that have started since a drill last finished.
     unfinished: u32,
     last: Option<RestoreDrillResult>,
-    /// When the last successful drill ended; until then, when the first one began.
+    /// When the last successful drill ended. If no drill has succeeded yet, this is when the first
+    /// drill began.
     succeeded: Option<i64>,
 }
 
@@ -277,7 +278,8 @@ impl RestoreDrillScheduler {
 struct ScratchDirectory(PathBuf);
 
 impl ScratchDirectory {
-    /// Creates an empty scratch directory, after deleting any that a killed process has left.
+    /// Creates an empty scratch directory. First deletes any scratch directory that a killed
+    /// process has left behind.
     fn create(parent: &Path) -> Result<Self> {
         let path = parent.join(NAME);
         drop(Self(path.clone()));
@@ -294,8 +296,8 @@ impl ScratchDirectory {
         let reserved_bytes = usable_blocks * disk.f_frsize / 100 * FREE_PERCENT;
         let available_bytes = (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes);
 
-        // Add a quarter for the consume queues and the index, and two whole segments, because the
-        // last file and the next one are allocated at full size.
+        // Add a quarter of the log's size for the consume queues and the index. Also add two whole
+        // segments, because the log's last file and the file after it are allocated at full size.
         let log_bytes = backup.end_phy_offset - backup.start();
         let needed_bytes = log_bytes + log_bytes / 4 + 2 * backup.segment_size;
 

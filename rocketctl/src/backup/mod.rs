@@ -21,7 +21,7 @@ use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, time};
 use crate::time_args::{at, before, duration, now_ms};
 
-/// The number of newest backups whose size `list` shows. It is limited because each size costs a
+/// `backup list` shows the sizes of only this many of the newest backups, because each size costs a
 /// request.
 const MAX_LISTED_SIZES: usize = 50;
 

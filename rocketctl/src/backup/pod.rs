@@ -1,8 +1,9 @@
-//! `backup restore-pod`: the operator runs it in each broker's pod before the broker starts.
+//! The command `backup restore-pod`, which the operator runs in each broker's pod before the broker
+//! starts.
 //!
-//! Invariant: a broker starts with an empty store only after a response from the object store or
-//! from another member has shown that this is right. If a needed response is missing, the broker
-//! does not start.
+//! Invariant: a broker starts with an empty store only after the object store or another member of
+//! its group has confirmed that the store should be empty. If a required response is missing, the
+//! broker does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -22,12 +23,13 @@ use operator_executor::backup_agent;
 use super::{at, now_ms, point, size};
 use crate::output::time;
 
-/// How long to wait for the other members of the group. After that, the container fails, so that
-/// the cluster's status shows the reason, and Kubernetes restarts it.
+/// How long to wait for the other members of the group. After this time, the container fails. The
+/// failure makes the reason appear in the cluster's status, and makes Kubernetes restart the
+/// container.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The extension of the file that records the time of the restore. The file lies beside the store
-/// directory, and has the same name.
+/// The extension of the file that records the time of the restore. The file is next to the store
+/// directory, and its name is the directory's name with this extension.
 const RESTORED_EXTENSION: &str = "restored";
 
 #[derive(Args, Debug)]
@@ -125,15 +127,15 @@ impl RestorePodFromBackupArgs {
     }
 }
 
-/// Whether the other members of a group have data. When responses are combined, a later variant
-/// takes precedence over an earlier one.
+/// Whether the other members of a group have data. When the responses of several members are
+/// combined, a variant that is declared later takes precedence over one that is declared earlier.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PeerData {
     /// No member has data.
     Absent,
     /// A member could not be queried, for this reason.
     Unknown(String),
-    /// The member in this pod has data.
+    /// Another member has data. The string is the name of that member's pod.
     Present(String),
 }
 
@@ -316,8 +318,9 @@ async fn choose_backup(
     Ok(group_backup)
 }
 
-/// Returns the most complete backup of these members, unless its log is empty. Empty backups occur
-/// in a new cluster, where members back up their empty stores before the first member has started.
+/// Returns the most complete backup of these members, or `None` if the log in that backup is empty.
+/// Such backups occur in a new cluster, where members back up their empty stores before the group's
+/// first member has started.
 async fn backup_with_log(
     members: Vec<BackupRepository>,
     point: &RestorePoint,
@@ -380,7 +383,7 @@ fn parse_pod_name(pod: &str) -> Option<(i32, i32)> {
 
 #[derive(Debug)]
 struct NoBackupsForClusterError {
-    /// The clusters that do have backups.
+    /// The names of the other clusters for which backups were found.
     clusters_with_backups: Vec<String>,
 }
 

@@ -13,7 +13,8 @@ use super::{
 
 /// The annotation that holds additional environment variables, as a JSON object.
 const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
-/// The keys that the addon writes into every broker's file, where they differ from our defaults.
+/// The keys that the addon writes into every broker's config file, limited to those whose values
+/// differ from our defaults.
 const ADDON_KEYS: &str =
     "flushDiskType=SYNC_FLUSH\nautoCreateTopicEnable=false\nmaxMessageSize=5242880\n";
 
@@ -65,8 +66,8 @@ fn extra_env(cluster: &Value) -> serde_json::Result<Value> {
 }
 
 /// Whether the addon's feature switch `name` is on. The addon's Helm chart writes switches both
-/// into the [`EXTRA_ENV`] annotation (`extra`) and into the template's `env`, which takes
-/// precedence.
+/// into the [`EXTRA_ENV`] annotation (`extra`) and into the `env` of `template`. The value in `env`
+/// takes precedence.
 fn is_on(extra: &Value, template: &Value, name: &str) -> bool {
     let variable = items(&template["env"]).find(|variable| variable["name"] == name);
     let value = variable.map_or(&extra[name], |variable| &variable["value"]);

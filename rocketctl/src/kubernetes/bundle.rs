@@ -14,7 +14,8 @@ use super::Kubectl;
 /// The kubectl option that limits the length of each log.
 const LINES: &str = "--tail=5000";
 const MASK: &str = "******";
-/// Lower-case substrings that mark the name of a key or option as holding a secret.
+/// If the name of a key or option contains one of these lower-case substrings, its value is treated
+/// as a secret.
 const SECRET_WORDS: [&str; 6] = [
     "password",
     "secret",
@@ -24,8 +25,8 @@ const SECRET_WORDS: [&str; 6] = [
     "authenticationuser",
 ];
 
-/// Saves the output of several kubectl commands in a directory and packs it into an archive. If a
-/// command fails, its file contains the error instead.
+/// Saves the output of several kubectl commands in a directory, one file per command, and packs the
+/// directory into an archive. If a command fails, its file contains the error instead.
 pub(super) fn collect(kubectl: &Kubectl, cluster: &str, operator_namespace: &str) -> Result<()> {
     let timestamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S");
     let name = format!("rocket-{cluster}-{timestamp}");
@@ -128,9 +129,9 @@ fn save(directory: &Path, file: &str, arguments: &[&str], output: Result<String>
     write(directory, file, &text)
 }
 
-/// Masks secrets that users may have written directly into objects instead of into a Secret: the
-/// values of all environment variables and HTTP headers, and the values of keys and options whose
-/// names suggest a secret.
+/// Masks secrets that users may have written directly into objects instead of into a Secret. The
+/// values of all environment variables and HTTP headers are masked. The value of a key or option is
+/// masked if its name suggests a secret.
 fn mask(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -140,8 +141,9 @@ fn mask(value: &mut Value) {
         }
         Value::Array(items) => items.iter_mut().for_each(mask),
         Value::String(text) => {
-            // A string may be a copy of a spec as JSON, as in an annotation; mask it like any other
-            // object. Treat all other strings as text that may have `name=value` lines.
+            // A string may contain a copy of a spec as JSON, for example in an annotation. Parse
+            // such a string, and mask it like any other object. Treat all other strings as text
+            // that may have `name=value` lines.
             *text = match serde_json::from_str(text) {
                 Ok(mut copy @ Value::Object(_)) => {
                     mask(&mut copy);
@@ -154,7 +156,7 @@ fn mask(value: &mut Value) {
     }
 }
 
-/// Masks one field of an object, in the way that its name calls for.
+/// Masks the secrets in one field of an object. The field's name decides how its value is masked.
 fn mask_field(name: &str, field: &mut Value) {
     match (name, field) {
         ("env" | "httpHeaders", Value::Array(variables)) => {

@@ -87,8 +87,8 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
         defaults.tag = version;
     }
 
-    // The repository is the part of a pod's image before the last `/`. It reveals the operator's
-    // default only if the spec does not set a repository.
+    // The image repository is the part of a pod's image name before the last `/`. The pod's
+    // repository is the operator's default only if the spec does not set a repository.
     let image_repository = || {
         let pod = sets.first()?.spec.as_ref()?.template.spec.as_ref()?;
         Some(pod.containers.first()?.image.as_ref()?.rsplit_once('/')?.0)
@@ -183,7 +183,8 @@ fn compare(
     Ok(lines)
 }
 
-/// Groups pods by their comma-separated list of reasons.
+/// Groups the pods that have the same reasons. Each key of the result is a comma-separated list of
+/// reasons.
 fn group_by_reasons(pods: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
     let mut pods_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (pod, reasons) in pods {

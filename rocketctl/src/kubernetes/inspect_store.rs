@@ -56,8 +56,8 @@ pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) 
     run_to_completion(kubectl, &format!("{broker_pod}-inspect"), &image, &spec)
 }
 
-/// Runs a temporary pod, prints its output and deletes it. If the pod fails, its output becomes the
-/// error.
+/// Runs a temporary pod, prints its output, and deletes the pod. If the pod fails, its output is
+/// returned as the error.
 fn run_to_completion(kubectl: &Kubectl, pod: &str, image: &str, spec: &PodSpec) -> Result<()> {
     // An interrupted call may have left a pod with this name.
     let delete = || kubectl.run(&["delete", "pod", pod, "--ignore-not-found"]);

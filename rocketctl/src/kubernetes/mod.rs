@@ -450,12 +450,12 @@ impl Kubectl {
         }
     }
 
-    /// Resolves the name of a broker's pod, or a suffix of it, to the full name.
+    /// Returns the full name of a broker's pod, given either that name or a suffix of it.
     fn broker_pod_name(&self, cluster: &str, suffix: &str) -> Result<String> {
         self.pod_name(cluster, "broker", suffix)
     }
 
-    /// Resolves the name of a component's pod, or a suffix of it, to the full name.
+    /// Returns the full name of a component's pod, given either that name or a suffix of it.
     fn pod_name(&self, cluster: &str, component: &str, suffix: &str) -> Result<String> {
         let selector = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}={component}");
         let list = self.json(&["get", "pods", "-l", &selector])?;

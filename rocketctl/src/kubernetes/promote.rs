@@ -1,6 +1,7 @@
-//! `kubectl rocket promote`. It talks to the servers through `kubectl port-forward`, so it works
-//! without the operator. It uses the brokers' own credentials, so if the cluster has authentication
-//! or TLS, the user must be allowed to read its Secrets.
+//! The command `kubectl rocket promote`. It talks to the servers through `kubectl port-forward`, so
+//! it works without the operator. It authenticates with the brokers' own credentials. If the
+//! cluster has authentication or TLS, the user must therefore be allowed to read the cluster's
+//! Secrets.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Stdio};
@@ -19,7 +20,7 @@ use super::Kubectl;
 use crate::admin::failover::{self, ElectionStatus};
 use crate::client::block_on;
 
-/// Forwards a local address to a port of a pod until it is dropped.
+/// A port forward from a local address to a port of a pod. Dropping this value ends the forwarding.
 pub(super) struct ForwardedPort {
     kubectl: Child,
     pub(super) address: String,

@@ -26,7 +26,8 @@ use crate::output::{OutputFormat, TextTable, print};
 struct ImpactReport {
     #[serde(flatten)]
     prediction: LossPrediction,
-    /// `None` if the topics could not be read from every broker group.
+    /// The topics that the loss would affect, or `None` if the topics could not be read from every
+    /// broker group.
     topics: Option<AffectedTopics>,
 }
 

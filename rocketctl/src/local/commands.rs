@@ -217,7 +217,8 @@ fn warn_about_console_changes(args: &UpArgs, new: &ClusterManifest, old: Option<
     }
 }
 
-/// Fails if `new` removes a broker group from a stopped cluster, where consumers cannot drain it.
+/// Fails if `new` removes a broker group from a stopped cluster. Consumers cannot drain the group
+/// while the cluster is stopped.
 fn reject_group_removal(old: &ClusterManifest, new: &ClusterManifest) -> Result<()> {
     let old_brokers = &old.cluster.broker;
     let new_groups = &new.cluster.broker.desired_groups;
@@ -760,11 +761,12 @@ fn pod_row(pod: &LocalPodState, role: Option<&ReplicaRoleInfo>) -> [String; 9] {
     ]
 }
 
-/// Prints one line for each change of a pod, and a summary when the cluster becomes ready.
+/// Prints one line for each change of a pod's state, and a summary when the cluster becomes ready.
 struct ProgressPrinter {
     started: Instant,
     silent: bool,
-    /// Whether the cluster runs in the background, which determines the hint on how to stop it.
+    /// Whether the cluster runs in the background. This selects the hint that tells the user how to
+    /// stop the cluster.
     detached: bool,
     last_printed: BTreeMap<String, PrintedPodState>,
     last_summarized_revision: u64,
@@ -917,8 +919,8 @@ impl ProgressPrinter {
         last_printed.restarts = pod.restarts;
     }
 
-    /// Reports that the cluster is ready. The list of brokers and the client settings follow the
-    /// first time, and later only if the client settings have changed.
+    /// Reports that the cluster is ready. The first report also prints the list of brokers and the
+    /// client settings. Later reports print them only if the client settings have changed.
     fn print_summary(&mut self, state: &LocalClusterState) {
         let settings = client_settings(state);
         let previous_settings = self.client_settings.replace(settings.clone());
@@ -1083,8 +1085,9 @@ fn print_new_lines(path: &Path, file: &mut File, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the last `lines` lines of a file, and leaves the file positioned at its end. It reads
-/// only 512 bytes per requested line, so it returns fewer lines if they are longer on average.
+/// Returns the last `lines` lines of a file, and leaves the file positioned at its end. Only 512
+/// bytes are read for each requested line, so fewer lines are returned if the average line is
+/// longer than that.
 fn tail(file: &mut File, lines: usize) -> Result<String> {
     const BYTES_PER_LINE: u64 = 512;
     let length = file.metadata()?.len();

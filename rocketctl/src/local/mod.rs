@@ -2,8 +2,9 @@
 //! pods as local processes.
 //!
 //! [`plan`] turns StatefulSets, ConfigMaps and Services into pods and a hosts file, without I/O.
-//! [`supervisor`] runs the operator's reconcile, and has one task for each pod ([`pod`]), which
-//! starts it, probes it and restarts it after a crash. [`roles`] asks the brokers for their roles.
+//! [`supervisor`] runs the operator's reconcile, and spawns one task for each pod. That task
+//! ([`pod`]) starts the pod, probes it, and restarts it after a crash. [`roles`] asks the brokers
+//! for their roles.
 
 pub(crate) mod commands;
 mod plan;

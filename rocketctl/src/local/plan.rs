@@ -1,5 +1,6 @@
-//! Turns Kubernetes objects into pods with programs, arguments, environment, files and directories,
-//! and a hosts file that replaces the cluster's DNS. No I/O.
+//! Turns Kubernetes objects into a plan for running their pods as local processes. The plan lists
+//! each pod's program, arguments, environment, files and directories. It also has a hosts file that
+//! replaces the cluster's DNS. This module does no I/O.
 
 mod backup;
 
@@ -60,10 +61,10 @@ impl LocalPodProgramKind {
 pub(crate) struct LocalPodSpec {
     pub(crate) name: String,
     pub(crate) program: LocalPodProgramKind,
-    /// `None` for a name server.
+    /// The role that the broker's config file gives it, or `None` for a name server.
     pub(crate) configured_role: Option<ConfiguredBrokerRole>,
-    /// The hash of the pod's config file in the ConfigMap. It differs from the hash that the
-    /// process reports, because the local file has local paths.
+    /// The hash of the pod's config file as it appears in the ConfigMap. The process reports a
+    /// different hash, because its local copy of the file contains local paths.
     pub(crate) config_hash: Option<String>,
     pub(crate) args: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
@@ -99,8 +100,9 @@ impl LocalPodSpec {
     }
 
     /// Whether a process that was started with this spec can keep running when its spec becomes
-    /// `other`. The two may differ in dynamic keys and in the members of the DLedger group, because
-    /// requests change these at runtime, and in the init container, which has already run.
+    /// `other`. The specs may differ in dynamic keys and in the members of the DLedger group,
+    /// because both can be changed at runtime. The specs may also differ in the init container,
+    /// because that container has already run.
     pub(crate) fn needs_no_restart(&self, other: &Self) -> bool {
         self.static_part() == other.static_part()
     }
@@ -112,7 +114,7 @@ impl LocalPodSpec {
         pod.restore_init_container = None;
         pod.env.remove(&environment_name(PEERS));
 
-        // In a config file, the dynamic keys come after the mark.
+        // Drop the dynamic keys, which follow the line `DYNAMIC_MARK` in a config file.
         for text in pod.files.values_mut() {
             *text = text
                 .lines()
@@ -126,7 +128,7 @@ impl LocalPodSpec {
 /// All pods, and the host names by which they find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalClusterPlan {
-    /// Name servers first.
+    /// All pods of the cluster, with the name servers first.
     pub(crate) pods: Vec<LocalPodSpec>,
     pub(crate) hosts_file: String,
     pub(crate) name_servers: Vec<SocketAddr>,
@@ -256,8 +258,8 @@ fn pod_spec<'a>(pod: &PlacedPod<'a>) -> Result<&'a PodSpec> {
         .with_context(|| format!("{} has no pod template", pod.name))
 }
 
-/// The pod's server container. Fails if the pod has other containers than the operator's own
-/// restore and backup containers.
+/// Returns the pod's server container. Fails if the pod has any additional container, except for
+/// the operator's own restore and backup containers.
 fn container<'a>(pod: &PlacedPod<'a>) -> Result<&'a Container> {
     let spec = pod_spec(pod)?;
     let has_custom_init_container = spec
@@ -544,7 +546,8 @@ fn add_local_env(env: &mut BTreeMap<String, String>, pod: &PlacedPod<'_>, direct
     }
 }
 
-/// Overrides the controllers' host names with local addresses, for pods that share one address.
+/// Replaces the controllers' host names with local addresses. This is needed when all pods share
+/// one IP address.
 fn override_controller_addresses(
     env: &mut BTreeMap<String, String>,
     config: Option<&Properties>,
@@ -570,7 +573,8 @@ fn override_controller_addresses(
     Ok(())
 }
 
-/// Overrides a broker's HA, sidecar and gRPC ports, for pods that share one address.
+/// Overrides a broker's HA, sidecar and gRPC ports. This is needed when all pods share one IP
+/// address.
 ///
 /// The VIP channel needs no override: its port is always two below the main port, and each pod's
 /// block of ports has room for it.
@@ -593,7 +597,8 @@ fn override_broker_ports(
     Ok(())
 }
 
-/// Overrides the addresses of a broker's name servers and master, for pods that share one address.
+/// Overrides the addresses of a broker's name servers and master. This is needed when all pods
+/// share one IP address.
 fn override_broker_addresses(
     env: &mut BTreeMap<String, String>,
     config: Option<&Properties>,
@@ -773,7 +778,8 @@ fn maps_to_dir(volume: &Volume) -> bool {
 
 /// Translates a path inside a mount to its local path. Any other text is returned unchanged.
 fn map_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
-    // In reverse order the longest matching mount comes first, which matters for nested mounts.
+    // Iterate in reverse order, so that the longest matching mount path is found first. This
+    // matters for nested mounts.
     for (mount, directory) in mounts.iter().rev() {
         if let Some(rest) = text.strip_prefix(mount.as_str()) {
             if rest.is_empty() {

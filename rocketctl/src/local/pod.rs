@@ -357,7 +357,8 @@ fn mark_ready(name: &str, since_start: Duration, status_store: &LocalClusterStat
     });
 }
 
-/// Records a failed readiness probe. A pod that has never been ready is still starting.
+/// Records a failed readiness probe. A pod that has never been ready keeps the state of a starting
+/// pod.
 fn mark_not_ready(name: &str, error: HttpError, status_store: &LocalClusterStateStore) {
     status_store.update(name, |p| {
         p.phase = match p.ready_after_ms {
@@ -371,8 +372,8 @@ fn mark_not_ready(name: &str, error: HttpError, status_store: &LocalClusterState
     });
 }
 
-/// Waits until the desired state is anything other than running `running_revision`, or the sender
-/// is dropped.
+/// Waits until the pod should no longer run with `running_revision`, or until the sender of the
+/// desired state is dropped.
 async fn wait_for_desired_change(
     running_revision: u64,
     desired: &mut watch::Receiver<DesiredPodState>,

@@ -1,5 +1,6 @@
-//! The current roles of brokers (master or slave according to the name servers, leader or follower
-//! according to the DLedger members themselves), and how far each replica lags.
+//! The current roles of brokers, and how far each replica lags. The name servers report whether a
+//! broker is a master or a slave. DLedger members report themselves whether they are the leader or
+//! a follower.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -41,7 +41,8 @@ impl LocalClusterStateStore {
         self.change_counter.subscribe()
     }
 
-    /// Modifies the state. If that changes it, writes `state.json` and notifies the subscribers.
+    /// Applies `change` to the state. If the state differs afterwards, writes `state.json` and
+    /// notifies the subscribers.
     pub(crate) fn change(&self, change: impl FnOnce(&mut LocalClusterState)) {
         let mut state = self.state.lock();
         let before = state.clone();
@@ -72,7 +73,7 @@ impl LocalClusterStateStore {
     async fn wait_until(&self, mut is_done: impl FnMut(&LocalClusterState) -> bool) {
         let mut version = self.change_counter.subscribe();
         while !is_done(&self.state.lock()) {
-            // The sender belongs to `self`, so this cannot fail.
+            // This cannot fail, because `self` owns the channel's sender.
             let _ = version.changed().await;
         }
     }

@@ -1,8 +1,9 @@
 //! The supervisor of a local cluster: it has one task for each pod, applies manifests, and stops
 //! everything in order.
 //!
-//! Applying a manifest compares it with what each pod is currently supposed to run. It is therefore
-//! safe to apply a manifest twice, or to apply a new one while the previous one is in progress.
+//! When the supervisor applies a manifest, it compares the manifest with what each pod is currently
+//! supposed to run. It is therefore safe to apply a manifest twice, or to apply a new manifest
+//! while the previous one is still being applied.
 
 mod reconcile;
 
@@ -61,15 +62,15 @@ pub(crate) struct Supervisor {
     pods: BTreeMap<String, LocalPodHandle>,
     /// The last applied objects, as an API server would have them.
     applied_objects: DesiredKubeObjects,
-    /// The pods that these objects ask for, name servers first.
+    /// The pods that `applied_objects` ask for. The name servers come first.
     desired_pods: Vec<Arc<LocalPodSpec>>,
     /// The last applied RocketCluster, against which the transition rules are checked.
     applied_resource: Option<Value>,
     _lock: SupervisorLock,
 }
 
-/// Checks, without changing anything, that the final state of a manifest can be reached. The steps
-/// toward that state restart servers, so they must not begin if the last one would fail.
+/// Checks that the final state of a manifest can be reached, without changing anything. The steps
+/// toward that state restart servers, so the first step must not begin if the last step would fail.
 pub(super) fn check(
     directory: &LocalClusterDir,
     manifest: &ClusterManifest,
@@ -180,8 +181,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Rereads the stored manifest. If it is invalid, nothing changes, and the error is published
-    /// for the `rocketctl up` that wrote it.
+    /// Rereads the stored manifest. If the manifest is invalid, the cluster stays as it is, and the
+    /// error is published for the `rocketctl up` command that wrote the manifest.
     fn reload_manifest(&self) -> Option<ClusterManifest> {
         let read = || -> Result<ClusterManifest> {
             let path = self.directory.manifest();
@@ -202,8 +203,8 @@ impl Supervisor {
             .context("addresses.json is missing")
     }
 
-    /// Publishes why a manifest could not be applied. The new revision makes the waiting
-    /// `rocketctl up` see the error, and the cluster keeps running as it is.
+    /// Publishes why a manifest could not be applied. The error is published under a new revision,
+    /// so that the waiting `rocketctl up` notices it. The cluster keeps running as it is.
     fn report_failure(&self, error: &anyhow::Error) {
         self.status_store.change(|s| {
             s.revision += 1;
@@ -331,9 +332,9 @@ impl Supervisor {
 
 const LAST_TO_STOP: u8 = 2;
 
-/// The stage of the shutdown in which a pod stops; pods of the same stage stop concurrently. All
-/// members of a group that elects its master share a stage, because the master may change at any
-/// moment.
+/// Returns the stage of the shutdown in which a pod stops. Pods of the same stage stop
+/// concurrently. If a group elects its master, all its members are in the same stage, because the
+/// master may change at any moment.
 fn shutdown_stage(pod: &LocalPodSpec) -> u8 {
     match pod.configured_role {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,

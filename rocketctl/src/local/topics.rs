@@ -32,8 +32,8 @@ impl ManifestMetadata {
         let users = self.users_with_passwords(secrets, cluster);
         let no_removals = BTreeSet::new();
 
-        // Users come first, because a client that waits for a topic may use it as soon as it
-        // exists.
+        // Apply the users first. A client may start using a topic as soon as the topic exists, and
+        // the client's user must exist by then.
         for (kind, declarations, removals) in [
             (MetadataResourceKind::User, &users, removed_users),
             (MetadataResourceKind::Topic, &self.topics, &no_removals),
@@ -50,8 +50,9 @@ impl ManifestMetadata {
         Ok(())
     }
 
-    /// The declared users and the cluster's initial user, with their passwords from `secrets`.
-    /// Without access control there are no passwords, and therefore no users.
+    /// Returns the declared users and the cluster's initial user, with their passwords from
+    /// `secrets`. A cluster without access control has no passwords, so no users are returned for
+    /// it.
     fn users_with_passwords(
         &self,
         secrets: &KubeSecretsByName,

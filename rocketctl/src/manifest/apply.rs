@@ -1,13 +1,13 @@
-//! Merges the files passed to `up` with the last applied objects into the manifest of one local
-//! cluster.
+//! Builds the manifest of one local cluster, by merging the files passed to `up` with the objects
+//! that were applied before.
 //!
 //! The stored manifest is one YAML stream with two sections:
 //!
-//! 1. The *base* section has the files that were applied together with the RocketCluster. The next
-//!    files that contain the RocketCluster replace it entirely.
-//! 2. The *added* section has the objects that were applied separately. They are kept, as with
-//!    `kubectl apply`. It follows [`ADDED_MARKER`], and both are omitted if there are no such
-//!    objects.
+//! 1. The *base* section holds the files that were applied together with the RocketCluster. This
+//!    section is replaced entirely the next time that the applied files contain the RocketCluster.
+//! 2. The *added* section holds the objects that were applied separately. These objects are kept,
+//!    as with `kubectl apply`. The section follows [`ADDED_MARKER`]. If there are no such objects,
+//!    both the marker and the section are omitted.
 
 use std::path::PathBuf;
 
@@ -52,8 +52,8 @@ impl ManifestFiles {
         self.objects.iter().any(is_cluster)
     }
 
-    /// Returns the complete manifest of the files' cluster: the files merged with what was applied
-    /// before.
+    /// Merges these files with what was applied before, and returns the complete manifest of their
+    /// cluster.
     pub(crate) fn merged_manifest(&self, root: &LocalClustersRootDir) -> Result<String> {
         let has_cluster = self.has_cluster();
         let directory = if has_cluster {
@@ -81,8 +81,8 @@ impl ManifestFiles {
             METADATA_KINDS.join(", ")
         );
 
-        // Use the first `clusterRef`. If there is none, as with only Secrets, the only running
-        // cluster is meant.
+        // Use the first `clusterRef`. There may be none, for example if the files contain only
+        // Secrets. In that case, use the only running cluster.
         let cluster_name = self.objects.iter().find_map(|object| {
             let reference = &object["spec"]["clusterRef"];
             let namespace = reference["namespace"]

@@ -20,8 +20,9 @@ pub(crate) struct ManifestMetadata {
     pub(crate) users: Vec<DesiredMetadata>,
 }
 
-/// The name under which a tenant's Secret is stored, that is, a Secret from outside the cluster's
-/// namespace. It cannot collide with a real name, because Kubernetes names never contain `_`.
+/// Returns the qualified name under which a tenant's Secret is stored. A tenant's Secret is a
+/// Secret from outside the cluster's namespace. The qualified name cannot collide with a real name,
+/// because it contains `_`, which Kubernetes names never do.
 pub(super) fn tenant_secret(namespace: &str, name: &str) -> String {
     format!("{namespace}_{name}")
 }
@@ -36,8 +37,8 @@ impl ManifestMetadata {
     ) -> Result<Self, ManifestProblems> {
         let mut users = declarations::<RocketUser>(cluster, objects, problems)?;
 
-        // The Secrets of tenants are stored under qualified names, so make each tenant's user refer
-        // to those names.
+        // The Secrets of tenants are stored under qualified names, so change the Secret references
+        // of each tenant's user to the qualified names.
         for user in users.iter_mut().filter(|user| user.is_tenant) {
             let source = user
                 .password_secret
@@ -56,7 +57,7 @@ impl ManifestMetadata {
     }
 
     /// Adds a Secret to `secrets` for each user with a `passwordSecretRef`, copying the password
-    /// from the referenced Secret. Unusable references are added to `problems`.
+    /// from the referenced Secret. If a reference cannot be used, adds a message to `problems`.
     pub(crate) fn add_user_secrets(
         &self,
         secrets: &mut KubeSecretsByName,

@@ -47,7 +47,8 @@ impl ManifestProblems {
 
 /// A validated manifest: one RocketCluster, and the objects that accompany it.
 pub(crate) struct ClusterManifest {
-    /// The RocketCluster as JSON, with which the transition rules compare the next version.
+    /// The RocketCluster as JSON. The CEL transition rules compare the next version of the manifest
+    /// with this value.
     pub(crate) resource: Value,
     pub(crate) cluster: ValidatedClusterSpec,
     /// The console's settings. Locally, the console runs inside `rocketctl up` rather than as a
@@ -58,8 +59,8 @@ pub(crate) struct ClusterManifest {
     /// Secrets of the same file.
     pub(crate) secrets: KubeSecretsByName,
     /// Problems of the objects other than the RocketCluster, for example that their cluster or
-    /// Secret is not in the file. They are errors only locally, because on Kubernetes the missing
-    /// object may already exist.
+    /// Secret is not in the file. These problems are errors only for a local cluster, because on
+    /// Kubernetes the missing object may already exist.
     object_problems: Vec<String>,
     /// Warnings about settings that have no effect or need attention, such as unknown config keys.
     pub(crate) warnings: Vec<String>,
@@ -139,8 +140,8 @@ fn validation_error(path: &Path, problems: &[String]) -> anyhow::Error {
     anyhow!("{}", lines.join("\n"))
 }
 
-/// Reports metadata that must be a string but was parsed as a number or boolean, because it lacks
-/// quotes.
+/// Reports metadata values that must be strings, but were parsed as numbers or booleans because
+/// they are not quoted.
 fn non_string_metadata(metadata: &Value) -> Vec<String> {
     let fields = ["name", "namespace"].map(|field| (field.to_owned(), &metadata[field]));
     let entries = ["labels", "annotations"].into_iter().flat_map(|map| {
@@ -323,7 +324,8 @@ fn read_other_objects(
 }
 
 /// Removes the settings that work only on Kubernetes. Adds a warning for each removed setting that
-/// the user wrote, and for S3 buckets, which are local directories here.
+/// the user wrote. Also warns about S3 buckets, because a local cluster uses directories in their
+/// place.
 fn remove_kubernetes_settings(cluster: &mut ValidatedClusterSpec, warnings: &mut Vec<String>) {
     // A file from `kubectl get` has a UID, which would make the planner expect volume claims.
     cluster.uid = None;
@@ -1027,8 +1029,8 @@ mod tests {
         assert_eq!(problem(&list), "none");
     }
 
-    /// Builds a spec in which every optional field is `null`. The objects named in `with_fields`
-    /// are present instead, with all their own fields `null`.
+    /// Builds a spec in which every optional field is `null`. The exceptions are the fields listed
+    /// in `with_fields`: each of them is an object whose own fields are all `null`.
     fn empty(schema: &Value, with_fields: &[&str]) -> Value {
         let required = schema["required"].as_array().cloned().unwrap_or_default();
         schema["properties"]

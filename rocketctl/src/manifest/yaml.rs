@@ -1,4 +1,4 @@
-//! Reads YAML like `kubectl`, so that a file means the same for both.
+//! Reads YAML like `kubectl`, so that a file means the same to `rocketctl` and to `kubectl`.
 //!
 //! `kubectl` reads YAML 1.1 with the rules of `go.yaml.in/yaml/v2` (its function `resolve`) and
 //! sends JSON: `04` is 4, `0x1F` is 31, `4.0` is 4, `no` is false, and the last of two duplicate
@@ -74,8 +74,8 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>, YamlError> {
 
 struct YamlReader<I> {
     events: I,
-    /// For each anchor ID, the anchored value and the number of values nested in it, including
-    /// itself.
+    /// For each anchor ID, the anchored value and its size. The size counts the value itself and
+    /// all values nested in it.
     anchors: HashMap<usize, (Value, usize)>,
     /// The number of values read so far, which is limited to [`MAX_VALUES`].
     value_count: usize,
@@ -290,7 +290,7 @@ fn plain(text: &str) -> Result<Value, YamlNodeError> {
     }
 }
 
-/// JSON has only one kind of number, so `4.0` becomes 4.
+/// Converts a float to a JSON value. JSON has only one kind of number, so `4.0` becomes 4.
 fn float(number: f64) -> Value {
     const TOO_LARGE: f64 = i64::MAX as f64;
     if number.fract() == 0.0 && number.abs() < TOO_LARGE {

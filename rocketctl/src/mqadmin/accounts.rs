@@ -91,7 +91,8 @@ const VERSIONS: TableLayout = TableLayout {
     ],
 };
 
-/// The address given with `--brokerAddr`, or else those of all brokers of `--clusterName`.
+/// Returns the address given with `--brokerAddr`, or else the addresses of all brokers in the
+/// cluster `--clusterName`.
 pub(super) async fn brokers(call: &CommandContext) -> Result<Vec<String>> {
     if let Some(address) = call.get("brokerAddr") {
         return Ok(vec![address.to_owned()]);

@@ -152,7 +152,8 @@ async fn replica_groups(
     call: &CommandContext,
     cluster: &str,
 ) -> Result<Vec<(Option<String>, Vec<String>)>> {
-    // Called only to fail if the cluster does not exist.
+    // The result is not needed. This call only makes the command fail if the cluster does not
+    // exist.
     call.admin.masters(Some(cluster)).await?;
 
     let info = call.admin.cluster_info().await?;

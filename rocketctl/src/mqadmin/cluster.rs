@@ -83,8 +83,8 @@ impl BrokerRuntimeStats {
         self.0.get(key).cloned().unwrap_or(default.to_owned())
     }
 
-    /// The first number in the value of `key`, or 0 if there is none. The value of a rate has three
-    /// numbers: the averages over 10 seconds, one minute and ten minutes.
+    /// Returns the first number in the value of `key`, or 0 if there is none. A value can have
+    /// several numbers: a rate has the averages over 10 seconds, one minute and ten minutes.
     fn number(&self, key: &str) -> f64 {
         self.0
             .get(key)

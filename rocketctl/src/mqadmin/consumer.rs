@@ -439,10 +439,11 @@ const GROUPS: TableLayout = TableLayout {
     ],
 };
 
-/// The offsets of a group, in `topic` or else in all topics.
+/// Returns the offsets of a group in `topic`, or in all topics if no topic is given.
 ///
-/// Fails if no broker knows the group. A result without offsets is returned only for a group that
-/// is online and in clustering mode; for an offline or broadcasting group it is an error.
+/// Fails if no broker knows the group. If the group has no offsets, the result is empty only for a
+/// group that is online and in clustering mode. For an offline or broadcasting group without
+/// offsets, the call fails.
 pub(super) async fn consume_stats(
     call: &CommandContext,
     group: &str,
@@ -591,8 +592,8 @@ async fn show_all_groups(call: CommandContext) -> Result<()> {
     call.show(&listing)
 }
 
-/// The `#Version`, `#Type` and `#Model` columns of an online group. The version is that of its
-/// oldest client.
+/// Returns the `#Version`, `#Type` and `#Model` columns of an online group. The version is the
+/// oldest client version in the group.
 fn describe_consumers(connection: &ConsumerConnection) -> (String, &'static str, &'static str) {
     let oldest_version = connection
         .connection_set
@@ -658,9 +659,9 @@ pub(super) async fn connection_if_online(
     Ok(None)
 }
 
-/// Fetches the report of the consumer `client` about itself, with its thread stacks if `jstack` is
-/// set. A broker forwards the request to the consumer, so the brokers of the group's retry topic
-/// are tried until one succeeds.
+/// Fetches the running info of the consumer `client`, including its thread stacks if `jstack` is
+/// set. The request has to be forwarded by a broker, so the brokers of the group's retry topic are
+/// tried until one succeeds.
 pub(super) async fn running_info(
     call: &CommandContext,
     group: &str,
@@ -919,8 +920,8 @@ async fn show_status(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-/// Prints whether all consumers of a group have the same subscriptions and, if so, the queues on
-/// which they are stuck. `infos` is keyed by client id.
+/// Prints whether all consumers of a group have the same subscriptions. If they do, also prints the
+/// queues on which consumers are stuck. `infos` is keyed by client id.
 fn print_group_analysis(infos: &BTreeMap<String, ConsumerRunningInfo>, now_ms: i64) {
     let Some(first) = infos.values().next() else {
         return;

@@ -1,5 +1,5 @@
-//! Commands that write the configuration, the topics and groups, or the load of a cluster to a
-//! file.
+//! The export commands. They write a cluster's configuration, its topics and groups, or its traffic
+//! metrics to a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -264,7 +264,7 @@ async fn export_metrics(call: CommandContext) -> Result<()> {
     write(&call, "metrics", &document)
 }
 
-/// The message traffic of one broker, under the keys of `metrics.json`.
+/// The message traffic of one broker. Each value is paired with its key in `metrics.json`.
 struct BrokerTraffic {
     /// Messages per second.
     rates: [(&'static str, f64); 4],
@@ -304,8 +304,8 @@ impl BrokerTraffic {
     }
 }
 
-/// The messages that a broker has stored in a topic: per second, and in the last day. Both are zero
-/// if the broker has no statistics for the topic.
+/// Returns how many messages a broker stores in a topic per second, and how many it has stored
+/// there in the last day. Both numbers are zero if the broker has no statistics for the topic.
 async fn topic_traffic(call: &CommandContext, address: &str, topic: &str) -> Result<(f64, i64)> {
     let stats = call
         .admin
@@ -317,7 +317,8 @@ async fn topic_traffic(call: &CommandContext, address: &str, topic: &str) -> Res
     Ok((stats.stats_minute.tps, day_count))
 }
 
-/// The distinct `language%version` pairs of the consumers of `groups` on a broker.
+/// Returns the distinct `language%version` pairs of the consumers that are connected to a broker
+/// and belong to `groups`.
 async fn client_versions(
     call: &CommandContext,
     address: &str,

@@ -65,7 +65,8 @@ fn cell(value: &Value, precision: Option<usize>) -> String {
 
 /// The formats and the columns of a [`ResultTable`].
 pub(super) struct TableLayout {
-    /// The [`format()`] template of the heading. If it is empty, the table has no heading.
+    /// The [`format()`] template of the heading. If the template is empty, the table has no
+    /// heading.
     pub(super) heading_format: &'static str,
     /// The [`format()`] template of a row.
     pub(super) row_format: &'static str,

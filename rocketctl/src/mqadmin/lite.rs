@@ -118,7 +118,7 @@ fn time_or(ms: i64, placeholder: &str) -> String {
     }
 }
 
-/// Java's `AbstractCollection.toString`.
+/// Formats `items` like Java's `AbstractCollection.toString`.
 fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     format!("[{}]", items.join(", "))

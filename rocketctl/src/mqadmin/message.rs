@@ -35,8 +35,8 @@ const TAGS: super::OptionSpec = value('s', "subExpression", "Only these tags, Ta
 const CHARSET: super::OptionSpec = value('c', "charsetName", "UTF-8, the only one there is");
 /// The number of messages per pull request.
 const BATCH: i32 = 32;
-/// The most messages that a query by unique id returns. Several messages can have the same unique
-/// id, because retries keep it.
+/// The maximum number of messages that a query by unique id returns. Several messages can have the
+/// same unique id, because a retry keeps the id of the original message.
 const MAX_MESSAGES_PER_ID: i32 = 32;
 
 pub(super) const COMMANDS: &[CommandSpec] = &[
@@ -200,7 +200,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     ),
 ];
 
-/// The value of a message property, or `null` as Java prints it.
+/// Returns the value of a message property. If the property is missing, returns the text `null`,
+/// which is what Java prints.
 fn property_or_null<'a>(message: &'a MessageExt, name: &str) -> &'a str {
     message.properties.get(name).map_or("null", String::as_str)
 }
@@ -254,12 +255,13 @@ async fn track(
 
 /// Which optional lines are printed for a message.
 struct MessagePrintOptions {
-    /// False for `queryMsgByUniqueKey`, which does not print the offset id.
+    /// Whether the offset message id is printed. It is false for `queryMsgByUniqueKey`.
     prints_offset_msg_id: bool,
     prints_body: bool,
 }
 
-/// Prints messages in detail, each with its consumption state in every group of its topic.
+/// Prints the details of each message, including its consumption state in every group that consumes
+/// the message's topic.
 async fn show(
     call: &CommandContext,
     route: &TopicRouteData,
@@ -347,8 +349,8 @@ impl MessagePrintOptions {
     }
 }
 
-/// Writes the body to the same file as Apache's tool, because scripts may read it. Returns the
-/// path.
+/// Writes the message body to a file, and returns the file's path. The path is the same as with
+/// Apache's tool, because scripts may read the file.
 fn write_body_file(message: &MessageExt) -> Result<String> {
     const BODY_DIR: &str = "/tmp/rocketmq/msgbodys";
     // The id is untrusted and becomes part of a path, so keep only letters and digits.
@@ -364,7 +366,7 @@ fn write_body_file(message: &MessageExt) -> Result<String> {
     Ok(path)
 }
 
-/// Whether `--bodyFormat` is given. Fails if it is not UTF-8.
+/// Whether `--bodyFormat` is given. Fails if the option names a charset other than UTF-8.
 fn wants_body(call: &CommandContext) -> Result<bool> {
     require_utf8(call.get("bodyFormat"))?;
     Ok(call.get("bodyFormat").is_some())
@@ -381,8 +383,8 @@ fn require_utf8(charset: Option<&str>) -> Result<()> {
     }
 }
 
-/// The route of `topic`. If the command has the `--cluster` option and it is given, the route of
-/// the topic that it names is used instead.
+/// Fetches the route of `topic`. If `--cluster` is given, its value is used as the topic name
+/// instead. Not every command has that option.
 async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
     let route_topic_option = call.matches.try_get_one::<String>("cluster").ok().flatten();
     let route_topic = route_topic_option.map_or(topic, |name| name.trim());
@@ -493,8 +495,8 @@ const KEYS: TableLayout = TableLayout {
     ],
 };
 
-/// The [`KEYS`] table as Apache's tool prints it since 5.4. The extra column has the index key,
-/// which `--lastKey` accepts to continue a paged query.
+/// The [`KEYS`] table as Apache's tool prints it since 5.4, with an extra column for the index key.
+/// A user passes the index key to `--lastKey` to continue a paged query.
 const INDEX_KEYS: TableLayout = TableLayout {
     heading_format: "%-50s %4s %40s %s",
     row_format: "%-50s %4d %40d %s",
@@ -894,7 +896,8 @@ async fn print_topic(call: CommandContext) -> Result<()> {
     }
 }
 
-/// Prints the messages of one pull that passed the tag filter, or the reason why there are none.
+/// Prints the messages of one pull that have passed the tag filter. If there are no such messages,
+/// prints the reason.
 fn print_batch(range: &QueueReadRange, messages: &[MessageExt], status: &str, prints_body: bool) {
     for message in messages {
         say!(
@@ -906,7 +909,8 @@ fn print_batch(range: &QueueReadRange, messages: &[MessageExt], status: &str, pr
     if messages.is_empty() {
         let queue = java::queue(&range.queue);
         let offset = range.start_offset;
-        // With `FOUND`, the broker returned messages, but the tag filter removed all of them.
+        // If the status is `FOUND` here, the broker has returned messages, but the tag filter has
+        // removed all of them.
         if matches!(status, "FOUND" | "NO_MATCHED_MSG") {
             say!("{queue} no matched msg. status=NO_MATCHED_MSG, offset={offset}");
         } else {
@@ -1038,7 +1042,8 @@ async fn consume(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-/// Prints the messages of a range, up to and including its `end_offset`. Returns their number.
+/// Prints the messages of `range`, up to and including its `end_offset`. Returns the number of
+/// messages.
 async fn consume_range(call: &CommandContext, mut range: QueueReadRange) -> Result<i64> {
     let queue = java::queue(&range.queue);
     let mut message_count = 0;

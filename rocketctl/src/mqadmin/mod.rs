@@ -1,6 +1,6 @@
-//! `rocketctl mqadmin COMMAND …` has the commands of Apache's `mqadmin` with the same options. The
-//! output is the same as that of version 5.3, because scripts read it. Unlike Apache's tool it
-//! reports errors in one sentence and with an exit code.
+//! `rocketctl mqadmin COMMAND …` has the commands of Apache's `mqadmin`, with the same options. The
+//! output matches that of `mqadmin` 5.3, because scripts parse it. Unlike Apache's tool,
+//! `rocketctl` reports an error in one sentence and with an exit code.
 //!
 //! Each file has a table of its commands: name, options and function. To add a command, add a row
 //! and the function.
@@ -134,16 +134,17 @@ const fn opt(
 const BROKER: OptionSpec = value('b', "brokerAddr", "Broker address, host:port");
 const CLUSTER: OptionSpec = value('c', "clusterName", "Every master of this cluster");
 const TOPIC: OptionSpec = required('t', "topic", "Topic name");
-/// The `-c` option of commands that can look up their brokers in the route of another topic. Light
-/// queues (of rocketmq-mqtt) need this option, because they have no route of their own.
+/// The `-c` option, with which a command finds its brokers in the route of another topic. The
+/// option is needed for light queues (as used by rocketmq-mqtt), because they have no route of
+/// their own.
 const ROUTE_TOPIC: OptionSpec = value(
     'c',
     "cluster",
     "Another topic, or the cluster's name, whose route is taken",
 );
 
-/// The commands of Apache's tool that are not included, as pairs of a reason and the commands to
-/// which it applies.
+/// The commands of Apache's `mqadmin` that `rocketctl` does not support. Each pair has a reason,
+/// and the commands that are unsupported for that reason.
 const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 6] = [
     (
         "static topics are created with Apache's mqadmin, and cannot be remapped",
@@ -204,7 +205,7 @@ struct CommandContext {
 }
 
 impl CommandContext {
-    /// The value of an option without surrounding blanks.
+    /// Returns the value of an option, with surrounding whitespace removed.
     fn get(&self, long: &str) -> Option<&str> {
         self.matches.get_one::<String>(long).map(|v| v.trim())
     }
@@ -233,7 +234,8 @@ impl CommandContext {
             .ok_or_else(|| anyhow::anyhow!("expected --{long}"))
     }
 
-    /// Java's `Boolean.parseBoolean`: every value except "true" is false.
+    /// Parses the value of an option like Java's `Boolean.parseBoolean`: every value except "true"
+    /// is false.
     fn parse_bool(&self, long: &str) -> Option<bool> {
         self.get(long).map(|text| text.eq_ignore_ascii_case("true"))
     }
@@ -244,8 +246,9 @@ impl CommandContext {
         self.get(long).map(java::parse_time).transpose()
     }
 
-    /// The address given in `broker_option`, or else the addresses of the masters of the cluster
-    /// given in `cluster_option`. Both are long option names.
+    /// Returns the broker address given in the option `broker_option`. If that option is absent,
+    /// returns the addresses of all masters of the cluster given in `cluster_option`. Both
+    /// arguments are long option names.
     async fn masters(&self, broker_option: &str, cluster_option: &str) -> Result<Vec<String>> {
         if let Some(address) = self.get(broker_option) {
             return Ok(vec![address.to_owned()]);
@@ -437,7 +440,8 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ParsedCommand, clap::Error> {
         .ok_or_else(|| clap::Error::new(ErrorKind::MissingSubcommand))
 }
 
-/// Why a command of Apache's tool is not included, if it is in [`UNSUPPORTED_COMMANDS`].
+/// Returns the reason why a command of Apache's `mqadmin` is unsupported, or `None` if the command
+/// is not in [`UNSUPPORTED_COMMANDS`].
 fn unsupported_reason(command_name: &str) -> Option<&'static str> {
     UNSUPPORTED_COMMANDS
         .iter()

@@ -62,7 +62,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     ),
 ];
 
-/// The table of a reset that the brokers performed.
+/// The layout of the output table for an offset reset that the brokers performed.
 const BROKER_RESET: TableLayout = TableLayout {
     heading_format: "%-40s  %-40s  %-40s",
     row_format: "%-40.32s  %-40d  %-40d",
@@ -73,7 +73,8 @@ const BROKER_RESET: TableLayout = TableLayout {
     ],
 };
 
-/// The table of a reset that this tool performed, with `$last` as the title of the last column.
+/// The layout of the output table for an offset reset that this tool performed itself. `$last` is
+/// the title of the last column.
 ///
 /// Older brokers reset only groups that are online. For other groups the tool calculates and
 /// commits the offsets.
@@ -204,7 +205,8 @@ async fn reset_by_time(call: CommandContext) -> Result<()> {
     })
 }
 
-/// `resetOffsetByTime --queue`: resets one queue to `--offset`, or else to its offset at `time_ms`.
+/// Implements `resetOffsetByTime --queue`. Resets one queue to `--offset` if that option is given,
+/// and otherwise to the queue's offset at `time_ms`.
 async fn reset_one_queue(call: &CommandContext, queue_id: i32, time_ms: i64) -> Result<()> {
     let group = call.require("group");
     let topic = call.require("topic");

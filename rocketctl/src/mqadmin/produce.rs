@@ -227,7 +227,7 @@ async fn choose_queue(
     let mut queues = writable_queues(&call.admin, topic).await?;
     queues.retain(|(queue, _)| broker.is_none_or(|name| name == queue.broker_name));
 
-    // Choose by the clock, so that consecutive calls use different queues.
+    // Derive the queue from the current time, so that consecutive calls use different queues.
     let now_ms = usize::try_from(java::parse_time("now")?).unwrap_or(0);
     let queue_index = now_ms % queues.len().max(1);
     queues.into_iter().nth(queue_index).with_context(|| {
@@ -243,7 +243,7 @@ async fn measure_broker(call: CommandContext) -> Result<()> {
     let body = filled(call.number("messageSize")?.unwrap_or(128));
     let mut producer = RoundRobinProducer::new(call.admin.clone(), "PID_SMSC");
 
-    // The first message opens the connection, so its time is not shown.
+    // Sending the first message also opens the connection, so the time of that send is not shown.
     producer.send(topic, &filled(16)).await?;
     for _ in 0..call.number("count")?.unwrap_or(50_u32) {
         let started_at = Instant::now();

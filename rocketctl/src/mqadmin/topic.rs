@@ -199,7 +199,8 @@ async fn update(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-/// Reads a JSON array from a file. Missing fields of its objects have their defaults.
+/// Reads a JSON array of objects from a file. Fields that are missing from an object get their
+/// default values.
 pub(super) fn read_list<T: serde::de::DeserializeOwned>(file: &str) -> Result<Vec<T>> {
     let text = std::fs::read(file).with_context(|| format!("cannot read {file}"))?;
     let list: Vec<T> = protocol::json::from_slice(&text)
@@ -440,8 +441,8 @@ const TOPIC_CONSUMERS: TableLayout = TableLayout {
     ],
 };
 
-/// The consumer groups that have consumed a topic, according to one broker of its route. The set is
-/// empty if the route has no broker.
+/// Returns the consumer groups that have consumed a topic, according to one broker in the topic's
+/// route. The set is empty if the route has no broker.
 pub(super) async fn groups_of(
     call: &CommandContext,
     route: &TopicRouteData,

@@ -8,8 +8,8 @@ use super::accounts::brokers;
 use super::java::{ResultTable, TableLayout};
 use super::{BROKER, CLUSTER, CommandContext, CommandSpec, OptionSpec, required, value};
 
-/// The `-c` option of commands that make changes. It selects slaves as well as masters, because
-/// Apache's slaves keep their own users.
+/// The `-c` option of commands that make changes. The option selects slaves as well as masters,
+/// because each Apache slave stores its own list of users.
 const EVERY_BROKER: OptionSpec = value('c', "clusterName", "Every broker of this cluster");
 const USER: OptionSpec = required('u', "username", "Name of the user");
 const TYPE: OptionSpec = value('t', "userType", "Super, or Normal (the default)");
@@ -246,7 +246,8 @@ async fn delete_user(call: CommandContext) -> Result<()> {
     Ok(())
 }
 
-/// The address given with `--brokerAddr`, or else that of one master of `--clusterName`.
+/// Returns the address given with `--brokerAddr`. Without that option, returns the address of one
+/// master of the cluster given with `--clusterName`.
 async fn one_master(call: &CommandContext) -> Result<String> {
     let mut masters = call.masters("brokerAddr", "clusterName").await?;
     Ok(masters.swap_remove(0))

@@ -1,4 +1,5 @@
-//! The files of a local cluster, through which its supervisor informs the other commands.
+//! The files of a local cluster. The cluster's supervisor uses them to share its state with the
+//! other commands.
 //!
 //! The directory `<data>/<namespace>/<name>/` contains:
 //!
@@ -28,8 +29,9 @@ use serde::{Deserialize, Serialize};
 use self::network::{LoopbackNetwork, PodAddressAllocator};
 use self::secrets::LocalCredentialPaths;
 
-/// An environment variable that is set for every pod's process, to the supervisor's process id. The
-/// process then exits with its supervisor, and `mqshutdown` does not stop it.
+/// The environment variable that holds the supervisor's process id. It is set for the process of
+/// every pod. A process with this variable exits when its supervisor does, and `mqshutdown` does
+/// not stop such a process.
 pub(crate) const SUPERVISED: &str = "ROCKETCTL_SUPERVISED";
 /// The subdirectory of the data directory that holds one directory for each S3 bucket. No namespace
 /// can have this name.
@@ -186,8 +188,9 @@ impl LocalClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// The existing broker groups by number, or `None` if they have not been stored yet. The value
-    /// of a group is the reason why it is closed to new messages, or `None` if it is open.
+    /// Returns the existing broker groups by number, or `None` if they have not been stored yet.
+    /// Each number maps to the reason why the group is closed to new messages, or to `None` if the
+    /// group is open.
     pub(crate) fn groups(&self) -> Result<Option<BTreeMap<i32, Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }
@@ -199,7 +202,7 @@ impl LocalClusterDir {
         self.replace("groups.json", &serde_json::to_vec(groups)?)
     }
 
-    /// The failover settings that the previous run had reached.
+    /// The failover settings that were in effect when the cluster last ran.
     pub(crate) fn failover(&self) -> Result<FailoverSettings> {
         Ok(self.read_json("failover.json")?.unwrap_or_default())
     }
@@ -243,8 +246,7 @@ impl LocalClusterDir {
     }
 }
 
-/// Atomically replaces a file. Only its owner can read the new file, because it may contain a
-/// password.
+/// Atomically replaces a file. The new file may contain a password, so only its owner can read it.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
@@ -281,7 +283,7 @@ pub(crate) enum LocalPodPhase {
     /// Running, but not ready yet.
     Starting,
     Ready,
-    /// It was ready, and now fails its probe.
+    /// The pod was ready, but now fails its readiness probe.
     NotReady,
     /// Crashed; it will be restarted after a pause.
     BackOff,
@@ -343,7 +345,8 @@ pub(crate) struct LocalClusterState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scale_in: Option<String>,
     pub(crate) name_servers: Vec<String>,
-    /// The credentials with which commands reach the servers, if the cluster has users or TLS.
+    /// The paths of the credentials that commands use to connect to the servers, if the cluster has
+    /// users or TLS.
     #[serde(default, skip_serializing_if = "LocalCredentialPaths::is_open")]
     pub(crate) access: LocalCredentialPaths,
     #[serde(rename = "data")]
@@ -361,8 +364,8 @@ impl LocalClusterState {
     }
 }
 
-/// The credentials for `servers` (`host:port` separated by `;`), if they belong to a running local
-/// cluster with users or TLS.
+/// Returns the credentials for `servers` (`host:port` separated by `;`), if these servers belong to
+/// a running local cluster with users or TLS.
 pub(crate) fn access_to(
     root: &LocalClustersRootDir,
     servers: &str,
@@ -390,7 +393,8 @@ pub(crate) fn running_with(
     Ok(None)
 }
 
-/// The running cluster for a command: the one with this name, or the only one.
+/// Returns the running cluster that a command applies to: the cluster with this name, or the only
+/// running cluster if no name is given.
 pub(crate) fn running(
     root: &LocalClustersRootDir,
     name: Option<&str>,
@@ -451,7 +455,8 @@ pub(crate) fn local_name_servers(
     Ok(running(root, cluster)?.1.name_servers.join(";"))
 }
 
-/// The address of the broker in `pod` of the running local cluster, or else of its first broker.
+/// Returns the address of a broker of the running local cluster: the broker in `pod`, or the first
+/// broker if no pod is given.
 pub(crate) fn local_broker(
     root: &LocalClustersRootDir,
     cluster: Option<&str>,

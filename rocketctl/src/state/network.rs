@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// The highest last octet of a pod's address, and thus the highest slot in a cluster's own /24
-/// network.
+/// The highest value that the last octet of a pod's address can have. If a cluster has its own /24
+/// network, this is also the highest slot that a pod can get.
 const LAST_HOST: u8 = 254;
 /// The slot of the first name server. Brokers begin at a higher slot, so that additional name
 /// servers get slots next to the first.
@@ -80,9 +80,9 @@ impl PodAddressAllocator {
         }
     }
 
-    /// The port on which the pod in `slot` listens for the `index`th port of its container. In the
-    /// cluster's own network this is `standard_port`, and on a shared address it is one of the
-    /// slot's ports.
+    /// Returns the port on which the pod in `slot` listens, for the container port with this
+    /// `index`. If the cluster has its own network, the result is `standard_port`. On a shared
+    /// address, the result is one of the ports that are reserved for the slot.
     pub(crate) fn port(&self, slot: u8, index: usize, standard_port: u16) -> u16 {
         match self.network {
             LoopbackNetwork::Own { .. } => standard_port,
@@ -101,8 +101,8 @@ pub(crate) fn has_loopback_range() -> bool {
 /// Finds a network that is not in `used_networks`, and in which `can_bind` accepts the addresses of
 /// the first name server and the first broker.
 ///
-/// A /24 network is preferred if `has_many_addresses`, the result of [`has_loopback_range`], is
-/// set. With the same `seed`, these networks are tried in the same order.
+/// `has_many_addresses` is the result of [`has_loopback_range`]. If it is true, a /24 network is
+/// preferred. The same `seed` always tries the /24 networks in the same order.
 pub(crate) fn choose(
     seed: &str,
     used_networks: &BTreeSet<LoopbackNetwork>,
@@ -195,8 +195,8 @@ mod tests {
         assert!(choose("x", &BTreeSet::new(), true, |_| false).is_err());
     }
 
-    /// Later versions read this file, and message ids contain the addresses that are derived from
-    /// it.
+    /// The stored form of the addresses must not change. Later versions of `rocketctl` read it, and
+    /// message ids contain the addresses that are derived from it.
     #[test]
     fn stored_addresses_keep_their_names() {
         for stored in [

@@ -1,9 +1,9 @@
-//! The Secrets of a local cluster: a directory for each, with a file for each key, as in a pod that
-//! mounts it. Nobody else on this computer can read them.
+//! The Secrets of a local cluster. Each Secret is a directory with one file for each key, as in a
+//! pod that mounts the Secret. Other users of this computer cannot read the files.
 //!
-//! They have the same names and content as those that the operator creates, and they are kept until
-//! the cluster's data is deleted. A Secret in the cluster's manifest takes precedence over a stored
-//! one.
+//! The Secrets have the same names and content as the Secrets that the operator creates. They are
+//! kept until the cluster's data is deleted. A Secret in the cluster's manifest takes precedence
+//! over a stored Secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -19,7 +19,8 @@ use remoting::{ClientConfig, Credentials, TlsContext};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The content of Secrets, by name. Never format it with `Debug`: it must not reach a log.
+/// The content of Secrets, keyed by Secret name. Never format this map with `Debug`, because the
+/// content must not appear in a log.
 pub(crate) type KubeSecretsByName = BTreeMap<String, SecretData>;
 
 /// The directory of a Secret. `cluster` is the directory of the cluster.
@@ -30,7 +31,8 @@ pub(crate) fn secret_dir(cluster: &Path, secret: &str) -> PathBuf {
 /// Why a Secret in a manifest is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ParseSecretError {
-    /// The Secret cannot be parsed. The parser's error is omitted, because it would quote a value.
+    /// The Secret cannot be parsed. The parser's error is omitted, because it would reveal a value
+    /// from the Secret.
     #[error("expected text in stringData, and base64 in data; write numbers in quotes")]
     Malformed,
     #[error("{0:?} is not the name of a Secret or of a key in it")]
@@ -69,7 +71,8 @@ struct LocalSecretStore<'a> {
 }
 
 impl LocalSecretStore<'_> {
-    /// Returns a Secret from the manifest, or else from disk; `None` if it exists in neither.
+    /// Returns a Secret from the manifest, or from disk if the manifest does not have it. Returns
+    /// `None` if the Secret is in neither place.
     fn read(&self, name: &str) -> Result<Option<SecretData>> {
         if let Some(provided) = self.from_manifest.get(name) {
             return Ok(Some(provided.clone()));
@@ -114,8 +117,8 @@ impl LocalSecretStore<'_> {
         Ok(())
     }
 
-    /// Returns the content of a Secret and stores it. Calls `make` if the Secret does not exist
-    /// yet.
+    /// Returns the content of a Secret, and stores that content. If the Secret does not exist yet,
+    /// `make` is called to create the content.
     fn ensure(
         &mut self,
         name: &str,
@@ -179,8 +182,8 @@ impl LocalSecretStore<'_> {
         self.keep(secret_name, data).map(drop)
     }
 
-    /// Issues the servers' certificate from the cluster's own CA, if it is missing or due for
-    /// renewal.
+    /// Issues the servers' certificate from the cluster's own CA, if the certificate is missing or
+    /// due for renewal.
     fn ensure_certificate(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -280,8 +283,8 @@ fn unusable(name: &str, why: &dyn std::fmt::Display) -> anyhow::Error {
 /// and renews certificates.
 ///
 /// `manifest_secrets` are the Secrets in the cluster's manifest, `users` maps Secret names to user
-/// names, and `now` is in seconds since 1970. If `should_write` is false, no file changes, but the
-/// same Secrets are rejected.
+/// names, and `now` is in seconds since 1970. If `should_write` is false, this is a dry run: no
+/// file is changed, but invalid Secrets are still rejected.
 pub(crate) fn prepare(
     directory: &Path,
     cluster: &ValidatedClusterSpec,
@@ -299,8 +302,8 @@ pub(crate) fn prepare(
     store.resolve_all(cluster, users, now)
 }
 
-/// The names of all Secrets that hold a user: those in `users`, the administrator's, and the
-/// brokers'.
+/// Returns the names of all Secrets that hold a user's credentials: the Secrets in `users`, the
+/// administrator's Secret, and the brokers' Secret.
 pub(crate) fn user_secret_names(
     cluster: &ValidatedClusterSpec,
     users: &BTreeMap<String, String>,
@@ -315,8 +318,9 @@ pub(crate) fn user_secret_names(
         .collect()
 }
 
-/// The stored users whose RocketUser objects are no longer in the manifest, as a map from Secret
-/// name to user name. `current_secrets` are the names of the Secrets that are still in use.
+/// Returns the users that have a Secret on disk but no RocketUser object in the manifest any more.
+/// The result maps Secret names to user names. `current_secrets` are the names of the Secrets that
+/// are still in use.
 pub(crate) fn removed_users(
     cluster: &Path,
     current_secrets: &BTreeSet<String>,
@@ -347,17 +351,19 @@ pub(crate) struct LocalCredentialPaths {
     /// The directory with the credentials that brokers and tools use.
     #[serde(rename = "user", default, skip_serializing_if = "Option::is_none")]
     internal_user_dir: Option<PathBuf>,
-    /// The directory with the name and password of the initial administrator, for people to sign
-    /// in.
+    /// The directory with the name and password of the initial administrator. People sign in with
+    /// these credentials.
     #[serde(rename = "admin", default, skip_serializing_if = "Option::is_none")]
     admin_user_dir: Option<PathBuf>,
-    /// The directory with the certificates, as for `--tls-dir`.
+    /// The directory with the certificates. It has the layout that `--tls-dir` expects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tls: Option<PathBuf>,
-    /// The directory with a second CA, while the servers switch from one CA to the other.
+    /// The directory with a second CA certificate. It is set while the servers switch from one CA
+    /// to another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     extra_ca: Option<PathBuf>,
-    /// Whether every server has a certificate from one of these CAs, so that it can be verified.
+    /// Whether the servers' certificates can be verified. This is true if every server has a
+    /// certificate from the CA in `tls` or the CA in `extra_ca`.
     #[serde(rename = "checks")]
     verifies_servers: bool,
 }

@@ -1,5 +1,5 @@
-//! `rocketctl store inspect` and `compare`: whether a stopped member of a group has every message
-//! of the others, so that it may become the next master.
+//! The commands `rocketctl store inspect` and `compare`. They check whether a stopped member of a
+//! group has every message that the other members have, so that it may become the next master.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -43,8 +43,8 @@ impl StoreLocationArgs {
 pub(super) struct CommitLogSummary {
     min_phy_offset: u64,
     max_phy_offset: u64,
-    /// The checksum of the last record. It tells apart logs that have the same length but have
-    /// diverged, because their last records differ at least in the store time.
+    /// The checksum of the last record. It distinguishes diverged logs that have the same length:
+    /// the last records of such logs differ at least in their store time.
     last_record_crc: u32,
 }
 
@@ -97,8 +97,9 @@ impl CommitLogSummary {
         })
     }
 
-    /// Checks that the broker with this log may become master. All other logs must end with the
-    /// same record. Unless `accepts_loss` is set, none of them may begin earlier than this one.
+    /// Checks that the broker with this log may become master. All logs in `others` must end with
+    /// the same record as this log. Unless `accepts_loss` is set, none of them may begin earlier
+    /// than this log.
     pub(super) fn check_may_lead(self, others: &[Self], accepts_loss: bool) -> Result<()> {
         for other in others {
             let difference = match other.max_phy_offset.cmp(&self.max_phy_offset) {

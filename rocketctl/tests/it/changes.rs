@@ -1,5 +1,6 @@
-//! A command changes only what it was told to change, exits with 1 if it fails, and asks before it
-//! hides or deletes messages.
+//! Tests of commands that change the cluster. Such a command must change only what it was told to
+//! change, and must exit with code 1 if it fails. It must ask for confirmation before it hides or
+//! deletes messages.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -79,8 +80,8 @@ impl TwoBrokers {
         self.addresses().map(|address| read(address).unwrap())
     }
 
-    /// Returns the topic's number of read queues, number of write queues and permission on each
-    /// broker.
+    /// Returns the topic's `[read queue count, write queue count, permission]` for each of the two
+    /// brokers.
     fn shapes(&self, name: &str) -> [[i32; 3]; 2] {
         let topics = self.topics(name).map(Option::unwrap);
         topics.map(|t| [t.read_queue_nums, t.write_queue_nums, t.perm])
@@ -164,7 +165,8 @@ fn topic_create_keeps_unspecified_settings_on_each_broker() {
     assert_eq!(c.shapes("new"), [[8, 8, 2]; 2]);
     c.ok("topic create wide --write-queues 12");
     assert_eq!(c.shapes("wide"), [[12, 12, 6]; 2]);
-    // A broker that lacks the topic gets it with the settings of the other broker.
+    // If one broker lacks the topic, `topic create` adds the topic there with the settings that it
+    // has on the other broker.
     c.ok("mqadmin updateTopic -b $B -t half -r 3 -w 3 -a +message.type=DELAY");
     let printed = c.ok("topic create half --perm rw");
     assert!(printed.contains(&c.addresses()[1]), "{printed}");
@@ -297,7 +299,7 @@ fn without_a_terminal_hiding_messages_needs_the_yes_flag_but_deleting_does_not()
         "consumer reset billing -t orders --to latest --execute",
         // This group has no offsets yet.
         "consumer reset idle -t orders --to latest --execute -o json",
-        // More queues on one broker, and fewer on the other.
+        // This command raises the number of queues on one broker, and lowers it on the other.
         "topic create orders -q 3",
         "topic create orders --write-queues 5",
         "topic create orders --read-queues 1",
@@ -339,7 +341,8 @@ fn without_a_terminal_hiding_messages_needs_the_yes_flag_but_deleting_does_not()
 /// the command asked for confirmation.
 #[cfg(target_os = "linux")]
 fn on_terminal(f: &LocalClusterFixture, args: &[&str], typed: &str) -> (Option<i32>, bool) {
-    // The master side of a pseudo-terminal is a terminal, too, and reads the echo of its input.
+    // The master side of a pseudo-terminal counts as a terminal too. Text that is written to it is
+    // echoed, and can be read back as input.
     let mut options = std::fs::File::options();
     let mut terminal = options.read(true).write(true).open("/dev/ptmx").unwrap();
     writeln!(terminal, "{typed}").unwrap();
@@ -539,8 +542,8 @@ fn unacknowledged_send_fails_and_is_not_retried() {
     let error = text(&send.stdout(writer).output().unwrap().stderr);
     assert!(error.contains("2 of 4 messages"), "{error}");
 
-    // A dead letter is resent to the queue that its offset selects, so half of them reach the
-    // failing broker.
+    // The offset of a dead letter selects the queue to which it is resent. So half of the dead
+    // letters go to the failing broker.
     let letters = "send -t %DLQ%billing -m x -c 16 -p RETRY_TOPIC=orders";
     c.fails(letters, "SLAVE_NOT_AVAILABLE");
     c.fails("dead-letter resend billing --all --to-topic", "8 of 16");

@@ -107,8 +107,8 @@ fn messages_are_delayed_or_kept_in_one_queue() {
     let stored = c.ok("consume -t orders --from-first -o json");
     assert_eq!(stored.matches(r#""__SHARDINGKEY":"order-17""#).count(), 8);
 
-    // Message groups go to the queues that gRPC clients choose. The hash of remoting clients would
-    // give other queues.
+    // `rocketctl` must send each message group to the same queue as gRPC clients do. The hash
+    // function of remoting clients would select other queues.
     c.ok("mqadmin updateTopic -c demo -t placed -r 4 -w 4 -a +order.placement=cluster");
     c.wait_for_route("placed");
     for (key, broker, queue) in [("group-1", "broker-1", 3), ("order-1", "broker-0", 3)] {
@@ -175,7 +175,8 @@ fn a_group_is_listed_diagnosed_and_reset() {
     c.ok("consume -t orders -g billing --from-first");
     let lag = || sum(&c.json("consumer list"), "lag");
 
-    // Without resets on the server, the client commits the offsets of an offline group.
+    // If server-side resets are disabled, `rocketctl` resets an offline group by committing the new
+    // offsets itself.
     for on_server in [false, true] {
         c.ok(&format!(
             "broker config useServerSideResetOffset={on_server}"
@@ -284,7 +285,7 @@ fn lite_topics_come_from_objects_and_mqadmin_shows_them() {
         "broker-0 60 0 0 [agents] broker-1 60 0 0 [agents]",
     );
 
-    // By their hashes, these lite topics are in the first and the last of the four queues.
+    // The names of these lite topics hash to the first and to the last of the four queues.
     for (name, count, broker) in [("s2", 2, "broker-0"), ("s1", 3, "broker-1")] {
         let info = format!("mqadmin getLiteTopicInfo -p chat -l {name}");
         eventually_blocking("one owner", || {

@@ -1,4 +1,4 @@
-//! Runs the containers that the operator builds from rocketctl, with their real arguments,
+//! Runs the rocketctl containers that the operator puts into pods, with their real arguments,
 //! environment and volumes. Only paths and addresses are replaced.
 
 use std::fs;
@@ -269,7 +269,7 @@ fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
     drop(back_up(&f, &pod));
     fs::remove_dir_all(mount(&f, &pod, "data")).unwrap();
     store_message(&f, &spec, "new");
-    // The operator copies this response into the condition Degraded.
+    // The operator copies the sidecar's response into the cluster's `Degraded` condition.
     let report = format!("bucket/default/{POD} contains the backup of another log");
     ContainerProcess::start(&f, &pod, BACKUP).expect("GET /backups", "", &report);
     assert_eq!(restore(&f, &spec), ["old"]);
@@ -285,7 +285,8 @@ fn console_container_trusts_both_authorities_while_the_secret_changes() {
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("ca.crt"), &tls::certificate()["ca.crt"]).unwrap();
 
-    // The console has the new Secret already, and the servers still have the old one.
+    // Simulate a change of the TLS Secret: the console already has the new Secret, while the
+    // servers still have the old one.
     spec["console"] = json!({"signIn": false});
     spec["security"]["tls"]["secretRef"] = json!({"name": "next"});
     let mut cluster = validated(&spec);

@@ -1,5 +1,5 @@
-//! Disaster recovery with the manifest that first created the cluster, restore drills, and changes
-//! of the S3 credentials.
+//! Tests disaster recovery, restore drills, and changes of the S3 credentials. Disaster recovery
+//! uses the same manifest that first created the cluster.
 
 use std::fs;
 
@@ -48,8 +48,8 @@ fn disaster(f: &LocalClusterFixture) {
     fs::remove_dir_all(f.data().join("default")).unwrap();
 }
 
-/// Starts the cluster without waiting for readiness, and waits until its first broker refuses to
-/// start with this reason.
+/// Starts the cluster without waiting for readiness. Then waits until the first broker refuses to
+/// start, and gives `reason` as the cause.
 fn expect_refusal(f: &LocalClusterFixture, spec: &Value, reason: &str) {
     let file = f.file(&spec.to_string());
     f.run(&["up", "-d", "-f", file.to_str().unwrap(), "--timeout", "1"]);
@@ -154,9 +154,9 @@ fn a_group_with_failover_is_restored_only_if_no_member_has_data() {
     restore_only_if_no_member_has_data(failover);
 }
 
-/// Waits until the backup of each member of the first group passes a restore drill with this many
-/// messages. A send does not wait for all members, and each member backs up only what it knows to
-/// be committed.
+/// Waits until each member of the first group has a backup that passes a restore drill with this
+/// many messages. The wait is needed because a send does not wait for all members, and a member
+/// backs up only the messages that it knows to be committed.
 fn await_backups(f: &LocalClusterFixture, messages: usize) {
     let scratch = f.directory.path().to_str().unwrap();
     let members = fs::read_dir(f.data().join("default/demo")).unwrap();
@@ -182,7 +182,8 @@ fn restore_only_if_no_member_has_data(mut spec: Value) {
     f.up(&f.file(&spec.to_string()), &[]);
     f.ok(&["topic", "create", "orders", "-q", "2"]);
     send(&f, "saved", 12);
-    // A restore does not keep the terms of a Raft log.
+    // Change the leader, so that the backed-up log has more than one term. The restore must work
+    // even though it does not keep the terms of a Raft log.
     eventually_blocking("a second leader", || {
         f.run(&["promote", "broker-0"]).status.success()
     });
@@ -277,8 +278,8 @@ fn corrupted_backup_object_fails_the_restore_drill() {
     assert_eq!(f.bodies("orders").len(), 12);
 }
 
-/// The S3 server rejects every request. The test only checks whether the sidecar trusts the server
-/// enough to send one, and with which keys.
+/// The S3 server rejects every request. The test checks only whether the sidecar trusts the
+/// server's certificate and sends a request, and which keys sign that request.
 #[tokio::test]
 async fn running_sidecar_picks_up_a_private_ca_and_rotated_keys() {
     let f = LocalClusterFixture::new();

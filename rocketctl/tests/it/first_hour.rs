@@ -1,4 +1,4 @@
-//! Tests of what a new user does first: the README from top to bottom, and related first steps.
+//! Tests of a new user's first steps, such as following the README from top to bottom.
 
 use std::process::Child;
 
@@ -30,7 +30,8 @@ fn code_blocks<'a>(text: &'a str, language: &str) -> impl Iterator<Item = &'a st
     blocks.filter_map(move |block| block.strip_prefix(language))
 }
 
-/// Returns a command that runs a shell line from the docs in the root of the repository.
+/// Returns a command that runs `line`, a shell line from the docs. Its working directory is the
+/// root of the repository.
 fn shell(f: &LocalClusterFixture, line: &str) -> Command {
     let program = Path::new(env!("CARGO_BIN_EXE_rocketctl"));
     let path = format!("{}:/usr/bin:/bin", program.parent().unwrap().display());
@@ -90,7 +91,8 @@ fn the_commands_of_the_readme_work_in_their_order() {
     assert_has(&output, "is the leader of broker-0 in term");
     assert_has(&f.ok(&["status"]), "no local cluster");
 
-    // The manifest at the top of the README can be applied on top of any example.
+    // The first manifest in the README can be applied to a cluster that was created from an
+    // example.
     f.ok(&["up", "-d", "-f", &example("single-master")]);
     f.ok(&["down"]);
     let top = f.directory.path().join("top.yaml");
@@ -159,7 +161,7 @@ fn manifests_without_a_cluster_are_applied_to_the_running_cluster() {
     eventually_blocking("more queues", || {
         cells(&f.ok(&words("topic list"))).contains("orders 12 rw")
     });
-    // Applying only the cluster's manifest does not delete the user.
+    // Applying a manifest that contains only the cluster does not delete the existing user.
     f.ok(&["down"]);
     f.up(&cluster, &[]);
     assert_has(&f.ok(&words("user list")), "shop Normal");
@@ -189,8 +191,8 @@ fn commands_name_brokers_consistently_and_do_not_warn_about_an_election() {
         let shown = promote::succeeds(|| f.run(&words(line)));
         assert_has(&shown, &format!("{pod} is the leader of broker-0"));
     }
-    // Use another data directory, as on another computer, where only the brokers themselves can
-    // report their names.
+    // Simulate another computer by using another data directory. There, `rocketctl` can learn the
+    // brokers' names only by asking the brokers.
     let elsewhere = LocalClusterFixture::new();
     for line in [
         "cluster list",

@@ -1,4 +1,5 @@
-//! Switchovers on request: `rocketctl promote`, `kubectl rocket promote` and mqadmin.
+//! Tests switchovers that a user requests with `rocketctl promote`, `kubectl rocket promote` or
+//! mqadmin.
 
 use k8s_openapi::ByteString;
 use operator_core::build::{BROKER_PORT, LABEL_CLUSTER, LABEL_COMPONENT, NAME_SERVER_PORT, build};
@@ -6,14 +7,15 @@ use serde_json::json;
 
 use super::*;
 
-/// A fake `kubectl` that prints the file named after its arguments. For `port-forward`, it keeps
-/// running.
+/// A fake `kubectl` script. It derives a file name from its arguments, and prints that file. For
+/// `port-forward`, the script keeps running.
 const KUBECTL: &str = r#"#!/bin/sh
 cat "$(dirname "$0")/$(echo "$*" | tr / _)" || exit 1
 [ "$1" != port-forward ] || exec sleep 600
 "#;
 
-/// Runs `kubectl rocket promote` with a kubectl that shows the local cluster as one in Kubernetes.
+/// Runs `kubectl rocket promote` with a fake kubectl, which makes the local cluster look like a
+/// cluster in Kubernetes.
 fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
     let directory = tempfile::tempdir().unwrap();
     let answer = |arguments: String, text: String| {
@@ -62,8 +64,8 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
         answer(arguments, json!({"data": data}).to_string());
     }
 
-    // A file that this process has written may be open in a child of another test, and then it
-    // cannot be executed.
+    // Let a shell write the script. If this process wrote it, a child process of another test could
+    // inherit the open file. A file that is open for writing cannot be executed.
     let kubectl = directory.path().join("kubectl");
     let install = ["-c", r#"printf %s "$1" > "$0" && chmod +x "$0""#];
     let installed = Command::new("sh")

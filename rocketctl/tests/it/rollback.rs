@@ -34,7 +34,7 @@ fn setting_that_breaks_startup_is_rolled_back_and_a_good_one_passes_the_send_che
     };
     let before = checks();
     f.up(&file("SYNC_FLUSH", ""), &[]);
-    // The send check runs twice, because a group is checked after a restart only if it passed a
-    // check before the restart.
+    // Expect two send checks: one before the restart and one after it. A group is checked after a
+    // restart only if it passed the check before the restart.
     assert!(checks() >= before + 2);
 }

@@ -1,5 +1,6 @@
-//! Tests of the servers that application tests start: `rocketctl standalone`, and the commands that
-//! were written for upstream's image. TCP forwarders stand in for a container's published ports.
+//! Tests the servers that developers start for their application tests, either with
+//! `rocketctl standalone` or with commands that were written for upstream's image. TCP forwarders
+//! stand in for a container's published ports.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -18,9 +19,10 @@ struct ServerProcess {
 }
 
 impl ServerProcess {
-    /// Starts a server whose broker, if it has one, listens on loopback with these two ports.
+    /// Starts a server. If the server includes a broker, that broker listens on loopback, on `port`
+    /// and `grpc_port`.
     fn start(mut command: Command, port: u16, grpc_port: u16) -> Self {
-        // `standalone` chooses loopback by itself.
+        // `standalone` binds to loopback by default, so only the other commands need the variable.
         if command.get_args().all(|word| word != "standalone") {
             command.env("ROCKETMQ_BIND_ADDRESS", "127.0.0.1");
         }

@@ -1,11 +1,11 @@
-//! A local cluster moves from one TLS Secret to another.
+//! Tests that a local cluster can switch from one TLS Secret to another.
 
 use operator_core::security::{self, CA_CERTIFICATE, SecretData};
 use serde_json::json;
 
 use super::*;
 
-/// The content of a TLS Secret with a new authority.
+/// Generates the content of a TLS Secret with a new certificate authority.
 pub(super) fn certificate() -> SecretData {
     let cluster = containers::validated(&json!({"mode": "single-master"}));
     let now = jiff::Timestamp::now().as_second();
@@ -61,7 +61,7 @@ fn tls_stays_enforced_while_the_secret_changes() {
         });
         assert_eq!(f.bodies("orders"), ["kept"], "{secret:?}");
     }
-    // The authority of an earlier Secret is no longer in use.
+    // The servers no longer trust the certificate authority of an earlier Secret.
     let old = f.data().join("default/demo/secrets/second");
     let current = f.data().join("default/demo/secrets/demo-rocketmq-tls");
     std::fs::copy(current.join(CA_CERTIFICATE), old.join(CA_CERTIFICATE)).unwrap();

@@ -183,23 +183,23 @@ impl BenchScenario {
     }
 }
 
-/// The name in the marks that enclose the summary in the Markdown file.
+/// The name used in the markers that enclose the summary in the Markdown file.
 const SUMMARY: &str = "summary";
-/// Marks a row whose upstream was still getting faster.
+/// Marks a row that was measured while upstream's broker was still warming up.
 const NOT_WARM: &str = " †";
 
 /// Seconds at the beginning of each run that are not measured.
 const SHORT_WARMUP: f64 = 1.0;
 
 /// The interval in seconds at which our broker syncs its queues and index under light load. Loads
-/// with subscribers are measured for a multiple of this interval, so that the result includes this
-/// work.
+/// with subscribers are measured for a multiple of this interval, so that the result includes the
+/// cost of the syncs.
 const SYNC_PERIOD: f64 = 10.0;
 
 /// The duration of each run while upstream warms up, in seconds.
 pub(super) const WARMING_RUN: f64 = 3.0;
-/// To detect the end of the warm-up, this many of the latest runs are compared with as many runs
-/// before them.
+/// The window size for detecting the end of the warm-up. The latest `WARM_RUNS` runs are compared
+/// with the `WARM_RUNS` runs before them.
 const WARM_RUNS: usize = 4;
 /// Upstream counts as warm once its speed has increased by less than this fraction.
 const WARMUP_TOLERANCE: f64 = 0.02;
@@ -300,7 +300,8 @@ pub(super) struct ComparedBenchMetric {
     more_is_better: bool,
     /// The minimum ratio that meets the target, if there is a target.
     bar: Option<f64>,
-    /// For a delivery latency, the offered rate in sends a second, and the percentile.
+    /// Set if the metric is a delivery latency: the offered rate in sends per second, and the
+    /// percentile.
     delivery_chart_point: Option<(u32, u8)>,
 }
 
@@ -581,7 +582,8 @@ impl BenchContext<'_> {
         servers::start(side, mode, &dir, &self.upstream, extra)
     }
 
-    /// Starts only our servers, with the broker under another program such as strace.
+    /// Starts only our servers. The broker is run through the wrapper command `wrap`, such as
+    /// strace.
     pub(super) fn start_under(&self, wrap: &[String], extra: &str) -> Result<BenchCluster> {
         self.check_space()?;
         let dir = self.dir.join("ours");
@@ -621,8 +623,8 @@ impl BenchContext<'_> {
         Ok(())
     }
 
-    /// Runs the same load on both sides alternately. `load` returns the load for a side. One side
-    /// is paused while the other is measured.
+    /// Runs the same load alternately on the two clusters that are compared. `load` returns the
+    /// load for one cluster. Each cluster is paused while the other is measured.
     pub(super) fn pairs(
         &self,
         label: &str,
@@ -708,8 +710,8 @@ impl BenchContext<'_> {
             .collect())
     }
 
-    /// Puts load on upstream until it stops getting faster. Returns whether that happened within
-    /// the time limit, and a summary.
+    /// Puts load on upstream's broker until the broker stops getting faster. Returns whether it
+    /// stopped within the time limit, and a summary.
     pub(super) fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
         let mut costs = Vec::new();
         let mut seconds = 0.0;
@@ -921,7 +923,7 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
     }
 }
 
-/// The range between the marks of a row.
+/// Returns the range of `text` between the start and end markers of `row`.
 fn find_marks(text: &str, row: &str) -> Result<std::ops::Range<usize>> {
     let begin = format!("<!-- bench {row}: begin -->\n");
     let end = format!("<!-- bench {row}: end -->");

@@ -1,5 +1,5 @@
-//! Measures the console in front of a large cluster: how long its pages take, its memory, and what
-//! it costs the brokers.
+//! Measures the console with a large cluster: the load times of its pages, its memory use, and the
+//! load that it puts on the brokers.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -72,9 +72,11 @@ impl PerMessageCostMetric {
             Self::GrpcReceive => 23_000.0,
             Self::GrpcAck => 86_000.0,
             Self::Calls => 4.0,
-            // No hand-off is expected. The margin allows for threads that wake up periodically.
+            // No hand-off between threads is expected. The margin allows for threads that wake up
+            // periodically.
             Self::HandOffs => 0.02,
-            // Whether a second thread is woken for the two pulls depends on the scheduler.
+            // This count varies, because the scheduler decides whether a second thread is woken for
+            // the two pulls.
             Self::DeliveryCalls => 11.0,
         }
     }
@@ -138,8 +140,8 @@ const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
 /// Settings that leave so little memory for recent messages that most pulls read from files.
 const SMALL_MEMORY: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ntailRingBytes=1048576\nmaxMessageSize=65536\n";
-/// Settings that keep retention from running. A retention pass visits every queue, and would fall
-/// into some measurements but not others.
+/// Settings that keep retention from running. A retention pass visits every queue, which would add
+/// to some measurements but not to others.
 const NO_RETENTION: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ncleanResourceInterval=3600000\n";
 const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenablePropertyFilter=true\n";
@@ -147,14 +149,15 @@ const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenableProperty
 const WAITING: u32 = 10_000;
 /// How long the suspended long polls would wait for a message.
 const WAIT: Duration = Duration::from_secs(3_600);
-/// The number of attempts to measure a count that is too high. Noise, such as other work of the
-/// broker or the number of responses in one write, can only increase a count.
+/// How often a count is measured before it is reported as too high. Repeating is safe, because
+/// noise can only increase a count. Noise comes from the broker's other work, or from how many
+/// responses share a write.
 const TRIES: usize = 3;
 /// The number of messages to pull. With [`CONF`], all of them are still in the broker's memory.
 const TO_PULL: u64 = 8_000;
 const WARM_UP_MESSAGES: u64 = 1_000;
-/// The number of sends in a measurement. It is fixed, so that opening the connections makes up the
-/// same share of a count on a slow machine as on a fast one.
+/// The number of sends in a measurement. The number is fixed, so that the cost of opening the
+/// connections has the same share in the result on slow and fast machines.
 const MEASURED_SENDS: u64 = 10_000;
 const MEASURED_PULLS: u64 = 100_000;
 /// The number of gRPC messages in a measurement. It is lower than [`TO_PULL`], because a group
@@ -201,9 +204,9 @@ fn warm_with_pulls(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     load::waiting_pulls(servers.broker, "Waiting", WAITING, WAIT).map(Some)
 }
 
-/// Creates the same queues as [`warm_with_pulls`], but without the suspended pulls. Periodic work
-/// on queues costs more per send on a slower machine, so both sides of the comparison must include
-/// it.
+/// Creates the same queues as [`warm_with_pulls`], but without the suspended pulls. Both sides of
+/// the comparison need the queues, because the periodic work on queues adds to the cost per send,
+/// more so on a slower machine.
 fn warm_with_queues(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     drop(warm_with_pulls(servers)?);
     warm(servers)
@@ -213,14 +216,13 @@ fn measured_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 64, MEASURED_SENDS)
 }
 
-/// Sends one message at a time. With many connections, the number of sends that share a write
-/// depends on the scheduler, and changes the count by more than the difference that is to be
-/// measured.
+/// Sends one message at a time. With many connections, the scheduler would determine how many sends
+/// share a write. That would change the count by more than the difference that is to be measured.
 fn measured_single_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 1, MEASURED_SENDS)
 }
 
-/// Creates the topics of the row `pubsub`, and the files of nearly all their queues.
+/// Creates the topics for the benchmark row `pubsub`, and the files of nearly all their queues.
 fn subscribed_topics(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     pubsub::make_topics(servers)?;
     run_until(&pubsub::workload(servers, None), 2 * WARM_UP_MESSAGES)?;
@@ -285,7 +287,8 @@ fn measured_filter(servers: &BenchCluster) -> Result<u64> {
     filtered_pulls(servers, MEASURED_PULLS)
 }
 
-/// User instructions of the broker for each message of `measured`.
+/// Returns the number of user-space instructions that the broker executes per message of the
+/// workload `measured`.
 fn instructions(
     bench: &BenchContext<'_>,
     conf: &str,
@@ -333,9 +336,9 @@ fn instructions(
     Ok(totals / messages as f64)
 }
 
-/// Returns the number of system calls and of futex calls per send. The calls of a broker that is
-/// idle for the same duration are subtracted, because periodic work costs more per send on a slower
-/// machine.
+/// Returns the number of system calls and the number of futex calls per send. The calls that an
+/// idle broker makes in the same time are subtracted. Otherwise periodic work would raise the
+/// result on a slower machine.
 fn traced(
     bench: &BenchContext<'_>,
     before: BenchSetupFn,
@@ -356,8 +359,8 @@ fn traced(
     Ok((per_send(all - all_idle), per_send(futex - futex_idle)))
 }
 
-/// Returns the number of system calls and of futex calls over a broker's lifetime, and the number
-/// of messages of `load`.
+/// Runs a broker under the workload `load`. Returns the number of system calls and the number of
+/// futex calls over the broker's lifetime, and the number of messages in the workload.
 fn calls(
     bench: &BenchContext<'_>,
     before: BenchSetupFn,

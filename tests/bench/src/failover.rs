@@ -1,5 +1,5 @@
-//! The rows about failover: how long Apache's Java clients with default settings wait when their
-//! master is killed or stopped, and what elections cost while nothing fails.
+//! The failover benchmarks. They measure how long Apache's Java clients with default settings wait
+//! when their master is killed or stopped, and what overhead elections add while nothing fails.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
@@ -20,11 +20,12 @@ const QUEUES: u32 = 4;
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for the clients to act on a new route.
 const ROUTE_SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Time from the end of a master's process to its next start.
+/// The time between the end of a master's process and its restart.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// If the clients do not continue within this time, the measurement fails.
 const LIMIT: Duration = Duration::from_secs(180);
-/// A pair in sync mode whose master continues alone (`dataDurability: Preferred`).
+/// A master and a slave in sync mode. The master continues alone if the slave fails
+/// (`dataDurability: Preferred`).
 const SYNC_PAIR: BenchDeploymentMode = BenchDeploymentMode::Controller { sync: true };
 
 /// A line that `java/DefaultClients.java` prints.
@@ -53,7 +54,7 @@ impl ClientEvent {
     }
 }
 
-/// The process with the producer and the consumer.
+/// The Java process that runs the producer and the consumer.
 struct JavaClients {
     process: Child,
     lines: Receiver<(Instant, ClientEvent)>,
@@ -100,8 +101,8 @@ impl JavaClients {
         }
     }
 
-    /// Waits until the clients have polled their route again, and send and consume with it.
-    /// `started` is the time of their first poll.
+    /// Waits until the clients have polled their route again, and have sent and consumed messages
+    /// with the new route. `started` is the time of their first poll.
     fn wait_for_next_route(&mut self, started: Instant) -> Result<()> {
         let polled = next_time(started, Instant::now()) + ROUTE_SETTLE_TIME;
         let all = ClientEvent::of_all_queues().chain([ClientEvent::Sent]);
@@ -116,8 +117,8 @@ impl Drop for JavaClients {
     }
 }
 
-/// Returns the first time from `now` on that is a whole number of route poll intervals after
-/// `first`.
+/// Returns the earliest time at or after `now` that lies a whole number of route poll intervals
+/// after `first`.
 fn next_time(first: Instant, now: Instant) -> Instant {
     let mut time = first;
     while time < now {
@@ -160,7 +161,8 @@ fn longest(seconds: impl Iterator<Item = f64>) -> f64 {
     seconds.fold(0.0, f64::max)
 }
 
-/// The gaps of all events of one side, in seconds.
+/// The median and the longest client gaps over all master changes of one broker implementation, in
+/// seconds.
 struct FailoverResult {
     producer_median: f64,
     producer_longest: f64,
@@ -169,7 +171,7 @@ struct FailoverResult {
     failed_sends: f64,
 }
 
-/// Repeatedly sends this signal to the current master, and restarts it each time.
+/// Repeatedly sends this signal to the current master, and restarts that broker each time.
 fn change_masters(
     bench: &BenchContext<'_>,
     side: BrokerImplementation,
@@ -186,8 +188,8 @@ fn change_masters(
     let mut all = Vec::new();
 
     for n in 0..count {
-        // The gap may depend on the time until the next route poll, so spread the events evenly
-        // over the poll interval.
+        // The gap may depend on the time until the clients' next route poll, so spread the master
+        // changes evenly over the poll interval.
         let phase = ROUTE_POLL_INTERVAL * (2 * n + 1) / (2 * count);
         let now = Instant::now();
         thread::sleep(next_time(started + phase, now) - now);
@@ -218,7 +220,7 @@ fn change_masters(
     })
 }
 
-/// Returns the result rows about `kill -9`, with Apache's figures if there are any.
+/// Returns the rows of the result table for `kill -9`, including Apache's figures if there are any.
 fn kill_rows(
     events: usize,
     ours: &FailoverResult,
@@ -285,7 +287,8 @@ pub(super) fn throughput(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>
         let mode = BenchDeploymentMode::Slave { sync };
         let fixed = bench.start(BrokerImplementation::Baseline, mode, ASYNC)?;
 
-        // A sync master must not become faster by dropping its slave.
+        // In sync mode, require two in-sync replicas. Otherwise the master could gain speed by
+        // dropping its slave from the in-sync set.
         let keys = format!("{ASYNC}minInSyncReplicas={}\n", 1 + u8::from(sync));
         let mode = BenchDeploymentMode::Controller { sync };
         let mut elected = bench.start(BrokerImplementation::Ours, mode, &keys)?;

@@ -1,7 +1,7 @@
-//! The "floor": a minimal server that does only what any broker must do for the row `pubsub`. It
-//! has one thread, and makes one `pwrite` per iteration of its event loop and one write per
-//! connection. It has no index, checksums, consumer offsets or retention, and trusts its clients.
-//! Its cost is mostly the kernel's wake-ups.
+//! The "floor": a minimal server that does only the work that any broker must do in the `pubsub`
+//! benchmark. The server has one thread. In each iteration of its event loop, it makes one `pwrite`
+//! to the log and one write per connection. It has no index, checksums, consumer offsets or
+//! retention, and trusts its clients. Most of its CPU cost comes from wake-ups in the kernel.
 //!
 //! With replicas, a message is acknowledged once the first replica has written it too.
 
@@ -28,8 +28,8 @@ const RECORD_TAIL: usize = 120;
 const KEPT_RECORDS: usize = 64;
 const READ_BUFFER: usize = 1 << 20;
 const MAX_EVENTS: usize = 64;
-/// Identifies the events of the listener. Clients are numbered from 0, replicas from
-/// `FIRST_REPLICA`.
+/// The token that identifies events of the listening socket. The tokens of clients count up from 0,
+/// and those of replicas from `FIRST_REPLICA`.
 const LISTENER: u64 = u64::MAX;
 const FIRST_REPLICA: u64 = 1 << 32;
 
@@ -64,7 +64,7 @@ struct FloorSend {
 struct FloorQueue {
     records: VecDeque<Vec<u8>>,
     max_offset: usize,
-    /// The connection and the opaque of each waiting pull.
+    /// The connection and the request id (`opaque`) of each suspended pull.
     suspended_pulls: Vec<(usize, String)>,
 }
 
@@ -82,7 +82,7 @@ struct FloorBroker {
     unwritten: Vec<u8>,
     written_offset: u64,
     unconfirmed: VecDeque<FloorSend>,
-    /// The connections that may have output.
+    /// The connections that may have buffered output that is not written yet.
     unflushed: Vec<usize>,
 }
 
@@ -182,7 +182,8 @@ fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Re
 }
 
 impl FloorBroker {
-    /// Serves the requests of one read. Returns false if the connection has ended.
+    /// Reads once from the connection `id`, and serves the requests that have arrived. Returns
+    /// false if the connection has ended.
     fn read(&mut self, id: usize) -> Result<bool> {
         let connection = &mut self.connections[id];
         let mut input = std::mem::take(&mut connection.input);

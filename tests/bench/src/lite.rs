@@ -1,4 +1,5 @@
-//! The rows about lite topics: a million of them, and a hundred thousand with their consumers.
+//! The benchmark rows about lite topics. One scenario has a million lite topics, and another has a
+//! hundred thousand lite topics with consumers.
 
 use std::fs;
 use std::ops::Range;
@@ -41,8 +42,8 @@ const INVISIBLE_MS: u64 = 600_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A round ends when no message has been delivered for this time.
 const QUIET_TIME: Duration = Duration::from_secs(20);
-/// Upstream's settings. They select RocksDB, because with files upstream needs a memory mapping for
-/// each lite topic, and Linux allows only 65,530.
+/// The settings for Apache's broker. They select the RocksDB store, because the file store needs a
+/// memory mapping for each lite topic, and Linux allows only 65,530 mappings.
 const UPSTREAM: &str = "enableLmq=true\nenableMultiDispatch=true\nstoreType=defaultRocksDB\nwaitTimeMillsInSendQueue=60000\n";
 const SUBSCRIPTIONS: &str = "maxLiteSubscriptionCount=200000\n";
 
@@ -90,7 +91,7 @@ impl LiteClient {
         topic
             .attributes
             .insert("message.type".into(), lite::MESSAGE_TYPE.into());
-        // Upstream opens its port before it serves.
+        // Apache's broker opens its port before it is ready to serve requests, so retry.
         let end = Instant::now() + TIMEOUT;
         while let Err(error) = admin.create_topic(&self.broker, &topic).await {
             ensure!(Instant::now() < end, "creating {PARENT}: {error}");
@@ -290,7 +291,8 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
             servers.side
         );
 
-        // Upstream can miss a message until its next periodic search.
+        // Apache's broker can overlook a message until its next periodic scan, so it only has to
+        // deliver 90 % of the messages.
         let least = match servers.side {
             BrokerImplementation::Original => expected * 9 / 10,
             _ => expected,

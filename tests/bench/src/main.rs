@@ -1,5 +1,5 @@
-//! A tool for work on this repository. It compares our broker with Apache RocketMQ under the same
-//! load, and counts what a message costs.
+//! A benchmark tool for developers of this repository. It compares our broker with Apache RocketMQ
+//! under the same load, and measures the cost of each message.
 //!
 //! Machines vary in speed, so timings are never part of a test. Only the median of the ratios
 //! between back-to-back runs is worth quoting.
@@ -35,8 +35,8 @@ fn main() -> std::process::ExitCode {
     };
     match done {
         Ok(()) => std::process::ExitCode::SUCCESS,
-        // Print a single line, because the backtrace that `main` would print buries the cause in a
-        // log.
+        // Print the error as a single line. If `main` returned the error, a backtrace would be
+        // printed too, and the cause would be hard to find in a log.
         Err(error) => {
             eprintln!("bench: {error:#}");
             std::process::ExitCode::FAILURE
@@ -50,8 +50,8 @@ fn main() {
     std::process::exit(1);
 }
 
-/// Measures the release build of our servers in the directory of this program, or in
-/// ROCKETCLUSTER_BIN.
+/// Measures the release build of our servers. Their binaries must be in the same directory as this
+/// program, or in ROCKETCLUSTER_BIN.
 #[cfg(target_os = "linux")]
 #[derive(clap::Parser, Debug)]
 #[command(name = "bench", max_term_width = 120)]

@@ -1,5 +1,5 @@
-//! The rows in which applications send at a steady rate to many topics, while their consumers wait
-//! in long polls.
+//! The benchmark rows in which applications send to many topics at a steady rate, while consumers
+//! wait in long polls.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ const GRPC_RATES: [u32; 2] = [1_000, 3_000];
 /// The target with replicas: our broker may use at most 0.7 times the CPU time of the earlier
 /// build.
 const LEAST_RATIO_WITH_REPLICAS: f64 = 1.0 / 0.7;
-/// The target against the floor server: our broker may cost at most a quarter more.
+/// The target in comparison with the floor server: our broker may cost at most 25% more than that
+/// server.
 const LEAST_RATIO_TO_FLOOR: f64 = 1.0 / 1.25;
 
 /// Returns the load of the `pubsub` rows. Without a `rate`, one message is in flight at a time.
@@ -94,8 +95,9 @@ fn compare(
     };
 
     if other.side == BrokerImplementation::Original {
-        // At a fixed rate the JIT compiler takes all spare CPU time, so a cold JVM has a constant
-        // cost per message and would count as warm.
+        // Warm up the JVM explicitly. At a fixed rate, the JIT compiler takes all spare CPU time. A
+        // cold JVM therefore shows a constant cost per message, and would be mistaken for a warm
+        // one.
         load::run(&BenchWorkload {
             duration: Duration::from_secs_f64(bench.args.warmup),
             ..load(other, rates[0])

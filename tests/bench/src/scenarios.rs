@@ -1,4 +1,4 @@
-//! The rows of `bench compare`, with one function each.
+//! The benchmark scenarios. Each function measures one row of the `bench compare` table.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -34,8 +34,8 @@ pub(super) fn sends(servers: &BenchCluster, connections: usize, window: usize) -
     }
 }
 
-/// The rows `send` and `earlier-send`. Each load gets new stores, so that they need less disk
-/// space.
+/// Measures the rows `send` and `earlier-send`. Each load starts with new, empty stores, so that
+/// the benchmark needs less disk space.
 pub(super) fn send(
     bench: &BenchContext<'_>,
     side: BrokerImplementation,
@@ -74,8 +74,8 @@ pub(super) fn send(
     Ok(lines)
 }
 
-/// The row `tail-latency`. Upstream's sustained rate is the one that it reaches in a closed loop on
-/// 64 connections (64x1).
+/// Measures the row `tail-latency`. Upstream's sustained rate is defined as the rate that upstream
+/// reaches in a closed loop on 64 connections (64x1).
 pub(super) fn tail_latency(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let start = |side| bench.start(side, BenchDeploymentMode::Alone, ASYNC);
     let original = start(BrokerImplementation::Original)?;
@@ -103,8 +103,8 @@ pub(super) fn tail_latency(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
     )
 }
 
-/// The row `transactions`: sends half messages and commits each of them, and waits for both
-/// responses.
+/// Measures the row `transactions`. For each transaction, the load sends a half message, commits
+/// it, and waits for both responses.
 pub(super) fn transactions(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let original = bench.start(
         BrokerImplementation::Original,
@@ -422,8 +422,8 @@ pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )
 }
 
-/// Compares consumers that pop. Each run has a group of its own, which reads the same messages from
-/// the beginning.
+/// Compares the brokers with consumers that pop. Each run uses a new consumer group, which reads
+/// the same messages from the beginning.
 fn popping(
     bench: &BenchContext<'_>,
     label: &str,
@@ -643,7 +643,7 @@ pub(super) fn tls(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// The row `access`. A user may send to ten topics.
+/// Measures the row `access`. Each user has permission to send to ten topics.
 pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     const USERS: usize = 10_000;
     const TOPICS: usize = 10;
@@ -748,8 +748,8 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// Returns the seconds from a change of the accounts until the broker accepts a new account, and
-/// the CPU time that it uses meanwhile.
+/// Changes the accounts, and returns the seconds until the broker accepts a new account. Also
+/// returns the CPU time that the broker uses meanwhile.
 fn measure_acl_reload(
     servers: &BenchCluster,
     user: &str,
@@ -1231,8 +1231,9 @@ pub(super) fn topic_change(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRo
     Ok(lines)
 }
 
-/// The mean time from a change of one topic to its response. The changes follow each other without
-/// a pause, so it includes the delay from writing `topics.json` in the background.
+/// The mean time that the broker needs to respond to a change of one topic. The changes follow each
+/// other without a pause, so the time includes any delay from writing `topics.json` in the
+/// background.
 fn topic_change_ms(
     bench: &BenchContext<'_>,
     mode: BenchDeploymentMode,

@@ -1,5 +1,6 @@
-//! Starts the servers of a comparison: upstream from Maven Central, or ours. There can be a single
-//! broker, a master with a slave, a pair in controller mode, or a dledger group.
+//! Starts the servers for one side of a benchmark comparison: either upstream's servers from Maven
+//! Central, or ours. A side can run a single broker, a master with a slave, a pair in controller
+//! mode, or a dledger group.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -19,8 +20,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a server may take to shut down, as in a pod. A former master forwards requests for up
-/// to half a minute before it exits.
+/// How long a server may take to shut down, like the grace period of a pod. The period is long
+/// because a former master forwards requests for up to half a minute before it exits.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The POM that lists upstream's servers. The POMs are embedded in the program, so that the command
@@ -39,11 +40,13 @@ const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NAME_SERVER_STEP: u16 = 10;
 /// Distance from a name server's port to that of its controller.
 const CONTROLLER_PORT: u16 = 2;
-/// Number of brokers in a dledger group, and of name servers with a controller.
+/// The number of brokers in a dledger group. It is also the number of name servers in controller
+/// mode.
 const MEMBERS: usize = 3;
 /// Distance between the ports of two brokers of one side.
 const PORT_STEP: u16 = 100;
-/// Distance from a broker's port to the port of its dledger member.
+/// Distance from a broker's main port to the port on which it talks to the other members of its
+/// dledger group.
 const GROUP_PORT: u16 = 30;
 /// Upstream's main classes.
 const NAME_SERVER_CLASS: &str = "org.apache.rocketmq.namesrv.NamesrvStartup";
@@ -60,19 +63,19 @@ const CONSOLE_PORT: u16 = 4;
 const GRPC_PORT: u16 = 40;
 const PROXY_PORT: u16 = 41;
 
-/// The Apache RocketMQ servers that a run compares ours with.
+/// The Apache RocketMQ servers against which a benchmark run compares our servers.
 #[derive(Debug, Default)]
 pub(super) struct Upstream {
     /// The version for the scenarios that do not require [`VERSION_5`].
     pub(super) version: String,
-    /// The directory into which their jars are downloaded.
+    /// The directory into which the jars of upstream's servers are downloaded.
     pub(super) cache: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BrokerImplementation {
     Original,
-    /// Our broker in another mode, for a comparison with itself.
+    /// Our own broker in another mode, which serves as the baseline of the comparison.
     Baseline,
     /// Another build of our broker, from ROCKETCLUSTER_EARLIER_BIN.
     EarlierBuild,
@@ -93,13 +96,14 @@ impl BrokerImplementation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BenchDeploymentMode {
     Alone,
-    /// One broker with a port for gRPC. Upstream is version 5.5.0, whose proxy runs in the same
-    /// process.
+    /// One broker with a gRPC port. The upstream side uses version 5.5.0, and runs its proxy in the
+    /// broker's process.
     Grpc,
     /// One broker with a certificate. Upstream encrypts with OpenSSL, which is faster than Java's
     /// own TLS.
     Tls,
-    /// One broker. Upstream is version 5.5.0, the first with lite topics.
+    /// One broker with lite topics. The upstream side uses version 5.5.0, the first that supports
+    /// them.
     Lite,
     /// This many masters, each with its own broker name. Only our side supports it.
     Masters(usize),
@@ -135,7 +139,7 @@ impl BenchDeploymentMode {
         (0..count as u16).map(move |n| side.ports().1 + NAME_SERVER_STEP * n)
     }
 
-    /// The addresses of the name servers, with this distance added to their ports.
+    /// Returns the addresses of the name servers, with `distance` added to each port number.
     fn name_servers(self, side: BrokerImplementation, distance: u16) -> Vec<String> {
         self.name_server_ports(side)
             .map(|port| format!("127.0.0.1:{}", port + distance))
@@ -155,8 +159,8 @@ pub(super) struct BenchCluster {
     /// The broker that accepts sends.
     pub(super) broker: SocketAddr,
     at: usize,
-    /// How long the last broker took to start: from the launch of its process to its registration
-    /// (ours) or to its open port (upstream).
+    /// How long the last broker took to start, measured from the launch of its process. Our broker
+    /// counts as started when it has registered, and upstream's broker when its port is open.
     pub(super) started_in: Duration,
 }
 
@@ -178,7 +182,7 @@ impl BenchCluster {
             started_in: Duration::ZERO,
         };
 
-        // The master comes last, because it connects to the others.
+        // Start the master last, because it connects to the replicas.
         for n in (0..mode.brokers()).rev() {
             let (role, listen) = match (n, mode) {
                 (0, BenchDeploymentMode::Grpc) => ("grpc", floor.grpc()),
@@ -249,14 +253,14 @@ impl BenchCluster {
         Ok(sum)
     }
 
-    /// Directory of the stores.
+    /// Returns the store directory of the broker that accepts sends.
     pub(super) fn store(&self) -> PathBuf {
         self.dir.join(format!("b{}", self.at)).join("store")
     }
 
-    /// Pauses or resumes all processes, so that the side that is not being measured uses no CPU but
-    /// stays warm. In controller mode and in our dledger group the processes keep running, because
-    /// a pause would cause an election.
+    /// Pauses or resumes all server processes of this side. While the other side is measured,
+    /// paused processes use no CPU but stay warm. This does nothing in controller mode and in our
+    /// dledger group, because a pause would cause an election.
     pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
         let is_ours = self.side != BrokerImplementation::Original;
         if self.mode.has_controller() || is_ours && self.mode == BenchDeploymentMode::Dledger {
@@ -290,7 +294,8 @@ impl BenchCluster {
         Ok(())
     }
 
-    /// Restarts our killed broker on the same store. Returns the time to its registration.
+    /// Restarts our broker on the same store after it was killed. Returns how long the broker took
+    /// to register.
     pub(super) fn restart(&mut self) -> Result<Duration> {
         let at = self.at;
         let dir = self.dir.join(format!("b{at}"));
@@ -302,21 +307,24 @@ impl BenchCluster {
         Ok(began.elapsed())
     }
 
-    /// Ends the master with this signal, and starts its process again after `delay`. Does not wait
-    /// until it serves.
+    /// Stops the master with this signal, and starts its process again after `delay`. Does not wait
+    /// until the restarted broker serves requests.
     pub(super) fn restart_master(&mut self, signal: Signal, delay: Duration) -> Result<()> {
         let master = &mut self.brokers[self.at];
         signal_to(master, signal)?;
         reap(master, Instant::now() + GRACE_PERIOD);
         std::thread::sleep(delay);
-        // Its output continues in the same file.
+        // The restarted process writes its output to the same file as before.
         *master = self.commands[self.at].spawn()?;
         Ok(())
     }
 
-    /// Waits until a master of at least this epoch or term has all other members in sync, and
-    /// records it as the broker that accepts sends. Returns its epoch. Trial sends cannot identify
-    /// the master, because the other members of our groups forward them.
+    /// Waits until there is a master whose epoch or term is at least `least_epoch`, and all other
+    /// members are in sync with it. Records that master as the broker that accepts sends, and
+    /// returns its epoch.
+    ///
+    /// Trial sends cannot identify the master, because our other brokers forward sends to the
+    /// master.
     pub(super) fn wait_for_election(&mut self, least_epoch: u64) -> Result<u64> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -374,8 +382,8 @@ impl BenchCluster {
         None
     }
 
-    /// The command for `java/DefaultClients.java` with these name servers, and with the client
-    /// library of [`VERSION_5`].
+    /// Returns the command that runs `java/DefaultClients.java` against this cluster's name
+    /// servers, with the client library of [`VERSION_5`].
     pub(super) fn default_clients(&self, cache: &Path) -> Result<Command> {
         let source = self.dir.join("DefaultClients.java");
         fs::write(&source, DEFAULT_CLIENTS)?;
@@ -398,7 +406,7 @@ impl Drop for BenchCluster {
         for child in self.brokers.iter_mut().chain(&mut self.name_servers) {
             reap(child, end);
         }
-        // Otherwise the stores would fill the disk.
+        // Delete the stores, which would otherwise fill the disk.
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
@@ -419,7 +427,7 @@ fn signal_to(child: &Child, signal: Signal) -> Result<()> {
         .ok()
         .and_then(Pid::from_raw)
         .context("a process id")?;
-    // A process that has ended must not get a signal.
+    // `SRCH` means that the process has already ended, so it needs no signal.
     match kill_process(pid, signal) {
         Err(rustix::io::Errno::SRCH) => Ok(()),
         done => Ok(done?),
@@ -573,8 +581,8 @@ fn rocketcluster_command(name: &str) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Returns whether our broker has registered, and not only opened its port. The line `boot success`
-/// alone does not prove that, so its readiness is checked too.
+/// Returns whether our broker has registered with the name servers. An open port or the log line
+/// `boot success` does not prove that, so this function also checks the broker's readiness.
 fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
     fs::read_to_string(log)
         .unwrap_or_default()
@@ -582,9 +590,9 @@ fn registered(log: &Path, side: BrokerImplementation, n: usize) -> bool {
         && ready(side.ports().0 + PORT_STEP * n as u16 + HTTP_PORT)
 }
 
-/// Starts the name servers and brokers of one side, and returns when they accept sends. Each has a
-/// directory of its own in `dir`, which is deleted at the end. `wrap` is put before our broker's
-/// command line.
+/// Starts the name servers and brokers of one side, and returns when the brokers accept sends. Each
+/// server gets its own subdirectory of `dir`. `dir` is deleted when the cluster is dropped. `wrap`
+/// is prepended to the command line of our broker.
 pub(super) fn start(
     side: BrokerImplementation,
     mode: BenchDeploymentMode,
@@ -694,7 +702,8 @@ pub(super) fn start_under(
                 listens(([127, 0, 0, 1], port).into())
                     && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
             }
-            // A single member cannot be elected, so only check that its port is open.
+            // No master can be elected until more members have started, so only check that this
+            // member's port is open.
             (BrokerImplementation::Original, _)
             | (_, BenchDeploymentMode::Dledger | BenchDeploymentMode::Controller { .. }) => {
                 listens(([127, 0, 0, 1], port).into())
@@ -719,7 +728,8 @@ fn start_broker(command: &mut Command, home: &Path, up: &dyn Fn(&Path) -> bool) 
     start_with(command, &home.join("log"), up)
 }
 
-/// Starts a process with this log, and returns when it is up.
+/// Starts a process whose output goes to the file `log`, and returns when `up` reports that the
+/// process is up.
 fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> Result<Child> {
     let mut child = spawn(command, log)?;
     match wait_for(&mut child, log, || up(log)) {
@@ -733,8 +743,8 @@ fn start_with(command: &mut Command, log: &Path, up: &dyn Fn(&Path) -> bool) -> 
 }
 
 impl BenchCluster {
-    /// Waits until one of the brokers accepts sends, acknowledges all of them, and has its replicas
-    /// in sync.
+    /// Waits until one of the brokers acknowledges all trial sends and has its replicas in sync.
+    /// Records that broker as the master.
     fn find_master(&mut self, mode: BenchDeploymentMode) -> Result<()> {
         let first = self.side.ports().0;
         let end = Instant::now() + START_TIMEOUT;
@@ -762,12 +772,13 @@ impl BenchCluster {
         }
     }
 
-    /// Whether the log of the `n`th broker contains anything. The files have their full length from
-    /// the beginning, so their allocated blocks are checked.
+    /// Whether the commit log of the `n`th broker contains anything. Log files are created with
+    /// their full length, so this checks their allocated blocks instead of their length.
     fn has_records(&self, n: usize, mode: BenchDeploymentMode) -> bool {
         let store = self.dir.join(format!("b{n}")).join("store");
         let log = match mode {
-            // Upstream stores a dledger log in a directory with the name of its member.
+            // Skip the check for dledger. Upstream stores a dledger log in another directory, which
+            // is named after the member.
             BenchDeploymentMode::Dledger => return true,
             _ => store.join("commitlog"),
         };
@@ -779,7 +790,7 @@ impl BenchCluster {
     }
 }
 
-/// Time from the command `rocketctl up` until the cluster is ready. The cluster is stopped
+/// Measures how long `rocketctl up` takes to make a cluster ready. The cluster is stopped
 /// afterwards.
 pub(super) fn time_up(dir: &Path) -> Result<Duration> {
     fs::create_dir_all(dir)?;
@@ -815,7 +826,7 @@ fn is_ok(response: &[u8]) -> bool {
     response.get(8..12) == Some(b" 200")
 }
 
-/// The response of a server on this machine, with its headers.
+/// Sends an HTTP GET to a server on this machine, and returns the response including its headers.
 fn http_get(port: u16, path: &str) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
@@ -930,7 +941,8 @@ fn write_certificate(home: &Path) -> Result<()> {
     Ok(fs::write(home.join(TLS_FILE), settings)?)
 }
 
-/// The command for upstream's broker with TLS. It logs which encryption it uses.
+/// Returns the command for upstream's broker with TLS. That broker logs which TLS implementation it
+/// uses.
 fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
     let directory = jars.join("openssl");
     if !directory.exists() {

@@ -1,5 +1,6 @@
-//! The summary and the charts at the top of `docs/benchmarks.md`. They are generated from
-//! `benchmarks.json` beside it, so their form can change without a new measurement.
+//! The summary and the charts at the top of `docs/benchmarks.md`. They are generated from the
+//! results in `benchmarks.json` in the same directory, so their layout can change without a new
+//! measurement.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -10,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The paths of the charts, relative to the page.
+/// The paths of the charts, relative to `docs/benchmarks.md`.
 pub(super) const DELIVERY_CHART: &str = "images/delivery.svg";
 pub(super) const CHART: &str = "images/performance.svg";
 
@@ -18,27 +19,28 @@ pub(super) const CHART: &str = "images/performance.svg";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct SavedBenchResults(Vec<BenchScenarioResult>);
 
-/// What the summary needs of one block of the page.
+/// The results of one benchmark scenario, as far as the summary needs them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct BenchScenarioResult {
     pub(super) scenario: String,
-    /// Date, commit and machine.
+    /// The date, the commit and the machine of the benchmark run.
     pub(super) run: String,
     pub(super) throughput: Vec<ThroughputRatio>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) deliveries: Vec<DeliveryTime>,
-    /// The rows that miss their bar.
+    /// The result rows that miss their performance target.
     pub(super) missed: Vec<String>,
 }
 
-/// Our messages a second divided by upstream's, over all pairs of runs.
+/// Our throughput divided by upstream's, both in messages per second, over all pairs of runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ThroughputRatio {
     pub(super) load: String,
     pub(super) median: f64,
     pub(super) low: f64,
     pub(super) high: f64,
-    /// Whether upstream had stopped getting faster. If not, the ratio must not be quoted.
+    /// Whether the upstream broker had warmed up, meaning that its throughput had stopped rising.
+    /// If not, the ratio must not be quoted.
     pub(super) warm: bool,
 }
 
@@ -46,7 +48,7 @@ pub(super) struct ThroughputRatio {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct DeliveryTime {
-    /// Offered sends a second.
+    /// The offered load, in send requests per second.
     pub(super) rate: u32,
     pub(super) percentile: u8,
     pub(super) upstream_ms: f64,
@@ -63,7 +65,7 @@ impl SavedBenchResults {
         }
     }
 
-    /// Writes the results and their charts beside the page.
+    /// Writes the results and their charts next to the benchmark page at `page`.
     pub(super) fn save(&self, page: &Path) -> Result<()> {
         let json = serde_json::to_string_pretty(self)? + "\n";
         fs::write(page.with_extension("json"), json)?;
@@ -112,7 +114,8 @@ impl SavedBenchResults {
         text
     }
 
-    /// The row `pubsub`: a line for each broker and percentile, on a logarithmic scale.
+    /// Draws the delivery times of the `pubsub` scenario as a chart, with one line for each broker
+    /// and percentile, on a logarithmic scale.
     pub(super) fn delivery_chart(&self) -> String {
         const LEFT: f64 = 76.0;
         const WIDTH: f64 = 520.0;
@@ -183,8 +186,9 @@ impl SavedBenchResults {
         svg + "</svg>\n"
     }
 
-    /// A bar for each load, with a line for its range. The background is opaque, because an image
-    /// does not know the colours of the page that shows it.
+    /// Draws the throughput ratios as a chart. Each load has a bar for the median ratio, and a line
+    /// for the range of the ratios. The background is opaque, because an image cannot adapt to the
+    /// colours of the page that shows it.
     pub(super) fn chart(&self) -> String {
         const LEFT: f64 = 290.0;
         const BAR_SPACE: f64 = 400.0;

@@ -11,7 +11,8 @@ const ACCESS_KEY: &str = "administrator";
 const SECRET_KEY: &str = "a-long-secret";
 const PLAIN_ACL_SCENARIOS: &str = "sync,async,oneway,batch,tags,ordered";
 
-/// The mqadmin commands for accounts, which only 4.9 has, with patterns for their output.
+/// The mqadmin commands for accounts, each with a pattern for its output. Only version 4.9 has
+/// these commands.
 const ACCOUNT_COMMANDS: &[(&str, &str)] = &[
     (
         "updateAclConfig -a newcomer -s secret-of-it -i PUB -t own=SUB",
@@ -96,7 +97,8 @@ pub(crate) fn plain_acl_with_tls(cx: &TestContext, version: &str) {
     }
 }
 
-/// Tests `plain_acl.yml` without TLS, which the Go client 2.1.2 does not support.
+/// Tests `plain_acl.yml` with the Go client 2.1.2. That client does not support TLS, so the test
+/// runs without it.
 pub(crate) fn plain_acl_with_go(cx: &TestContext) {
     cx.run_client(
         plain_acl_cluster(cx, "permissive")
@@ -167,7 +169,7 @@ fn run_signed_scenarios(
 /// Runs commands of Apache's tool as the administrator, and returns the output of each.
 ///
 /// On a busy machine, loading classes can take longer than the tool's fixed timeout of 5 s. So the
-/// read-only command `warm_up` runs first, and may time out.
+/// read-only command `warm_up` runs first to load them, and is allowed to time out.
 fn run_mqadmin(
     cx: &TestContext,
     version: &str,

@@ -11,7 +11,8 @@ use crate::programs;
 use crate::sandbox::Process;
 
 const QUEUES: i32 = 8;
-/// A benchmark program fails if it has made no clean progress after this many reports.
+/// The test fails if a benchmark program has printed this many reports without making progress that
+/// is free of failures.
 const MAX_REPORTS: usize = 30;
 
 struct Benchmark {

@@ -38,7 +38,8 @@ fn free_address(implementation: Implementation) -> SocketAddrV4 {
 }
 
 pub(crate) struct BrokerSpec {
-    /// The name of the process, which also names its store, its configuration file and its logs.
+    /// The name of the server's process. The store, the configuration file and the logs are named
+    /// after it.
     pub(crate) process_name: String,
     pub(crate) address: SocketAddrV4,
     properties: BTreeMap<&'static str, String>,

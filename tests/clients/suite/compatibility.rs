@@ -12,16 +12,16 @@ const PAGE: &str = "docs/compatibility.md";
 const GENERATED_MARK: &str = "<!-- generated from here on";
 const TABLE_HEADER: &str = "| Client | Version | Test | Result | Limits |\n|---|---|---|---|---|";
 
-/// Returns whether this run's results belong on the page, which shows only complete tests against
-/// our servers.
+/// Returns whether the results of this run belong on the compatibility page. The page shows only
+/// runs of all scenarios against our own servers.
 pub(crate) fn applies() -> bool {
     SETTINGS.servers == Implementation::Ours
         && SETTINGS.scenarios.is_none()
         && SETTINGS.command_prefix.is_none()
 }
 
-/// Checks the page, or rewrites it. A test that has not run keeps its earlier result, unless its
-/// client's version has changed.
+/// Checks that the compatibility page matches `outcomes`, or rewrites the page. A test that has not
+/// run keeps its earlier result, unless the version of its client has changed.
 pub(crate) fn check_page(outcomes: &BTreeMap<&str, Outcome>) {
     let page = fs::read_to_string(repository_path(PAGE)).unwrap();
     let mark = page.find(GENERATED_MARK).expect(GENERATED_MARK);
@@ -71,8 +71,9 @@ fn row(line: &str, page: &str, outcomes: &BTreeMap<&str, Outcome>) -> String {
     format!("{} |\n", cells.trim_end())
 }
 
-/// Returns the version of a test's client. `source` is `FILE TEXT`, or empty if the test's name
-/// contains the version.
+/// Returns the version of the client that `test` uses. `source` has the form `FILE TEXT`, which
+/// means that the version follows `TEXT` in `FILE`. If `source` is empty, the version is taken from
+/// the name of the test.
 fn version(test: &str, source: &str) -> Option<String> {
     let text = match source.split_once(' ') {
         Some((file, prefix)) => {
@@ -86,7 +87,7 @@ fn version(test: &str, source: &str) -> Option<String> {
 }
 
 fn passed_scenarios(test: &str, checks: &[String]) -> String {
-    // A scenario is one word, perhaps with a duration.
+    // A check is a scenario if it consists of one word, optionally followed by a duration.
     let scenario = Regex::new("^([A-Za-z0-9_-]+)( [0-9]+)?$").unwrap();
     let names: BTreeSet<_> = checks
         .iter()

@@ -1,4 +1,4 @@
-//! What a running test has: its sandbox, the shared cluster, and its results so far.
+//! The context of a running test: its sandbox, the shared cluster, and its results so far.
 
 use std::cell::RefCell;
 use std::process::Command;
@@ -9,8 +9,8 @@ use regex::Regex;
 use crate::cluster::Cluster;
 use crate::sandbox::{Process, Sandbox};
 
-/// A cluster of two masters that the clients of many tests use concurrently. The first test that
-/// needs it starts it.
+/// A cluster of two masters, which many tests use concurrently. It is started by the first test
+/// that needs it.
 pub(crate) type SharedCluster = OnceLock<Cluster>;
 
 pub(crate) enum Outcome {
@@ -55,7 +55,7 @@ impl<'a> TestContext<'a> {
         self.passed_checks.borrow_mut().push(check.into());
     }
 
-    /// Starts a client, and continues with [`Self::assert_passes`].
+    /// Starts a client, and checks its output with [`Self::assert_passes`].
     pub(crate) fn run_client(&self, command: &mut Command) {
         self.assert_passes(self.sandbox.spawn("client", command));
     }

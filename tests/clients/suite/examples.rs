@@ -52,8 +52,8 @@ fn grpc_endpoint(cluster: &Cluster) -> String {
     format!("{}:{port}", broker.address.ip())
 }
 
-/// Runs a program, and compares its output with the output that `section` of the page shows under
-/// its commands. Messages of different queues may arrive in any order.
+/// Runs a program, and compares its output with the expected output in `section` of
+/// `docs/clients.md`. Messages of different queues may arrive in any order.
 fn run(cx: &TestContext, command: &mut Command, section: &str) {
     let output = cx.sandbox.output_of(cx.sandbox.spawn("client", command));
     let mut printed = Vec::from_iter(output.lines());

@@ -1,4 +1,4 @@
-//! Clients whose brokers are killed.
+//! Tests of clients that keep running while their brokers are killed.
 
 use std::process::Command;
 use std::thread;
@@ -9,14 +9,14 @@ use crate::context::TestContext;
 use crate::{migration, programs, scenarios};
 
 const DLEDGER_GROUP: &str = "broker-d";
-/// The file that signals that the broker has been killed. A client waits for it after printing
-/// `half`.
+/// The file that tells a client that the broker has been killed. The client prints `half` when it
+/// has done half of its work, and then waits for this file.
 const KILLED_FILE: &str = "killed";
 /// A killed member of a dledger group is down for at most this long.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Remoting clients use a dledger group, which then loses its master, and finally takes over from
-/// an Apache DLedger group.
+/// Runs remoting clients against a dledger group. The group then loses its master. Finally, a
+/// dledger group takes over from an Apache DLedger group.
 pub(crate) fn dledger(cx: &TestContext) {
     let sandbox = &cx.sandbox;
     let mut cluster = Cluster::ours(sandbox);
@@ -42,7 +42,7 @@ pub(crate) fn dledger(cx: &TestContext) {
     let mut java = cluster.java_client(sandbox, "4.9.8", &[], "failover");
     java.args(["--name", DLEDGER_GROUP, "--pids", &pids.join(",")]);
     let mut client = sandbox.spawn("failover", &mut java);
-    // The client kills the master. Restart it, as Kubernetes would.
+    // The client kills the master. Restart the killed broker, as Kubernetes would.
     while client.exit_status().is_none() {
         thread::sleep(RESTART_INTERVAL);
         for member in &cluster.brokers {
@@ -78,7 +78,8 @@ pub(crate) fn grpc_election(cx: &TestContext) {
     });
 }
 
-/// Lite consumers of four languages use a single master and a dledger group, whose master restarts.
+/// Runs the lite consumers of four programming languages against a single master and a dledger
+/// group. The master of the dledger group is killed and restarted halfway.
 pub(crate) fn lite_consumers(cx: &TestContext) {
     let mut cluster = single_master(cx);
     cluster.start_dledger_group(DLEDGER_GROUP);

@@ -1,4 +1,5 @@
-//! Unmodified clients, tools and servers from their registries, against our servers as processes.
+//! Runs unmodified clients, tools and servers, installed from their package registries, against our
+//! servers. Our servers run as separate processes.
 //!
 //! ```sh
 //! cargo test --workspace --test clients                 # everything

@@ -1,4 +1,5 @@
-//! Our brokers together with Apache's, and the commands of `docs/migration.md`.
+//! Tests that run our brokers together with Apache's brokers, and that run the commands of
+//! `docs/migration.md`.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -22,8 +23,8 @@ pub(crate) const REPLICATION_TEST: &str = "replication";
 const CLIENT_VERSION: &str = "4.9.8";
 const BROKER_NAME: &str = "broker-a";
 const TOPIC: &str = "Migrated";
-/// By default Apache's broker refuses a send that has waited 200 ms for a thread, which can happen
-/// on a busy machine.
+/// The value for `waitTimeMillsInSendQueue`. By default, Apache's broker refuses a send that has
+/// waited 200 ms for a thread, which can happen on a busy machine.
 const SEND_QUEUE_WAIT_MS: u32 = 10_000;
 const RETENTION_HOURS: u64 = 1;
 /// Stands in for `bin/mqshutdown` of Apache's distribution.
@@ -32,7 +33,8 @@ kill "$pid"
 while kill -0 "$pid" 2>/dev/null; do sleep 0.1; done
 "#;
 
-/// Runs `broker/tests/upstream`: both brokers in one group, and the migration of a running cluster.
+/// Runs the tests in `broker/tests/upstream`. They cover groups that mix our broker with Apache's,
+/// and the migration of a running cluster.
 pub(crate) fn mixed_groups(cx: &TestContext) {
     cx.run_client(
         Command::new(&*UPSTREAM_SUITE)
@@ -42,8 +44,9 @@ pub(crate) fn mixed_groups(cx: &TestContext) {
     );
 }
 
-/// Apache's broker and ours take turns on one store. Each must find the messages of the other,
-/// including delayed ones, after orderly stops, after `kill -9` and after retention.
+/// Apache's broker and ours take turns on one store. Each broker must find the messages that the
+/// other has stored, including delayed messages. This is checked after orderly stops, after
+/// `kill -9` and after retention.
 pub(crate) fn shared_store(cx: &TestContext, version: &str) {
     let store = SharedStore::new(cx, version);
     let follow = |mark| run_documented(&cx.sandbox, mark, &[]);
@@ -81,7 +84,7 @@ pub(crate) fn shared_store(cx: &TestContext, version: &str) {
     let former_topics = fs::read(&topics_file).unwrap();
     store.create_topic("BeforeKill");
     store.kill_broker();
-    // Restore the old file, as if the broker had been killed before it wrote the new one.
+    // Restore the old topics file, as if the broker had been killed before it saved the new topic.
     fs::write(topics_file, former_topics).unwrap();
     follow("export");
 
@@ -205,8 +208,8 @@ impl<'a> SharedStore<'a> {
     }
 }
 
-/// Creates the topics of Apache's DLedger group on `new`, and waits until its consumer has read
-/// everything.
+/// Migrates from an Apache DLedger group: creates that group's topics on the cluster `new`, and
+/// waits until the consumer has read all messages from the old group.
 pub(crate) fn from_apache_dledger(cx: &TestContext, new: &Cluster) {
     let sandbox = &cx.sandbox;
     let apache = Implementation::Apache { version: "4.9.7" };
@@ -265,7 +268,8 @@ fn run_documented(sandbox: &Sandbox, mark: &str, variables: &[(&str, &str)]) {
     assert!(status.success(), "{mark}: {status}\n{}", shell.log_tail());
 }
 
-/// Returns a shell line that runs `command` with the arguments of the script.
+/// Returns a line for a shell script. The line runs `command`, and passes the script's arguments on
+/// to it.
 fn exec_line(command: &Command) -> String {
     let words: Vec<_> = iter::once(command.get_program())
         .chain(command.get_args())

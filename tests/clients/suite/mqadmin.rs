@@ -1,4 +1,5 @@
-//! Compares the output of all commands of mqadmin with that for Apache's servers.
+//! Runs every mqadmin command against our servers and against Apache's servers, and compares the
+//! outputs.
 
 use std::fs;
 use std::process::Command;
@@ -20,8 +21,8 @@ pub(crate) fn rocketctl(cx: &TestContext) {
     cx.run_client(comparison(cx, "5.3.3").arg("--program").arg(program));
 }
 
-/// Returns the command that compares the outputs. It gets a new cluster, because the output depends
-/// on everything in the cluster.
+/// Returns the command that compares the outputs of mqadmin. The command runs against a fresh
+/// cluster, because mqadmin's output depends on everything in the cluster.
 fn comparison(cx: &TestContext, version: &str) -> Command {
     let mut cluster = Cluster::new(&cx.sandbox, SETTINGS.servers, SETTINGS.servers);
     cluster.start(cluster.two_masters_and_a_slave().map(|broker| {

@@ -18,7 +18,8 @@ fn installed(path: &str) -> PathBuf {
     install_directory().join(path)
 }
 
-/// Returns the command for a JVM that is tuned for short runs, and writes only into the sandbox.
+/// Returns the command for a JVM that is tuned for short runs and that writes files only inside the
+/// sandbox.
 fn jvm(sandbox: &Sandbox, package: &str) -> Command {
     let home = sandbox.directory.display();
     let mut command = Command::new("java");
@@ -49,7 +50,8 @@ pub(crate) fn java_client(sandbox: &Sandbox, version: &str) -> Command {
     command
 }
 
-/// Makes the sandbox the home of Apache's servers and tools, and returns the option for this.
+/// Makes the sandbox the home directory of Apache's servers and tools. Returns the JVM option that
+/// selects this directory.
 pub(crate) fn rocketmq_home(sandbox: &Sandbox) -> String {
     for file in LOG_CONFIGS.map(|name| format!("conf/{name}")) {
         // Do not overwrite the file, because a starting server may be reading it.

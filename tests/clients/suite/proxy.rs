@@ -11,12 +11,12 @@ use crate::context::TestContext;
 use crate::programs::{self, JAVA_CLIENT_CLASS};
 use crate::settings::source_path;
 
-/// The package of `install.sh`, and the name of the test.
+/// The name of the proxy's package in `install.sh`. It is also the name of the test.
 pub(crate) const PACKAGE: &str = "proxy-5.5.1";
 const TOPIC: &str = "orders";
 
-/// Checks that consumers whose groups nobody has created receive a message, over gRPC and over
-/// remoting.
+/// Checks that a consumer receives a message even if nobody has created its group. Both gRPC and
+/// remoting are tested.
 pub(crate) fn new_groups(cx: &TestContext) {
     let sandbox = &cx.sandbox;
     let mut cluster = Cluster::ours(sandbox);

@@ -1,5 +1,5 @@
-//! Selects, schedules and reports the tests. The standard runner can neither start long tests
-//! first nor run a test alone.
+//! Selects, schedules and reports the tests. Rust's standard test runner is not used, because it
+//! can neither start long tests first nor run a test alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -15,11 +15,11 @@ use crate::context::{Outcome, SharedCluster, TestContext};
 use crate::settings::{Implementation, SETTINGS, run_directory};
 use crate::{compatibility, migration, mqadmin, setup};
 
-/// The number of concurrent tests per core. A test waits for about half of its time. With more
-/// tests, JVMs that are still loading classes miss the fixed timeouts of mqadmin and
-/// rocketmq-streams.
+/// The number of concurrent tests per core. A test spends about half of its time waiting. With more
+/// concurrent tests, JVMs that are still loading classes would exceed the fixed timeouts of mqadmin
+/// and rocketmq-streams.
 const TESTS_PER_CORE: usize = 2;
-/// The name of the last test of every run, which compares the run's results with the documentation.
+/// The name of the test that runs last and compares the results of the run with the documentation.
 const COMPATIBILITY_TEST: &str = "compatibility";
 
 #[derive(Parser)]

@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::settings::run_directory;
 
-/// A wait fails when no log or store of the run has changed its size for this long.
+/// A wait fails if no log file and no store of the test run has changed in size for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The longest time for a wait, even if some log keeps growing.
+/// The maximum duration of a wait. It applies even if some log file keeps growing.
 const MAX_WAIT: Duration = Duration::from_secs(1800);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,8 +75,9 @@ impl Server {
 /// A directory and a process group. No process of the group outlives the sandbox.
 pub(crate) struct Sandbox {
     pub(crate) directory: PathBuf,
-    /// A process that kills the whole process group when its standard input closes. This covers the
-    /// children of our children, and also works when this program is interrupted or killed.
+    /// The leader of the process group. When its standard input closes, the leader kills the whole
+    /// group, including the children of our children. This also works when the test program is
+    /// interrupted or killed.
     group_leader: Child,
     servers: Mutex<BTreeMap<String, Server>>,
 }
@@ -135,7 +136,7 @@ impl Sandbox {
         }
     }
 
-    /// Starts a process whose exit fails the test.
+    /// Starts a server process. The test fails if the server exits on its own.
     pub(crate) fn start_server(&self, name: &str, mut command: Command) {
         let process = self.spawn(name, &mut command);
         self.servers()
@@ -164,7 +165,8 @@ impl Sandbox {
         }
     }
 
-    /// Stops all servers. Fails unless each was still running and exits on SIGTERM.
+    /// Stops all servers with SIGTERM. Fails the test if a server had already exited, or does not
+    /// exit on the signal.
     pub(crate) fn stop_servers(&self) {
         self.assert_servers_run();
         let servers = std::mem::take(&mut *self.servers());
@@ -267,7 +269,8 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        // `wait` first closes the leader's standard input, which makes it kill the group.
+        // `wait` first closes the group leader's standard input. The leader then kills the whole
+        // process group.
         let _ = self.group_leader.wait();
     }
 }

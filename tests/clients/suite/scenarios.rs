@@ -10,8 +10,8 @@ use crate::settings::{Implementation, SETTINGS};
 const BINARY_HEADER_SCENARIOS: &str =
     "sync,async,batch,pull,tags,delay-levels,query-by-id-and-key,offset-search,refusals";
 
-/// The scenarios that also run in a namespace: those in which the client reads names that the
-/// broker sends.
+/// The scenarios that are also run in a namespace. In these scenarios, the client reads names that
+/// the broker sends.
 const NAMESPACE_SCENARIOS: &str = "retry-to-dlq,ordered,transactions,pop,lite-pull,light-queues,request-reply,batch,query-by-id-and-key";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,8 @@ pub(crate) enum Timeouts {
     Default,
 }
 
-/// The value of the option `only` of the clients for Java and Go. Empty means all.
+/// The value of the `only` option, which selects the scenarios that the Java and Go clients run. An
+/// empty value selects all scenarios.
 pub(crate) fn selected() -> &'static str {
     SETTINGS.scenarios.as_deref().unwrap_or("")
 }
@@ -99,8 +100,8 @@ pub(crate) fn namespaces(cx: &TestContext) {
     );
 }
 
-/// Returns the command for the Java scenarios. `suffix` and the version keep its topics and groups
-/// apart from those of other tests.
+/// Returns the command that runs the Java scenarios. The names of their topics and groups include
+/// `suffix` and `version`, so that they do not collide with those of other tests.
 fn java(cx: &TestContext, version: &str, jvm_options: &[&str], suffix: &str) -> Command {
     let cluster = cx.shared_cluster();
     let mut command = cluster.java_client(&cx.sandbox, version, jvm_options, "scenarios");

@@ -14,8 +14,8 @@ pub(crate) enum Implementation {
 }
 
 pub(crate) struct Settings {
-    /// `SERVERS=java` checks the tests themselves, with Apache's servers of `SERVERS_VERSION`:
-    /// 4.9.7 (the default) or 5.3.3.
+    /// The servers to test. `SERVERS=java` runs Apache's servers, in order to check the tests
+    /// themselves. `SERVERS_VERSION` selects their version: 4.9.7 (the default) or 5.3.3.
     pub(crate) servers: Implementation,
     /// `NAMESRV=ours` combines Apache's brokers with our name server.
     pub(crate) name_server: Implementation,
@@ -23,17 +23,21 @@ pub(crate) struct Settings {
     pub(crate) scenarios: Option<String>,
     /// `COMMANDS=topic` selects the commands of mqadmin with this prefix.
     pub(crate) command_prefix: Option<String>,
-    /// `RECORD=1 SERVERS=java SERVERS_VERSION=5.3.3` writes the expected output of mqadmin.
+    /// Whether to record the output of mqadmin as the expected output. Use it as
+    /// `RECORD=1 SERVERS=java SERVERS_VERSION=5.3.3`.
     pub(crate) record: bool,
     /// `UPDATE_DOCS=1` writes the results into `docs/compatibility.md`.
     pub(crate) update_docs: bool,
-    /// `KEEP=1` keeps logs and stores after a success, too.
+    /// `KEEP=1` keeps logs and stores even if the tests pass.
     pub(crate) keep_files: bool,
-    /// `ROCKETCLUSTER_BIN` is the directory of our programs. Without it, they are built.
+    /// The directory with our prebuilt binaries, from `ROCKETCLUSTER_BIN`. If the variable is not
+    /// set, the binaries are built.
     pub(crate) prebuilt_programs: Option<PathBuf>,
-    /// `UPSTREAM_SUITE` is the program of `broker/tests/upstream`. Without it, it is built.
+    /// The prebuilt test binary of `broker/tests/upstream`, from `UPSTREAM_SUITE`. If the variable
+    /// is not set, the binary is built.
     pub(crate) prebuilt_upstream_suite: Option<PathBuf>,
-    /// `ROCKETCLUSTER_CACHE`, with the default of `tests/tools.sh`.
+    /// The cache directory, from `ROCKETCLUSTER_CACHE`. The default is the same as in
+    /// `tests/tools.sh`.
     pub(crate) cache: PathBuf,
 }
 

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use crate::settings::{SETTINGS, repository_path, source_path};
 
-/// The program of `broker/tests/upstream`.
+/// The path of the test binary that is built from `broker/tests/upstream`.
 pub(crate) static UPSTREAM_SUITE: LazyLock<PathBuf> = LazyLock::new(|| {
     let build = || {
         run(repository_path("tests/suite.sh"), ["upstream"])
@@ -48,7 +48,8 @@ pub(crate) fn build_programs(with_rocketctl: bool) {
 
 pub(crate) fn program_directory() -> PathBuf {
     SETTINGS.prebuilt_programs.clone().unwrap_or_else(|| {
-        // This program is TARGET/PROFILE/deps/NAME.
+        // The path of this test binary is `TARGET/PROFILE/deps/NAME`, so `TARGET` is three levels
+        // up.
         let this = env::current_exe().unwrap();
         this.ancestors().nth(3).unwrap().join("system")
     })
@@ -57,8 +58,8 @@ pub(crate) fn program_directory() -> PathBuf {
 /// Runs a program, and returns its standard output.
 fn run(program: impl AsRef<OsStr>, args: impl IntoIterator<Item: AsRef<OsStr>>) -> String {
     let mut command = Command::new(&program);
-    // Remove the variables that Cargo sets for a test. Build scripts watch them, so a nested cargo
-    // would rebuild.
+    // Remove the environment variables that Cargo sets for a test. Build scripts watch these
+    // variables, so a nested `cargo` that inherited them would rebuild crates needlessly.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

@@ -1,5 +1,5 @@
-//! The baseline: how long Kubernetes needs for the same objects when they are created without an
-//! operator.
+//! The baseline: how long Kubernetes needs to start a cluster's objects when they are created
+//! directly, without an operator.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -23,7 +23,8 @@ use serde_json::{Value, json};
 
 use crate::measurements::{CONCURRENCY, NAMESPACE, TIMEOUT};
 
-/// Copies all objects of a cluster, and returns the seconds until all pods of the copies are ready.
+/// Creates `copies` copies of all objects of the cluster `model`. Returns the number of seconds
+/// until all pods of the copies are ready.
 pub(crate) async fn create(client: &Client, model: &str, copies: usize) -> Result<f64> {
     let accounts = &objects::<ServiceAccount>(client, model).await?;
     let maps = &objects::<ConfigMap>(client, model).await?;
@@ -95,7 +96,7 @@ where
             fields.remove("status");
         }
         if let Some(spec) = object["spec"].as_object_mut() {
-            // A headless Service keeps its `None`.
+            // Remove the assigned cluster IP, but keep `clusterIP: None` on a headless Service.
             if spec.get("clusterIP").is_some_and(|ip| ip != "None") {
                 spec.remove("clusterIP");
                 spec.remove("clusterIPs");

@@ -1,6 +1,6 @@
 //! Measures the operator on a real API server with hundreds of clusters. Nodes and pods are
-//! simulated, and start at once, so the figures are those of the operator and of Kubernetes.
-//! `run.sh` starts the API server.
+//! simulated and start at once, so the results measure only the operator and Kubernetes. `run.sh`
+//! starts the API server.
 
 #[cfg(target_os = "linux")]
 mod baseline;

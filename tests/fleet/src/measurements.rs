@@ -21,7 +21,7 @@ use crate::{baseline, nodes, servers};
 pub(crate) const NAMESPACE: &str = "default";
 /// A wait fails if no cluster has changed for this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
-/// Clusters that are applied at the same time.
+/// The number of clusters that are applied concurrently.
 pub(crate) const CONCURRENCY: usize = 16;
 
 #[derive(clap::Parser, Debug)]

@@ -28,9 +28,10 @@ const NODES: usize = 4;
 /// The interval of the nodes' heartbeats. It is less than a third of the time after which
 /// Kubernetes considers a node lost.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Pods that start or stop at the same time.
+/// The number of pods that are started or stopped concurrently.
 const CONCURRENCY: usize = 32;
-/// First address of the pods; `run.sh` makes this network local.
+/// The first IP address that is given to a pod. `run.sh` makes all addresses of this network local
+/// to the test machine.
 const FIRST_POD: u32 = u32::from_be_bytes([10, 244, 0, 1]);
 
 pub(crate) struct FakeNodes {
@@ -119,7 +120,7 @@ impl FakeNodes {
         }
     }
 
-    /// Does what the kubelet would do after this change.
+    /// Does what the kubelet would do after a change to this pod.
     async fn sync_pod(&self, pod: &Pod) -> Result<()> {
         let (Some(uid), Some(namespace)) = (pod.uid(), pod.namespace()) else {
             return Ok(());
@@ -160,7 +161,8 @@ impl FakeNodes {
         Ok(())
     }
 
-    /// Creates the fake server of this pod, from the pod's config file in its first ConfigMap.
+    /// Creates the fake server of this pod. Its configuration is the pod's config file, which is
+    /// taken from the first ConfigMap that the pod mounts.
     async fn server(&self, pod: &Pod, namespace: &str) -> Result<FakeServer> {
         let name = pod.name_any();
         let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
@@ -216,7 +218,7 @@ async fn schedule(pods: &Api<Pod>, pod: &Pod) -> Result<()> {
     let params = PostParams::default();
     let placed = pods.create_subresource::<_, Value>("binding", &name, &params, &binding);
     match placed.await {
-        // The pod was already bound, or deleted, after an earlier event.
+        // The event is stale: the pod has already been bound to a node, or has been deleted.
         Err(kube::Error::Api(status)) if status.code == 409 || status.code == 404 => Ok(()),
         placed => Ok(placed.map(drop)?),
     }

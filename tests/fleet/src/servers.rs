@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 const NAME_SERVER_PORT: u16 = 9876;
 pub(crate) const BROKER_PORT: u16 = 10_911;
-/// The end offset of all logs. It is the same everywhere, so every slave has caught up.
+/// The end offset that every fake broker reports for its log. All brokers report the same offset,
+/// so every slave appears to have caught up.
 const END: i64 = 1 << 20;
 
 const TOPIC: &str = "orders";

@@ -1,4 +1,5 @@
-//! A frame that can be decoded is encoded again, and must give the same command.
+//! Checks that any frame that can be decoded gives the same command after it is encoded and decoded
+//! again.
 #![cfg_attr(fuzzing, no_main)]
 #![allow(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 
@@ -11,8 +12,8 @@ fuzz_target!(|bytes: &[u8]| {
         command.remark = command.remark.filter(|remark| !remark.is_empty());
         let frame = command.to_frame();
         let mut again = RemotingCommand::decode(&frame[4..]).expect("what was encoded decodes");
-        // If the binary header cannot hold the values, the command is sent as JSON. The binary
-        // header has 16 bits for the version.
+        // Ignore two expected differences. A command whose values do not fit into the binary header
+        // is encoded as JSON instead. And the binary header has only 16 bits for the version.
         again.serialize_type = command.serialize_type;
         if i16::try_from(command.version).is_ok() {
             assert_eq!(again, command);

@@ -1,4 +1,5 @@
-//! Text in fastjson's dialect is converted to strict JSON with a limited length.
+//! Checks that text in fastjson's dialect is converted to valid strict JSON, and that the length of
+//! the result is bounded.
 #![cfg_attr(fuzzing, no_main)]
 
 use fuzz::fuzz_target;

@@ -1,4 +1,5 @@
-//! A list of queues survives a round trip through its text form, and finds the owner of a key.
+//! Checks that a parsed `OrderTopicQueueCounts` survives a round trip through its text form, and
+//! that looking up the owner of a key does not panic.
 #![cfg_attr(fuzzing, no_main)]
 
 use protocol::placement::OrderTopicQueueCounts;

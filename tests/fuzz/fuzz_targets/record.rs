@@ -1,5 +1,6 @@
-//! A record that can be read is encoded to the same bytes. Exceptions: a record with the magic
-//! number for long topics but a short topic, and hosts with ports of more than 16 bits.
+//! Checks that parsing a record and encoding it again gives the original bytes. There are two
+//! exceptions: a record that has the magic number for long topics but a short topic, and a record
+//! whose host has a port of more than 16 bits.
 #![cfg_attr(fuzzing, no_main)]
 #![allow(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 

@@ -231,8 +231,9 @@ pub fn request(code: i32, fields: &[(&str, &str)]) -> RemotingCommand {
         })
 }
 
-/// Makes sure that the request gets a response. A broker reports a failed send-back only to another
-/// broker, so this marks a send-back as forwarded. The mark does not affect authorization.
+/// Makes sure that the request gets a response. A broker reports a failed CONSUMER_SEND_MSG_BACK
+/// only if another broker has forwarded the request, so this function marks such a request as
+/// forwarded. The mark does not affect authorization.
 pub fn always_answered(mut request: RemotingCommand) -> RemotingCommand {
     const FLAG_FORWARDED: i32 = 1 << 8;
     if request.code == code::CONSUMER_SEND_MSG_BACK {

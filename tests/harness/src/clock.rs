@@ -16,15 +16,15 @@ impl AdjustableClock {
         self.ahead_ms.fetch_add(by, Ordering::SeqCst);
     }
 
-    /// Jumps forward by `time`, on the monotonic clock too, as a process that was frozen would
-    /// observe.
+    /// Moves both the wall clock and the monotonic clock forward by `time`. This is what a process
+    /// observes after it was frozen for that long.
     pub fn freeze(&self, time: Duration) {
         let ms = u64::try_from(time.as_millis()).unwrap();
         self.frozen_ms.fetch_add(ms, Ordering::SeqCst);
         self.set_forward(time);
     }
 
-    /// Sets the clock this many milliseconds ahead of the machine's clock.
+    /// Sets the clock `ahead` milliseconds ahead of the machine's clock.
     pub fn set(&self, ahead: i64) {
         self.ahead_ms.store(ahead, Ordering::SeqCst);
     }

@@ -56,7 +56,7 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts both and waits until the broker is registered.
+    /// Starts a name server and a broker, and waits until the broker is registered.
     pub async fn start() -> Self {
         Self::start_with(|_| {}).await
     }

@@ -1,4 +1,4 @@
-//! The process of a test and its environment variables.
+//! Helpers for a test's own process and its environment variables.
 
 use std::process::Command;
 
@@ -7,7 +7,8 @@ use fastrand::Rng;
 /// The default seed. The property tests use the same one, set in `.cargo/config.toml`.
 const DEFAULT_SEED: u64 = 4_907;
 
-/// The environment variable that is set for a child process that runs one seed of a simulation.
+/// The environment variable that marks a child process of a simulation. Each child process runs the
+/// simulation for one seed.
 pub(crate) const CHILD_SEED: &str = "SIMULATION_CHILD_SEED";
 
 /// Whether this test runs on simulated time.
@@ -24,7 +25,8 @@ pub fn env_number(name: &str) -> Option<u64> {
     )
 }
 
-/// A generator with a fixed seed, or with that of `ROCKETCLUSTER_SEED`. The seed is printed.
+/// Returns a random number generator and prints its seed. The seed is the value of
+/// `ROCKETCLUSTER_SEED` if that is set, and a fixed default otherwise.
 pub fn seeded_rng() -> Rng {
     let seed = env_number("ROCKETCLUSTER_SEED").unwrap_or(DEFAULT_SEED);
     println!("ROCKETCLUSTER_SEED={seed}");
@@ -43,7 +45,7 @@ pub async fn run_in_child_process(test: &str, body: impl Future<Output = ()>) {
         .output()
         .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
-    // A name that matches no test would exit with 0, too.
+    // The exit code is also 0 if the name matches no test, so check that one test has passed.
     assert!(
         output.status.success() && stdout.contains(" 1 passed"),
         "{stdout}{}",

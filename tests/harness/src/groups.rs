@@ -8,15 +8,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::wait::TIMEOUT;
 
-/// The `electionTimeoutMs` for tests in which no member hangs or is partitioned. No stall of a busy
-/// machine lasts this long, and the exit of a process is still noticed at once.
+/// The `electionTimeoutMs` for tests in which no member hangs or is partitioned. It is longer than
+/// any stall of a busy machine. The long timeout does not delay the detection of a process that
+/// exits, which is noticed at once.
 pub const LONG_ELECTION_TIMEOUT_MS: i32 = TIMEOUT.as_millis() as i32 / 3;
 
 /// How long a member of a group waits for the other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupTimeouts {
-    /// Timeouts so long that no stall of a busy machine causes an election or fails a send. On
-    /// simulated time there are no stalls, so the defaults are kept there.
+    /// Timeouts that are so long that a stall of a busy machine cannot cause an election or fail a
+    /// send. Tests on simulated time have no stalls, so they keep the default timeouts.
     Long,
     /// The default timeouts, for a test in which a member hangs or is partitioned. The test must
     /// tolerate additional elections.

@@ -21,8 +21,9 @@ const PRODUCER_GROUP: &str = "producers";
 const CONSUMER_GROUP: &str = "retriers";
 const RETRY_TOPIC: &str = "%RETRY%retriers";
 
-/// A load that sends ordinary, delayed and half messages to the first queue of a topic, sends some
-/// of them back for a retry, and commits offsets. It records what the masters acknowledge.
+/// A load that sends ordinary, delayed and half messages to the first queue of a topic. It also
+/// sends some messages back for a retry, and commits offsets. It records what the masters
+/// acknowledge.
 pub struct InFlightLoad {
     admin: AdminClient,
     /// A client with its own connections, on which masters send their transaction checks.
@@ -66,12 +67,13 @@ impl InFlightLoad {
         }
     }
 
-    /// How many checks of transactions [`Self::verify`] has answered.
+    /// The number of transaction checks that [`Self::verify`] has answered.
     pub fn answered_checks(&self) -> usize {
         self.state.lock().answered_checks
     }
 
-    /// Runs the load until the master has begun to deliver retries, and then during `handover`.
+    /// Runs the load until the master has begun to deliver retries. Then keeps the load running
+    /// while it awaits `handover`.
     pub async fn during<T>(&self, master: &str, handover: impl Future<Output = T>) -> T {
         let before = self.bodies(master, RETRY_TOPIC).await.len();
         let has_retries = async || self.bodies(master, RETRY_TOPIC).await.len() > before;
@@ -91,8 +93,9 @@ impl InFlightLoad {
         }
     }
 
-    /// Commits the open transactions at the next master, and checks that it serves everything that
-    /// was acknowledged. The error says what is missing; delayed messages may still come.
+    /// Commits the open transactions at the new master, and checks that this master serves
+    /// everything that was acknowledged. The error says what is missing. A delayed message that is
+    /// missing now may still be delivered later.
     pub async fn verify(&self, master: &str) -> Result<(), String> {
         let first_commit = || self.state.lock().commits.front().cloned();
         while let Some(commit) = first_commit() {
@@ -120,8 +123,9 @@ impl InFlightLoad {
         ))
     }
 
-    /// Commits a transaction. Once Apache's master has checked a transaction, our master accepts
-    /// only the response to its own check. In that case the producer registers, so that it gets
+    /// Commits a transaction. If Apache's master has already checked the transaction, our master
+    /// rejects the commit, and accepts only the response to a transaction check of its own. In that
+    /// case, this function registers the producer with a heartbeat, so that the producer receives
     /// that check.
     async fn commit(&self, master: &str, commit: RemotingCommand) -> Result<(), AdminError> {
         match self.admin.call(master, commit).await {
@@ -148,7 +152,8 @@ impl InFlightLoad {
             state.sends
         };
 
-        // A master that rejects sends still accepts offset commits.
+        // Commit an offset before the send, because a master that rejects sends still accepts
+        // offset commits.
         let topic = &self.topic;
         let offset = (n % 3).cast_signed();
         let commit = self
@@ -175,7 +180,8 @@ impl InFlightLoad {
             topic: self.topic.clone(),
             default_topic: "TBW102".into(),
             default_topic_queue_nums: 1,
-            // Apache's broker discards a half message that was born before `fileReservedTime`.
+            // Use the current time, because Apache's broker discards a half message whose born
+            // timestamp is older than `fileReservedTime`.
             born_timestamp: runtime::time::unix_ms(),
             sys_flag: if is_half {
                 sys_flag::TRANSACTION_PREPARED

@@ -13,11 +13,13 @@ pub const REFLECTION_OPTIONS: &[&str] = &[
 pub const SERVER_OPTIONS: &[&str] = &[
     "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
     "-XX:MaxDirectMemorySize=1g",
-    // Otherwise most of the start is spent on RSA keys for self-signed certificates.
+    // Disable TLS. Otherwise the server spends most of its startup time generating RSA keys for
+    // self-signed certificates.
     "-Dtls.server.mode=disabled",
 ];
 
-/// The files that servers and tools of 4.9 expect in `conf`.
+/// The logging config files that the servers and tools of RocketMQ 4.9 expect in the directory
+/// `conf`.
 pub const LOG_CONFIGS: [&str; 3] = [
     "logback_namesrv.xml",
     "logback_broker.xml",

@@ -1,7 +1,8 @@
-//! What the integration tests share: servers in this process, requests, waits and network faults.
+//! Helpers that the integration tests share: in-process servers, requests, waiting for conditions,
+//! and network faults.
 //!
-//! A test waits for a condition with [`eventually`], and asserts an upper bound on a duration only
-//! on simulated time. Helpers panic instead of returning errors.
+//! A test waits for a condition with [`eventually`]. It may assert an upper bound on a duration
+//! only if it runs on simulated time. Helpers panic instead of returning errors.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -9,7 +9,8 @@ use crate::environment::is_simulated;
 /// so that a restarted broker finds its ports free. It is above the first two port blocks of
 /// `rocketctl up --single-address`, which may be unused now but needed later.
 const PORTS: std::ops::Range<u16> = 22_000..32_000;
-/// A broker needs its main port, the VIP channel port two below it, and the port above it.
+/// The number of ports that are set aside for one broker. A broker needs its main port, the VIP
+/// channel port (main port - 2), and the port after the main port.
 const PORTS_PER_BROKER: u16 = 5;
 
 /// Returns free ports whose neighbours are free too. No other test gets them while this process

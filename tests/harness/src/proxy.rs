@@ -28,11 +28,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct NetworkFaults {
     /// Delay of each byte.
     pub delay: Duration,
-    /// Limit of the rate; 0 means no limit.
+    /// The maximum transfer rate, in bytes per second. 0 means no limit.
     pub bytes_per_second: u64,
-    /// Nothing arrives while this is true.
+    /// Whether the proxy holds back all data in this direction. Held data is delayed, not lost.
     pub hold: bool,
-    /// Every connection is cut after this many bytes, even in the middle of a message.
+    /// If set, every connection is torn (cut with a reset) after this many bytes, even in the
+    /// middle of a message.
     pub tear_after: Option<u64>,
 }
 
@@ -69,7 +70,7 @@ struct ProxyCounters {
     to_client: AtomicU64,
 }
 
-/// A proxy for one server. Dropping it stops it.
+/// A fault-injecting proxy in front of one server. The proxy stops when it is dropped.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
@@ -140,7 +141,7 @@ impl FaultProxy {
         self.set_both(NetworkFaults::default());
     }
 
-    /// Closes all connections with a reset. New ones are accepted.
+    /// Closes all open connections with a reset. The proxy continues to accept new connections.
     pub fn drop_connections(&self) {
         self.orders.send_modify(|orders| orders.generation += 1);
     }
@@ -150,7 +151,7 @@ impl FaultProxy {
         self.counters.connections.load(Ordering::Relaxed)
     }
 
-    /// Number of bytes that have arrived in this direction.
+    /// Returns the number of bytes that the proxy has forwarded in `direction`.
     pub fn forwarded_bytes(&self, direction: Direction) -> u64 {
         match direction {
             Direction::ToServer => self.counters.to_server.load(Ordering::Relaxed),
@@ -182,7 +183,7 @@ async fn accept(
     }
 }
 
-/// Forwards one connection until one side closes it, or the test does.
+/// Forwards one connection until the client, the server or the test closes it.
 async fn forward_connection(
     client: TcpStream,
     server: SocketAddr,
@@ -279,8 +280,8 @@ async fn forward_direction(
             () = sleep_until(due), if due.is_some() => {
                 let Some((_, mut bytes)) = on_the_way.pop_front() else { continue };
                 waiting -= bytes.len();
-                // Forward these bytes even if the test changes the faults meanwhile, because a
-                // stream must not have a hole.
+                // These bytes have left the queue, so forward them even if the test changes the
+                // faults meanwhile. Dropping them would leave a hole in the stream.
                 let torn = left.is_some_and(|left| left <= bytes.len() as u64);
                 if let Some(left) = left {
                     bytes.truncate(usize::try_from(left).unwrap_or(usize::MAX));
@@ -452,7 +453,8 @@ mod tests {
         stream.write_all(b"1234567890").await.unwrap();
         let mut back = Vec::new();
 
-        // Data before the reset may or may not arrive, but no data after it does.
+        // The five bytes before the cut may or may not arrive, but the bytes after the cut never
+        // do.
         let _ = stream.read_to_end(&mut back).await;
         assert!(b"12345".starts_with(&back), "{back:?}");
         assert_eq!(proxy.forwarded_bytes(Direction::ToClient), 5);
@@ -472,7 +474,8 @@ mod tests {
             Direction::ToClient,
             NetworkFaults {
                 tear_after: Some(15),
-                // With this rate the five bytes are still in the proxy.
+                // The rate is so low that the last five bytes before the cut are still in the proxy
+                // when the test calls `heal`.
                 bytes_per_second: 50,
                 ..NetworkFaults::default()
             },

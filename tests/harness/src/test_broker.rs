@@ -1,4 +1,4 @@
-//! A broker without a name server in this process.
+//! A broker that runs in the test's process, without a name server.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::client::RecordingClient;
 use crate::clock::AdjustableClock;
 use crate::wait::eventually;
 
-/// A broker with small files and free ports.
+/// Returns the config of a broker with small files and free ports.
 pub fn small_config(store: &Path) -> BrokerConfig {
     BrokerConfig {
         broker_cluster_name: "test".to_owned(),
@@ -38,9 +38,9 @@ pub async fn start_broker(config: BrokerConfig) -> Arc<Broker> {
     broker
 }
 
-/// Waits until an asynchronous master serves. A master with name servers first asks them for its
-/// slaves. A synchronous master may wait for its slaves indefinitely, so its test decides what to
-/// wait for.
+/// Waits until an asynchronous master serves. If the master has name servers, it first asks them
+/// for its slaves. This function does not wait for a synchronous master, which may itself wait for
+/// its slaves indefinitely. The test then decides what to wait for.
 async fn wait_until_master(broker: &Broker) {
     let node = &broker.state.node;
     if node.settings.raw_config.broker_role == BrokerRole::AsyncMaster {
@@ -48,7 +48,7 @@ async fn wait_until_master(broker: &Broker) {
     }
 }
 
-/// Starts a broker, which may not serve yet.
+/// Starts a broker, without waiting until it serves.
 pub async fn spawn_broker(config: BrokerConfig) -> Arc<Broker> {
     Broker::start(BrokerSettings::new(config).unwrap())
         .await
@@ -170,8 +170,8 @@ impl<'a> TestBrokerBuilder<'a> {
     }
 }
 
-/// Returns the end of the log after the master has appended the state records that are due. Unlike
-/// `MessageStore::written_offset`, this value does not change until the next request.
+/// Returns the end of the log after the master has appended all state log records that are due.
+/// Unlike `MessageStore::written_offset`, this value does not change until the next request.
 pub fn settled_log_end(broker: &Broker) -> u64 {
     broker.state.state_log.tick();
     broker.state.store.appended_offset()

@@ -14,11 +14,12 @@ use fastrand::Rng;
 use parking_lot::Mutex;
 use store::{Disk, DiskUsage, RealDisk};
 
-/// A disk writes this many bytes completely or not at all.
+/// The size of a sector. A disk writes a sector either completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 const DISK_BYTES: u64 = 100 << 20;
 
-/// A disk that remembers the content that each write has overwritten, until the file is synced.
+/// A disk that can undo unsynced writes. It remembers the content that each write has overwritten,
+/// until the file is synced.
 #[derive(Default)]
 pub struct SimulatedDisk {
     /// The files with unsynced writes, by inode number.
@@ -28,7 +29,7 @@ pub struct SimulatedDisk {
     failed_reads: AtomicU64,
     used_percent: AtomicU64,
     sync_latency_ms: AtomicU64,
-    /// If set, each file of the log in this directory takes 1 % of the disk.
+    /// If set, each log file in this directory counts as 1 % of the disk's capacity.
     counted_log: OnceLock<PathBuf>,
 }
 
@@ -132,7 +133,7 @@ impl Volume {
         self.disk.used_percent.store(percent, Ordering::Relaxed);
     }
 
-    /// From now on, each file in this subdirectory takes 1 % of the disk.
+    /// From now on, each file in the subdirectory `directory` counts as 1 % of the disk's capacity.
     pub fn count_log_files(&self, directory: &str) {
         self.disk
             .counted_log
@@ -155,7 +156,7 @@ impl Volume {
         self.disk.sync_latency_ms.store(latency, Ordering::Relaxed);
     }
 
-    /// Lets all reads of the log's files fail, or succeed again.
+    /// Makes all reads of log files fail if `fail` is true, and succeed again if it is false.
     pub fn set_reads_fail(&self, fail: bool) {
         self.disk.reads_fail.store(fail, Ordering::Relaxed);
     }
@@ -173,8 +174,8 @@ impl Volume {
     /// through its [`Disk`] keep their content.
     pub fn cut_power(&self, seed: u64) {
         for (_, UnsyncedFile { file, replaced }) in self.disk.unsynced.lock().drain() {
-            // Give each file its own generator, because the order of the files differs from run to
-            // run.
+            // Give each file its own random number generator, because the order of the files
+            // differs from run to run.
             let first = replaced.first().map_or(0, |(at, ..)| *at);
             let mut rng = Rng::with_seed(seed ^ first ^ (replaced.len() as u64) << 32);
             for (at, before, _) in replaced[rng.usize(..=replaced.len())..].iter().rev() {
@@ -222,7 +223,8 @@ impl Volume {
         }
     }
 
-    /// Copies what a backup contains: the log and the small files, but no queues.
+    /// Copies from `source` the files that a backup would contain: the log and the small files, but
+    /// not the queues.
     pub fn copy_backup_from(&mut self, source: &Self) {
         self.clear();
         for directory in ["commitlog", "config", "timers"] {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Limit of every wait. Only a failing test reaches it, even on a busy machine.
+/// The timeout of every wait. It is so long that only a failing test reaches it, even on a busy
+/// machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What a condition returns. `true`, `Some` and `Ok` end the wait.
@@ -70,8 +71,8 @@ pub fn eventually_blocking<O: PollOutcome>(
     }
 }
 
-/// Returns the pause before the next poll. It grows with the time already waited, so that a long
-/// wait leaves the cores to the servers.
+/// Returns the pause before the next poll. The pause grows with the time already waited, so that
+/// polling during a long wait takes little CPU time from the servers.
 fn next_pause(start: Instant, what: &str, last: &dyn Display) -> Duration {
     let waited = start.elapsed();
     assert!(waited < TIMEOUT, "timed out: {what}; last result: {last}");

@@ -1,8 +1,9 @@
-//! Finds out which modules of a crate use which others, and the cycles among them.
+//! Finds the dependencies between the modules of a crate, and the cycles among these dependencies.
 //!
-//! A module uses another if it imports or names one of its items. Declaring a child module and
-//! re-exporting its items are not uses; a path through such a re-export leads to the child. Calls
-//! of methods are not seen, because tokens have no types.
+//! A module uses another module if it imports or names one of that module's items. Declaring a
+//! child module or re-exporting the child's items does not count as a use. A path through such a
+//! re-export resolves to the child. Method calls are not detected, because the analysis works on
+//! tokens and knows no types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -97,7 +98,7 @@ impl Scope {
     }
 }
 
-/// What a path leads to: a module, or an item of it.
+/// What a path resolves to: a module, or an item in a module.
 #[derive(Clone, Copy)]
 struct Target<'a> {
     module: &'a Module,
@@ -106,12 +107,14 @@ struct Target<'a> {
 
 struct Resolver<'a> {
     scopes: &'a BTreeMap<&'a [String], (&'a Module, Scope)>,
-    /// The module and name of each lookup in progress. Imports can refer to each other.
+    /// The module and name of each lookup in progress. They prevent endless recursion, because
+    /// imports can refer to each other.
     lookups: Vec<(&'a [String], &'a str)>,
 }
 
 impl<'a> Resolver<'a> {
-    /// Returns `None` for local variables and for paths into other crates.
+    /// Resolves `path` as seen from `module`. Returns `None` for local variables and for paths into
+    /// other crates.
     fn resolve(&mut self, module: &'a Module, path: &'a [String]) -> Option<Target<'a>> {
         let mut target = Target {
             module,
@@ -126,7 +129,7 @@ impl<'a> Resolver<'a> {
                 "super" => self.module(module.path.split_last()?.1)?,
                 name => self
                     .lookup(module, name, index + 1 == path.len())
-                    // A macro may define the item.
+                    // If the name is not found, assume that it is an item that a macro defines.
                     .or((index > 0).then_some(Target {
                         module,
                         is_item: true,
@@ -188,7 +191,8 @@ impl<'a> Resolver<'a> {
     }
 }
 
-/// The uses that a graph of files leaves out.
+/// Which uses the import graph of files ignores: a module's uses of its ancestors, or its uses of
+/// its descendants.
 #[derive(Clone, Copy)]
 pub(super) enum IgnoredUses {
     OfAncestors,
@@ -199,7 +203,8 @@ impl IgnoredUses {
     pub(super) const ALL: [Self; 2] = [Self::OfAncestors, Self::OfDescendants];
 }
 
-/// For each file or module, the files or modules that it uses, and the paths by which it uses them.
+/// Maps each file or module to the files or modules that it uses. Each use is stored with the Rust
+/// paths that cause it.
 #[derive(Default)]
 pub(super) struct ImportGraph {
     edges: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
@@ -253,8 +258,9 @@ impl ImportGraph {
             }
 
             for path in &scope.paths {
-                // Count only items: a word that resolves to a module is a variable of the same
-                // name, or a visibility.
+                // Count only paths that resolve to items. If a word resolves to a module, it is
+                // really a variable with the module's name, or part of a visibility such as
+                // `pub(super)`.
                 if let Some(target) = resolver.resolve(module, path)
                     && target.is_item
                 {

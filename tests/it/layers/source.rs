@@ -1,4 +1,5 @@
-//! Reads the modules of a crate as tokens. Unlike a syntax tree, they show the arguments of macros.
+//! Reads the modules of a crate as tokens. Tokens are used because a syntax tree does not show the
+//! arguments of macros.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,7 @@ const ITEM_KEYWORDS: &[&str] = &["const", "enum", "fn", "static", "struct", "tra
 
 /// A module that is compiled outside of tests.
 pub(crate) struct Module {
-    /// `["a", "b"]` for `crate::a::b`.
+    /// The module's path, such as `["a", "b"]` for `crate::a::b`.
     pub(crate) path: Vec<String>,
     pub(super) file: PathBuf,
     /// The module's code, without child modules and without anything under `#[cfg(test)]`.
@@ -60,7 +61,8 @@ impl CrateReader<'_> {
         self.modules.push(Module { path, file, tokens });
     }
 
-    /// Adds the modules that `code` declares, and returns the rest of it without tests.
+    /// Adds the child modules that `code` declares to the list of modules. Returns the remaining
+    /// tokens of `code`, without test-only items.
     fn own_tokens(&mut self, path: &[String], file: &Path, code: TokenStream) -> Vec<TokenTree> {
         let code = Vec::from_iter(code);
         let mut own = Vec::new();

@@ -4,8 +4,8 @@ use proc_macro2::TokenTree;
 
 use super::source::{Module, defined_name, example_crate, is_punct, is_word};
 
-/// The name of the item around each `Result<_, String>` and `type Err = String` of `module`.
-/// Borrowed and boxed strings count, too.
+/// Returns the name of each item in `module` that contains `Result<_, String>` or
+/// `type Err = String`. Borrowed and boxed strings are treated like `String`.
 pub(super) fn string_errors(module: &Module) -> Vec<String> {
     scan(&module.tokens, "(no item)".to_owned())
 }

@@ -76,7 +76,8 @@ fn expand_braces(text: &str) -> Option<Vec<String>> {
     };
     let (choices, after) = rest.split_once('}')?;
 
-    // More braces would mean every combination, which upstream does not support either.
+    // A second pair of braces would have to expand to every combination of the two lists. Reject
+    // it, because upstream does not support it either.
     if after.contains('{') {
         return None;
     }

@@ -139,8 +139,8 @@ pub enum AclAccessDenied {
 }
 
 impl AclAccessDenied {
-    /// Denies an unknown user. It still checks the signature against a dummy key, so that the
-    /// response time does not reveal whether the user exists.
+    /// Denies an unknown user. This function still checks the signature against a dummy key, so
+    /// that the response time does not reveal whether the user exists.
     pub(crate) fn unknown(user: &str, is_signed: impl FnOnce(&SigningKey) -> bool) -> Self {
         static NOBODY: LazyLock<SigningKey> = LazyLock::new(|| SigningKey::new(""));
         std::hint::black_box(is_signed(&NOBODY));

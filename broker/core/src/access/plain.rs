@@ -1,5 +1,5 @@
-//! The accounts of `plain_acl.yml` and of the files in the directory `acl` beside it (upstream
-//! `PlainPermissionManager`).
+//! Loads the ACL accounts from `plain_acl.yml`, and from the files in the `acl` directory next to
+//! that file (upstream `PlainPermissionManager`).
 //!
 //! All files are reloaded when any of them changes. If a file is unreadable or invalid, the
 //! previous accounts stay in effect.
@@ -32,9 +32,10 @@ const ACL_FILE: &str = "plain_acl.yml";
 const ACL_DIR: &str = "acl";
 /// A file in [`ACL_DIR`] that belongs to upstream's tools and is skipped.
 const TOOLS_ACL_FILE: &str = "tools.yml";
-/// Directories in [`ACL_DIR`] are read up to this depth, so that a symlink loop terminates.
+/// The maximum depth to which subdirectories of [`ACL_DIR`] are read. The limit prevents a symlink
+/// loop from causing endless recursion.
 const MAX_DEPTH: usize = 8;
-/// The greatest length that is too short for an access key or a secret key, as in upstream.
+/// An access key or a secret key must be longer than this, as in upstream.
 const TOO_SHORT: usize = 6;
 /// The message trace topic, to which every account may send.
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -106,7 +107,7 @@ impl<A> Default for PlainAclFile<A> {
     }
 }
 
-/// The version of a file. Upstream writes only these two fields.
+/// The version of an accounts file. Upstream writes only these two fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct AclFileVersion {
@@ -152,11 +153,12 @@ impl std::fmt::Debug for PlainAccessConfig {
 /// A change to the accounts files, requested by an admin tool.
 #[derive(Clone, Debug)]
 pub enum PlainAclEdit {
-    /// Creates an account, or changes the given fields of one.
+    /// Creates an account. If the account exists, changes only the fields that are set.
     Account(PlainAccessConfig),
     /// Deletes the account with this name.
     Delete(String),
-    /// Sets the global address whitelist in the given file, or else in the main file.
+    /// Sets the global address whitelist in the given file. If no file is given, the main accounts
+    /// file is used.
     GlobalWhitelist(Vec<String>, Option<PathBuf>),
 }
 
@@ -202,8 +204,9 @@ impl PlainAclPermissions {
                 .ok_or_else(|| PlainAclErrorKind::MissingPermission(entry.clone()))?;
             let actions = parse_permission(text).ok_or_else(|| invalid(entry))?;
 
-            // Upstream keeps groups under the names of their retry topics, so a file may list a
-            // group that way. Strip the prefix, because requests are checked by group name.
+            // Upstream stores a group's permissions under the name of the group's retry topic, so a
+            // file may list the group under that name. Strip the retry prefix, because requests are
+            // checked by group name.
             let name = name.trim();
             let name = name.strip_prefix(RETRY).unwrap_or(name);
             permissions.by_resource.insert(name.into(), actions);
@@ -229,8 +232,8 @@ struct PlainAclAccount {
     secret: SigningKey,
     address_whitelist: AddressWhitelist,
     is_admin: bool,
-    /// Whether the account lists topic or group permissions. If an administrator does, those
-    /// permissions restrict its sending and consuming, as in RocketMQ 4.9.
+    /// Whether the account lists topic or group permissions. If an administrator's account lists
+    /// any, they restrict what the administrator may send and consume, as in RocketMQ 4.9.
     has_listed_permissions: bool,
     topic_permissions: PlainAclPermissions,
     group_permissions: PlainAclPermissions,
@@ -277,8 +280,9 @@ impl PlainAclAccount {
 
     /// Returns whether the account may access `resource`.
     ///
-    /// Accounts only have `PUB` and `SUB` permissions. Either one on a topic, or `SUB` on a group,
-    /// also allows reading its statistics and changing its offsets.
+    /// Accounts only have `PUB` and `SUB` permissions. An account with `PUB` or `SUB` on a topic
+    /// may also read the topic's statistics and change its offsets. The same holds for an account
+    /// with `SUB` on a group.
     fn allows(&self, resource: &RequestedAclResource<'_>) -> bool {
         let message_actions = AclActionSet::PUB.or(AclActionSet::SUB);
         let uses_messages = resource.actions.intersects(message_actions);
@@ -372,7 +376,7 @@ impl PlainAclAccountTable {
         }
     }
 
-    /// A number that identifies this table. Every reload produces a new one.
+    /// A number that identifies this table. Every reload produces a new number.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -431,7 +435,8 @@ impl PlainAclAccountTable {
     }
 }
 
-/// Names the permission that access to `resource` requires, for a denial message.
+/// Returns the name of the permission that is needed to access `resource`. The name is used in
+/// denial messages.
 fn describe_permission(resource: &RequestedAclResource<'_>) -> String {
     let verb = if resource.actions.intersects(AclActionSet::PUB) {
         "PUB"
@@ -512,8 +517,8 @@ fn collect_yaml_files(
     Ok(())
 }
 
-/// Returns the accounts in their serialized form, for migration to RocketMQ 5.3 users. Of several
-/// accounts with the same name, only the first is returned.
+/// Returns the accounts in their serialized form, so that they can be migrated to RocketMQ 5.3
+/// users. If several accounts have the same name, only the first is returned.
 pub fn raw_accounts(directory: &Path) -> Result<Vec<PlainAccessConfig>, PlainAclError> {
     let files = fingerprint_files(directory)?;
     // Load the files once to validate them. The loaded table does not keep the serialized form, so
@@ -582,8 +587,8 @@ impl PlainAclManager {
         self.has_reload_failed.load(Ordering::Relaxed)
     }
 
-    /// Reloads the files if any of them has changed, and returns whether it did. Blocks on file
-    /// I/O.
+    /// Reloads the accounts files if any of them has changed. Returns whether they were reloaded.
+    /// Blocks on file I/O.
     pub fn refresh(&self) -> Result<bool, PlainAclError> {
         self.reload_if_changed(&mut self.loaded_files.lock())
     }
@@ -645,7 +650,7 @@ impl PlainAclManager {
             .collect()
     }
 
-    /// Applies `edit` to the file that it concerns. Comments in the file are lost, as in upstream.
+    /// Applies `edit` to the affected accounts file. Comments in the file are lost, as in upstream.
     /// Blocks on file I/O.
     pub fn edit(&self, edit: PlainAclEdit, now_ms: i64) -> Result<(), PlainAclEditError> {
         // Reload first, so that changes made to the files by others are not lost.
@@ -772,7 +777,8 @@ fn load(files: &[(PathBuf, FileFingerprint)]) -> Result<PlainAclAccountTable, Pl
     Ok(accounts)
 }
 
-/// Reads a file. Returns `None` if it is missing, because the main file is optional.
+/// Reads an accounts file. A missing file gives `None` rather than an error, because the main
+/// accounts file is optional.
 fn read_file(path: &Path) -> Result<Option<String>, PlainAclError> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -827,7 +833,8 @@ mod tests {
         decided.map_or_else(|denied| denied.to_string(), |()| "yes".to_owned())
     }
 
-    /// Whether the test request is an admin request, which a `!` in the user name marks.
+    /// Whether the test request is an admin request. Tests mark an admin request by appending `!`
+    /// to the user name.
     fn wanted_admin(user: &str) -> bool {
         user.ends_with('!')
     }
@@ -1025,7 +1032,8 @@ mod tests {
         fs::write(below.join("a.yml"), ORIGINAL).unwrap();
         let acl = PlainAclManager::open(directory.path()).unwrap();
 
-        // A symlink loop makes the listing fail even for root, unlike missing permissions.
+        // Use a symlink loop to make the directory listing fail. Removing permissions would not
+        // work if the test runs as root.
         fs::remove_dir_all(&below).unwrap();
         std::os::unix::fs::symlink(&below, &below).unwrap();
         assert!(PlainAclManager::open(directory.path()).is_err());

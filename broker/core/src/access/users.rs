@@ -1,5 +1,5 @@
-//! The users and permissions of RocketMQ 5.3 (upstream's `auth` module): their data model, and the
-//! access decisions made from it.
+//! The data model for the users and permissions of RocketMQ 5.3 (upstream's `auth` module), and the
+//! access decisions that are based on it.
 //!
 //! If several entries match a request, the most specific one wins: an exact name before a prefix, a
 //! longer prefix before a shorter one, and `Topic:*` before `*`. For the same resource, a deny
@@ -26,8 +26,8 @@ use crate::quota::{QuotaLimiter, QuotaScope};
 
 /// The maximum length of a user name or password.
 const MAX_TEXT_BYTES: usize = 255;
-/// The maximum JSON size of one user's permissions. A row of the user table must fit into one
-/// dledger log entry.
+/// The maximum size of one user's permissions as JSON. The limit exists because a user's row in the
+/// user table must fit into one dledger log entry.
 const MAX_PERMISSIONS_BYTES: usize = 256 * 1024;
 
 /// The prefix of an ACL subject, as in `User:billing`.
@@ -72,10 +72,10 @@ pub enum AclUserStatus {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AclUser {
-    /// The name, which is the access key of signatures.
+    /// The user's name. Signed requests carry it as their access key.
     pub username: String,
-    /// The secret that signs requests. It is empty if a restore could not decrypt it, in which case
-    /// no signature is valid.
+    /// The secret with which the user signs requests. The password is empty if it could not be
+    /// decrypted during a restore. In that case, no signature is valid.
     pub password: String,
     /// Whether permissions apply.
     #[serde(default)]
@@ -264,8 +264,9 @@ impl AclUser {
         }
     }
 
-    /// Returns a copy of the user without the entry for `resource` in the policy of type `kind`
-    /// (custom by default). If `resource` is `None`, all permissions are removed.
+    /// Returns a copy of the user with one permission removed: the entry for `resource` in the
+    /// policy of type `kind`. The default for `kind` is the custom policy. If `resource` is `None`,
+    /// all permissions are removed.
     pub fn revoked(
         &self,
         kind: Option<&str>,
@@ -377,7 +378,8 @@ fn migrate_listed_permissions(kind: &str, items: Option<&[String]>) -> Vec<Polic
         .collect()
 }
 
-/// Converts a default permission of a `plain_acl.yml` account, if it is set, to a wildcard entry.
+/// Converts a default permission of a `plain_acl.yml` account to a wildcard policy entry. Returns
+/// `None` if the permission is not set.
 fn migrate_default_permission(kind: &str, permission: Option<&str>) -> Option<PolicyEntryInfo> {
     permission
         .filter(|text| !text.trim().is_empty())
@@ -415,7 +417,8 @@ fn migrate_permission(kind: &str, name: &str, permission: &str) -> PolicyEntryIn
     }
 }
 
-/// The prefix of retry topics. Some files list a group under the name of its retry topic.
+/// The prefix of retry topics. Some `plain_acl.yml` files list a consumer group under the name of
+/// its retry topic.
 const RETRY: &str = protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 /// Normalizes a policy type to upstream's letter case. A missing or blank type is [`CUSTOM`].
@@ -437,7 +440,8 @@ enum AclResourcePattern {
     Every(AclResourceType),
     /// Resources of every kind.
     All,
-    /// A namespace. It never matches, because a namespace is just a part of topic and group names.
+    /// A namespace. This pattern never matches, because this broker treats a namespace as a part of
+    /// topic and group names, and not as a resource.
     Namespace(Box<str>),
 }
 
@@ -635,7 +639,7 @@ impl CompiledAclUser {
         }
     }
 
-    /// Whether permissions do not apply to this user.
+    /// Whether this is a super user, who may do everything regardless of permissions.
     pub fn is_super(&self) -> bool {
         self.user.user_type == AclUserType::Super
     }
@@ -701,7 +705,7 @@ impl CompiledAclUser {
 
 /// Names the permission that access to `resource` requires, for a denial message.
 fn describe_permission(resource: &RequestedAclResource<'_>) -> String {
-    // The first element of `ACTIONS` is `All`, which would match every action.
+    // Skip the first element of `ACTIONS`. It is `All`, which would match every action.
     let actions: Vec<&str> = ACTIONS[1..]
         .iter()
         .filter(|(_, action)| resource.actions.intersects(*action))
@@ -719,8 +723,8 @@ fn describe_permission(resource: &RequestedAclResource<'_>) -> String {
 mod tests {
     use super::*;
 
-    /// Builds a user from permissions such as `Topic:a Pub,Sub Allow 10.0.0.0/8`. Those after
-    /// `Default` belong to the default policy.
+    /// Builds a user from permissions such as `Topic:a Pub,Sub Allow 10.0.0.0/8`. The permissions
+    /// that follow the word `Default` belong to the default policy.
     fn account(permissions: &[&str]) -> Result<CompiledAclUser, AclUserValidationError> {
         let info = UserInfo {
             password: Some("secret".to_owned()),

@@ -10,7 +10,7 @@ use store::Clock;
 
 use super::{ClientChannelInfo, ledger};
 
-/// A timestamp in 2001. A `subVersion` below it is a counter, not a timestamp.
+/// A timestamp in the year 2001. A `subVersion` below this value is a counter, not a timestamp.
 const MIN_TIMESTAMP_MS: i64 = 1_000_000_000_000;
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -54,8 +54,9 @@ struct ConsumerGroupState {
     members_by_connection_id: HashMap<u64, ConsumerGroupMember>,
     /// The number of members after the last heartbeat.
     member_count_at_last_heartbeat: usize,
-    /// Set under the write lock when the last member has left. A caller that still holds this group
-    /// must look it up again.
+    /// Whether this group has been removed from the consumer table. It is set under the write lock
+    /// when the last member has left. A caller that still holds a removed group must look the group
+    /// up again by name.
     is_removed: bool,
 }
 
@@ -85,7 +86,8 @@ impl ConsumerGroupMember {
         topics.all(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     }
 
-    /// Whether the member may have stopped reading a topic since its `previous` heartbeat.
+    /// Whether the member may have stopped reading a topic. `previous` is the member's state from
+    /// its previous heartbeat.
     fn may_have_unsubscribed_since(&self, previous: &Self) -> bool {
         let mut previous_topics = previous.sub_version_by_topic.keys();
         previous.has_no_subscription()
@@ -100,11 +102,13 @@ pub struct ConsumerRegistrationOutcome {
     /// told to rebalance (request code 40).
     pub needs_rebalance: bool,
     pub is_new_member: bool,
-    /// Whether the group may have stopped reading a topic: it was offline, it lost a member, or
-    /// this member dropped a subscription or its assigned queues. Always false while some member
-    /// has no subscription, because such a member may read any topic.
+    /// Whether the group may have stopped reading a topic. That is possible if the group was
+    /// offline or has lost a member, or if the heartbeat's sender has dropped a subscription or its
+    /// assigned queues. The value is always false while some member has no subscription, because
+    /// such a member may read any topic.
     pub may_have_unsubscribed_topic: bool,
-    /// False if the table had no room for one of the subscriptions.
+    /// Whether all subscriptions of the heartbeat were stored. It is false if the consumer table
+    /// had no room for one of them.
     pub has_stored_all_subscriptions: bool,
 }
 
@@ -136,7 +140,7 @@ impl ConsumerManager {
         }
     }
 
-    /// Removes a connection from a group. Returns whether it was a member.
+    /// Removes a connection from a group. Returns whether the connection was a member of the group.
     pub fn unregister(&self, group: &str, connection: u64) -> bool {
         let Some(entry) = self.group(group) else {
             return false;
@@ -163,7 +167,8 @@ impl ConsumerManager {
 
         let mut affected_groups = Vec::new();
         for (name, group) in groups {
-            // Check under the read lock first, because the connection is in few of the groups.
+            // Most groups do not contain the connection, so check under the read lock before taking
+            // the write lock.
             if !group.contains_connection(connection) {
                 continue;
             }
@@ -386,12 +391,12 @@ impl ConsumerGroup {
     /// milliseconds since 1970.
     ///
     /// The broker may learn of a subscription late, because a client sends no heartbeat until it
-    /// finds a broker. The members' `subVersion`s are therefore considered too: each is the time at
-    /// which the client subscribed.
+    /// finds a broker. This method therefore also considers each member's `subVersion`, which is
+    /// the time at which that client subscribed.
     ///
-    /// The Java 5.x client renews a topic's `subVersion` while the topic is missing (upstream
-    /// `RebalanceImpl.rebalanceByTopic`). It never renews that of the retry topic, so that version
-    /// is also considered.
+    /// While a topic does not exist, the Java 5.x client keeps renewing the topic's `subVersion`
+    /// (upstream `RebalanceImpl.rebalanceByTopic`). The client never renews the `subVersion` of the
+    /// retry topic, so this method considers that version too.
     pub fn subscribed_at_ms(&self, topic: &str, clock: &dyn Clock) -> Option<i64> {
         let state = self.state.read();
         let age = clock
@@ -409,8 +414,9 @@ impl ConsumerGroup {
         Some(times.fold(created_at_ms, i64::min))
     }
 
-    /// Whether the last heartbeat on `connection` reported `sub_version` for the topic. The group's
-    /// version may be lower, if it came from a member whose clock is behind.
+    /// Whether the last heartbeat on `connection` reported `sub_version` for the topic. The version
+    /// that the group stores can be lower than `sub_version`, because it may come from a member
+    /// whose clock is behind.
     pub fn has_reported_version(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
         let state = self.state.read();
         state
@@ -444,8 +450,8 @@ impl ConsumerGroup {
         self.state.read().message_model
     }
 
-    /// Whether the members are known to start at the end of a queue for which the group has no
-    /// offset.
+    /// Whether the members are known to start consuming at the end of a queue when the group has no
+    /// offset for that queue.
     ///
     /// This is never known for pull consumers, because the Java ones always report
     /// `CONSUME_FROM_LAST_OFFSET` regardless of their configuration
@@ -517,8 +523,8 @@ impl ConsumerGroupState {
         members.any(ConsumerGroupMember::has_no_subscription)
     }
 
-    /// The version of this client's last subscription to the topic, on this connection or an
-    /// earlier one.
+    /// Returns the version of the subscription to `topic` that this client reported last. The
+    /// report may have come on the client's current connection or on an earlier one.
     fn last_reported_version(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {
         let same_client = self.members_by_connection_id.values().filter(|member| {
             member.info.client_id == info.client_id
@@ -528,11 +534,11 @@ impl ConsumerGroupState {
         last.sub_version_by_topic.get(topic).copied()
     }
 
-    /// Whether the subscription `data`, sent by the client `info`, replaces the group's `current`
-    /// one.
+    /// Whether the subscription `data` replaces `current`, the group's current subscription. `info`
+    /// is the client that sent `data`.
     ///
-    /// A version is a timestamp from the client's clock, so versions are compared only if the
-    /// client has not reported one for the topic before.
+    /// A version is a timestamp from a client's clock, so a higher version is not always newer. The
+    /// higher version wins only if this client has not reported a version for the topic before.
     fn replaces(
         &self,
         info: &ClientChannelInfo,
@@ -541,7 +547,8 @@ impl ConsumerGroupState {
     ) -> bool {
         let version = data.sub_version;
 
-        // With equal versions, only the sender of `current` can change the content.
+        // If the versions are equal, only the connection that sent `current` can change the
+        // subscription.
         if version == current.data.sub_version {
             return current.sender_connection_id == info.connection_id && *data != *current.data;
         }
@@ -611,9 +618,9 @@ impl ConsumerGroupState {
         (have_topics_changed, has_stored_all)
     }
 
-    /// Makes `info` the sender of the group's subscription to the topic, if that subscription has
-    /// the same version as `data` and its original sender has left. This happens when a client
-    /// reconnects.
+    /// Records the client `info` as the sender of the group's subscription to the topic. This is
+    /// done only if the original sender has left, and the subscription has the same version as
+    /// `data`. That is the case when a client reconnects.
     fn adopt_orphaned_subscription(&mut self, info: &ClientChannelInfo, data: &SubscriptionData) {
         let members = &self.members_by_connection_id;
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
@@ -850,13 +857,15 @@ pub(super) mod tests {
         consumers.register(&data(&[("T", "a", 501)]), client(2, "c2", 0));
         assert_eq!(expression(), "b");
 
-        // The same client on a newer connection, and then once more on the old one.
+        // Client `c1` sends a subscription on a newer connection. Its later heartbeat on the old
+        // connection must not undo that subscription.
         consumers.register(&data(&[("T", "c", 50)]), client(7, "c1", 0));
         assert_eq!(expression(), "c");
         consumers.register(&data(&[("T", "b", 100)]), client(1, "c1", 0));
         assert_eq!(expression(), "c");
 
-        // The client with this subscription has left.
+        // The client that sent the current subscription leaves, so the other client's subscription
+        // takes effect.
         consumers.connection_closed(7);
         consumers.connection_closed(1);
         consumers.register(&data(&[("T", "a", 501)]), client(2, "c2", 0));

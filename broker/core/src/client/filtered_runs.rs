@@ -1,16 +1,17 @@
-//! A cache of long runs of messages that a tag filter excludes. Each lag calculation reads a
-//! bounded number of ConsumeQueue entries; the cache lets the next calculation resume where the
-//! previous one stopped.
+//! A cache of *runs*: long sequences of consecutive messages that a tag filter excludes. Each lag
+//! calculation reads a bounded number of ConsumeQueue entries. The cache lets the next calculation
+//! resume where the previous one stopped.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use runtime::sync::Mutex;
 
-/// The table is cleared when it has this many runs.
+/// The cache is cleared when it holds this many runs of filtered-out messages.
 const MAX_RUNS: usize = 100_000;
 
-/// A hash of a queue, a tag filter, and the offset at which a run begins.
+/// The cache key of a run of filtered-out messages. It is a hash of three values: the queue, the
+/// tag filter, and the offset at which the run begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FilteredRunKey(u64);
 
@@ -22,12 +23,13 @@ impl FilteredRunKey {
     }
 }
 
-/// The last message that is known to belong to a run.
+/// The last known message of a run of filtered-out messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilteredRunEnd {
     pub queue_offset: i64,
-    /// The message's log position, which validates a cached run: if the queue's entry at
-    /// `queue_offset` has another position, the topic was recreated or the log was truncated.
+    /// The message's log position, which is used to validate a cached run. If the queue's entry at
+    /// `queue_offset` has a different position, the topic was recreated or the log was truncated,
+    /// and the cached run is stale.
     pub phy_offset: i64,
 }
 

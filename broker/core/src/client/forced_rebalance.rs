@@ -1,5 +1,5 @@
-//! The state with which a new master forces a rebalance of consumers whose pull requests were lost
-//! with the previous master.
+//! The state that a new master keeps to force consumers to rebalance. A consumer needs this if its
+//! pull requests were lost together with the previous master.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,7 +48,8 @@ impl ForcedRebalanceTable {
     }
 
     /// Whether the members of `group` are being hidden from its member list, so that they give up
-    /// their queues. Call this for each request of the list: it records the time of the first.
+    /// their queues. Call this for each request for the member list, because it also records the
+    /// time of the first such request.
     pub fn hides_members(&self, group: &str, now: Instant) -> bool {
         let mut revocations = self.revocation_start_by_group.lock();
         let Some(hidden_since) = revocations.get_mut(group) else {

@@ -8,7 +8,8 @@ use runtime::sync::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a process needs after a freeze to read the requests that queued up in its sockets.
+/// After the process was frozen, it needs this long to read the requests that queued up in its
+/// sockets.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
 /// Tracks the forwarded requests of all clients.
@@ -81,8 +82,8 @@ impl RequestForwardingState {
         is_tick_overdue || has_just_resumed
     }
 
-    /// Records that the leader of `term` is logging its final offsets and will then transfer
-    /// leadership.
+    /// Records that the leader of `term` has begun a leadership transfer. The leader first logs the
+    /// latest consumer offsets, and then hands over.
     pub fn begin_transfer(&self, term: u64, deadline: Instant) {
         self.activity.lock().leader_transfer_deadline = Some((term, deadline));
     }
@@ -92,8 +93,8 @@ impl RequestForwardingState {
         self.activity.lock().leader_transfer_deadline = None;
     }
 
-    /// Whether a leadership transfer is in progress in `term`, so that an offset committed now
-    /// would not reach the next leader.
+    /// Whether a leadership transfer is in progress in `term`. During a transfer, a newly committed
+    /// consumer offset would not reach the next leader.
     pub fn is_transferring(&self, term: u64, now: Instant) -> bool {
         let transfer = self.activity.lock().leader_transfer_deadline;
         transfer.is_some_and(|(transfer_term, deadline)| transfer_term == term && now < deadline)
@@ -106,8 +107,8 @@ impl RequestForwardingState {
             .store(is_last, Ordering::Release);
     }
 
-    /// Whether this broker is shutting down without a successor as master. If so, requests need not
-    /// wait for one.
+    /// Whether this broker is shutting down and no other broker can take over as master. If so,
+    /// requests need not wait for a new master.
     pub fn is_last_master(&self) -> bool {
         self.has_no_successor_master.load(Ordering::Acquire)
     }

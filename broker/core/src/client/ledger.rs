@@ -15,10 +15,11 @@ const ENTRY_BYTES: usize = 256;
 /// The estimated overhead of a tag, excluding its string.
 const TAG_BYTES: usize = 48;
 
-/// An item that the broker stores for a connection and charges to its memory limit.
+/// An item that the broker stores for a connection. The item's size counts towards the connection's
+/// memory limit.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ConnectionRegistrationItem {
-    /// The connection's client id. There should be only one.
+    /// The connection's client id. A connection normally has only one client id.
     ClientId(Arc<str>),
     /// The connection's membership in the named producer group.
     Producer(String),
@@ -38,8 +39,8 @@ impl ConnectionRegistrationItem {
     }
 }
 
-/// Estimates the memory of a subscription in the consumer table, which stores its topic three
-/// times.
+/// Estimates how much memory a subscription takes in the consumer table. The table stores the topic
+/// name of each subscription three times.
 pub(super) fn subscription_bytes(data: &SubscriptionData) -> usize {
     let texts = 3 * data.topic.len() + data.sub_string.len() + data.expression_type.len();
     let tags: usize = data.tags_set.iter().map(|tag| TAG_BYTES + tag.len()).sum();
@@ -69,8 +70,9 @@ impl ClientRegistrationMemoryTracker {
         self.admit_all(connection, [(registration, 0)])
     }
 
-    /// Accounts for a client id, and returns the accounted copy, which all memberships of the
-    /// connection must share. Returns `None` if there is no room for it.
+    /// Charges a client id to the connection's memory limit, and returns the tracker's copy of the
+    /// id. All memberships of the connection must share that copy. Returns `None` if there is no
+    /// room for the id.
     #[must_use]
     pub fn admit_client_id(&self, connection: u64, id: &Arc<str>) -> Option<Arc<str>> {
         let registration = ConnectionRegistrationItem::ClientId(Arc::clone(id));
@@ -86,8 +88,9 @@ impl ClientRegistrationMemoryTracker {
         }
     }
 
-    /// Accounts for a consumer and its subscriptions. Returns false if there is no room; a renewal
-    /// that does not grow is always admitted.
+    /// Charges a consumer and its subscriptions to the connection's memory limit. Returns false if
+    /// there is no room. A repeated registration that needs no more memory than before is always
+    /// admitted.
     #[must_use]
     pub fn admit_consumer(&self, connection: u64, data: &ConsumerData) -> bool {
         let bytes = data.subscription_data_set.iter().map(subscription_bytes);

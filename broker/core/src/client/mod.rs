@@ -54,9 +54,9 @@ impl ClientChannelInfo {
 
 /// A gRPC client, which has a session instead of a remoting connection.
 pub trait GrpcClientSession: Send + Sync {
-    /// Asks the producer for the transaction state of a half message. `record` is the message under
-    /// its real topic, with the offsets of its copy in the half queue. Returns false if the request
-    /// cannot be sent.
+    /// Asks the producer for the transaction state of a half message. `record` is the message with
+    /// its real topic, but with the offsets at which it is stored in the half queue. Returns false
+    /// if the request cannot be sent.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
     /// Notifies the consumer, if it is reachable, that another consumer has taken over

@@ -1,7 +1,8 @@
 //! Consumer groups that have just begun to read a topic, for `honorConsumeFromWhere`.
 //!
-//! A new group queries its offsets queue by queue, and may commit the first before it queries the
-//! last. Without this table, the last queue would look like one that was added later.
+//! A new group queries its offsets queue by queue. It may commit an offset for the first queue
+//! before it queries the last queue. Without this table, the group would then no longer look new,
+//! and the last queue would seem to have been added later.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,29 +12,30 @@ use runtime::sync::Mutex;
 /// How long an entry is kept. Stock consumers commit an offset for each of their queues well within
 /// this time.
 const LIFETIME: Duration = Duration::from_secs(120);
-/// The capacity of the table. A group that does not fit may read old messages that it could have
-/// skipped, but it never misses a message.
+/// The capacity of the table. If there is no room for a group, that group may read old messages
+/// that it could have skipped, but it never misses a message.
 const MAX_ENTRIES: usize = 10_000;
 
-/// When a group began to read a topic. The group may start at the end of a queue only if the queue
-/// already had messages at that time.
+/// The point at which a group began to read a topic. The group may start at the end of a queue only
+/// if the queue already had messages at that point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReaderStart {
-    /// The start time in milliseconds since 1970. It may be long before the group's first request.
+    /// The time at which the group began to read, in milliseconds since 1970. It may be long before
+    /// the group's first request.
     pub time_ms: i64,
     /// The end of the commit log at the group's first request.
     pub phy_offset: u64,
 }
 
 impl ReaderStart {
-    /// Whether the record with this store timestamp and position was stored after the start.
+    /// Whether this start precedes the record with this store timestamp and log position.
     pub fn precedes(self, store_timestamp: i64, phy_offset: u64) -> bool {
         self.time_ms < store_timestamp || self.phy_offset <= phy_offset
     }
 }
 
-/// The recent start of each group on each topic. The `now` parameters of its methods come from
-/// [`store::Clock::monotonic`].
+/// Records when each consumer group began to read each topic, if that was recently. The `now`
+/// parameters of the methods come from [`store::Clock::monotonic`].
 #[derive(Debug, Default)]
 pub struct NewReaderTable(Mutex<HashMap<(String, String), NewReader>>);
 

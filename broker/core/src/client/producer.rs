@@ -15,8 +15,9 @@ pub struct ProducerManager {
 #[derive(Debug, Default)]
 struct ProducerTables {
     channels_by_group: HashMap<String, HashMap<u64, ClientChannelInfo>>,
-    /// The newest connection of each client id, and its user, for routing request-reply messages.
-    /// No other user can take over the client id while that connection is registered.
+    /// Maps each client id to its newest connection and to the user of that connection. The map is
+    /// used to route request-reply messages. No other user can take over the client id while that
+    /// connection is registered.
     connection_by_client_id: HashMap<Arc<str>, (u64, Option<Arc<str>>)>,
 }
 
@@ -104,8 +105,8 @@ impl ProducerManager {
         members
     }
 
-    /// The connections of a group's eligible members, sorted and then rotated to start at index `n`
-    /// (modulo their number), for round-robin selection.
+    /// Returns the connections of a group's eligible members, for round-robin selection. The list
+    /// is sorted, and then rotated so that it starts at index `n` modulo its length.
     pub fn connections_from(
         &self,
         group: &str,
@@ -173,8 +174,9 @@ impl ProducerManager {
 }
 
 impl ProducerTables {
-    /// Removes `connection` from the client id index, unless it is still a member of a group. If
-    /// its client has another connection, the index points to that one instead.
+    /// Removes `connection` from the client id index, unless the connection still belongs to a
+    /// producer group. If the same client has another connection, the index points to that
+    /// connection instead.
     fn unindex_if_unused(&mut self, connection: u64) {
         let groups = &self.channels_by_group;
         if groups
@@ -190,8 +192,9 @@ impl ProducerTables {
                     return true;
                 }
 
-                // Fall back to another connection of the same client. A client has a second one
-                // while another broker of the group forwards its requests.
+                // Fall back to another connection of the same client. A client has a second
+                // connection while another broker of this broker's group forwards the client's
+                // requests.
                 let fallback = groups
                     .values()
                     .flat_map(HashMap::values)

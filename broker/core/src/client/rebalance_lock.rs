@@ -2,8 +2,9 @@
 //! seconds after its last renewal. It belongs to a client id and survives the closing of the
 //! client's connection, as in upstream's `RebalanceLockManager`.
 //!
-//! In a group that elects its master, lock holders are recorded in the [state
-//! log](crate::state_log). Timely renewals are not recorded, because a new master renews all locks.
+//! In a broker group that elects its master, lock holders are recorded in the [state
+//! log](crate::state_log). Renewing a lock before it expires is not recorded, because a new master
+//! renews all locks anyway.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,8 @@ use serde::{Deserialize, Serialize};
 /// How long a lock lives without renewal (upstream `rocketmq.broker.rebalance.lockMaxLiveTime`).
 /// Clients renew their locks every 20 s.
 pub const LOCK_MAX_LIVE: Duration = Duration::from_secs(60);
-/// How long clients trust a lock: upstream's `rocketmq.client.rebalance.lockMaxLiveTime`.
+/// How long a client assumes that it still holds a lock (upstream
+/// `rocketmq.client.rebalance.lockMaxLiveTime`).
 const CLIENT_LOCK_LIVE: Duration = Duration::from_secs(30);
 
 /// The memory limit of the lock table, enough for about 200,000 typical locks.
@@ -33,8 +35,8 @@ const LOCK_BYTES: usize = 192;
 pub struct RebalanceLockManager {
     memory: MemoryPool,
     locks_by_group: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
-    /// The locks whose holder has changed since the last [`Self::take_unlogged`]. `None` unless
-    /// this broker writes locks to the state log. Lock order: `locks_by_group` first, then this.
+    /// The locks whose holder has changed since the last [`Self::take_unlogged`]. It is `None`
+    /// unless this broker writes locks to the state log. Acquire this mutex after `locks_by_group`.
     locks_pending_state_log: Mutex<Option<BTreeSet<(String, MessageQueue)>>>,
     /// The number of lock grants that have been queued for the state log.
     grant_count: AtomicU64,
@@ -239,8 +241,8 @@ impl RebalanceLockManager {
     /// Returns the grant count to pass to [`Self::confirm_grants`], or `None` if all grants are
     /// known to be durable in the state log.
     ///
-    /// Check this even for a request that only renews locks: if the client's first request for a
-    /// lock failed, its grant may still not be durable.
+    /// Call this even for a request that only renews locks. The client's first request for a lock
+    /// may have failed after the lock was granted, and that grant may still not be durable.
     pub fn unconfirmed_grants(&self) -> Option<u64> {
         let grants = self.grant_count.load(Ordering::Acquire);
         (self.durable_grant_count.load(Ordering::Acquire) < grants).then_some(grants)

@@ -11,7 +11,7 @@ use remoting::RemotingClient;
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// The timeout for name server requests. Clients give up after 3 s.
+/// The timeout for name server requests. It is shorter than the 3 s after which clients give up.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a cached route stays fresh.
 const ROUTE_TTL: Duration = Duration::from_secs(5);
@@ -35,7 +35,8 @@ pub struct TopicRouteCache {
     client: RemotingClient,
     namesrv_addresses: Mutex<String>,
     by_topic: Mutex<HashMap<Box<str>, CachedTopicRoute>>,
-    /// Routes fetched before this time are stale: they are used only if no name server responds.
+    /// Routes that were fetched before this time are stale. A stale route is used only if no name
+    /// server responds.
     stale_before: Mutex<Instant>,
     external_addresses: Mutex<Option<(Instant, ExternalBrokerAddressMap)>>,
 }
@@ -64,8 +65,9 @@ impl TopicRouteCache {
         self.invalidate();
     }
 
-    /// Marks the cached routes as stale, for example because this broker's group has changed or
-    /// lost its master. Routes fetched within the next `REGISTRATION_TIME` are stale, too.
+    /// Marks the cached routes as stale, for example because this broker's group has a new master
+    /// or has lost its master. Routes that are fetched within the next `REGISTRATION_TIME` also
+    /// count as stale.
     pub fn invalidate(&self) {
         *self.stale_before.lock() = Instant::now() + REGISTRATION_TIME;
     }
@@ -77,7 +79,7 @@ impl TopicRouteCache {
     }
 
     /// Like [`Self::topic_route`], but also returns the brokers' gRPC ports. Apache's name servers
-    /// do not report any.
+    /// do not report gRPC ports.
     pub async fn grpc_route(
         &self,
         topic: &str,
@@ -150,8 +152,9 @@ impl TopicRouteCache {
         Ok(Some((Arc::new(route), Arc::new(ports.collect()))))
     }
 
-    /// The addresses that clients outside the brokers' network use in place of those in routes. If
-    /// no name server responds, the last known addresses are returned.
+    /// Returns the external broker addresses. Clients outside the brokers' network use them instead
+    /// of the addresses in routes. If no name server responds, the last known addresses are
+    /// returned.
     pub async fn external_addresses(&self) -> ExternalBrokerAddressMap {
         let cached = self.external_addresses.lock().clone();
         if let Some((fetched_at, addresses)) = &cached

@@ -1,7 +1,8 @@
 //! The final step for delayed and timer messages: storing them in their real topics.
 //!
-//! A master stores them in its own log, in the same append as the state record of their delivery. A
-//! slave that is acting for its master sends them to other masters in the cluster.
+//! A master stores due messages in its own log. The same append also contains the state record that
+//! marks them as delivered. A slave that is acting for its master sends due messages to other
+//! masters in the cluster.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -26,8 +27,9 @@ pub(super) const RETRY_AFTER: Duration = Duration::from_millis(10_000);
 /// The retry delay when the log was merely busy.
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// The properties to remove before a message is sent to another master. Some would delay the
-/// message again there, and the others apply only to the queue in which it waited.
+/// The properties to remove before a message is sent to another master. Some of them would make
+/// that master delay the message again. The others apply only to the queue in which the message has
+/// waited.
 const DELAY_PROPERTIES: &[&str] = &[
     "DELAY",
     "TIMER_DELAY_SEC",
@@ -40,17 +42,17 @@ const DELAY_PROPERTIES: &[&str] = &[
 /// Where messages go when they are due.
 #[derive(Clone)]
 pub enum DueMessageDestination {
-    /// Into the log of this broker, which is the master.
+    /// The messages are stored in the log of this broker, which is the master.
     OwnLog,
-    /// To other masters of the cluster, because this broker is a slave that acts for its master. It
-    /// never writes to its own log.
+    /// The messages are sent to other masters of the cluster, because this broker is a slave that
+    /// acts for its master. Such a slave never writes to its own log.
     OtherMasters(Arc<dyn EscapeBridge>),
 }
 
 /// Sends messages to other masters of the cluster.
 pub trait EscapeBridge: Send + Sync {
-    /// Sends the messages and blocks until each has an outcome: either it is stored, or an error
-    /// says why no master stored it.
+    /// Sends the messages, and blocks until the outcome of each message is known. The outcome is
+    /// `Ok` if a master has stored the message, or else an error that says why no master did.
     fn send(&self, messages: &[EscapeMessage<'_>]) -> Vec<Result<(), EscapeError>>;
 }
 
@@ -175,9 +177,9 @@ impl<'a> DueDelayedMessage<'a> {
     /// Converts a delay-level message to a timer message whose `TIMER_OUT_MS` is `slot_ms`.
     pub(super) fn into_timer_message(mut self, slot_ms: i64) -> Self {
         let properties = self.properties.to_mut();
-        // Remove `DELAY`, which would make Apache's broker delay the message again. Also remove the
-        // timer properties that a retried message may have kept from its first delay, which would
-        // mark it as a copy or a recall.
+        // Remove `DELAY`, which would make Apache's broker delay the message again. A retried
+        // message may also still have timer properties from its first delay. Remove these too,
+        // because they would mark the message as a copy of a timer message, or as a recall.
         for name in ["DELAY", store::TIMER_ROLLED_FROM, store::TIMER_DEL_UNIQKEY] {
             remove_property(properties, name);
         }
@@ -220,8 +222,9 @@ pub struct DueMessageDeliverer {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
-    /// The end of the last segment that retention could not delete until this deliverer had caught
-    /// up. While that segment is the oldest, every delivery helps to free it.
+    /// The end position of the latest segment whose deletion had to wait for this deliverer to
+    /// catch up. While that segment is the oldest in the log, every delivery helps retention to
+    /// delete it.
     retention_wait_end_phy_offset: AtomicU64,
 }
 
@@ -248,8 +251,9 @@ impl DueMessageDeliverer {
             .store(segment_end, Ordering::Relaxed);
     }
 
-    /// The append priority of the batch that starts with `first`. On a full disk, a batch may use
-    /// the whole reserve only if it helps to free the oldest segment.
+    /// Returns the append priority of the batch that starts with `first`. When the disk is full, a
+    /// batch may use all of the reserved disk space only if delivering the batch helps to free the
+    /// oldest segment.
     fn priority(&self, first: &DueDelayedMessage<'_>) -> AppendPriority {
         let oldest_end = self.store.min_phy_offset() + self.store.segment_size();
         let is_in_oldest_segment = first.record.physical_offset.unsigned_abs() < oldest_end;
@@ -262,7 +266,8 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Records progress that was not written to the log together with a delivery.
+    /// Passes delivery progress to the state log. Use this for progress that was not appended
+    /// together with the delivered messages.
     pub(super) fn note_progress(&self, progress: &DelayProgress) {
         self.state_log.note_progress(progress);
     }
@@ -273,16 +278,18 @@ impl DueMessageDeliverer {
         self.state_log.has_deletions()
     }
 
-    /// Whether the real topic of a waiting message was deleted after it was sent.
+    /// Whether the real topic of a waiting message was deleted after the message was sent.
     pub(super) fn is_of_deleted_topic(&self, record: &MessageRecordView<'_>) -> bool {
         let topic = record.property(property::REAL_TOPIC).unwrap_or_default();
         std::str::from_utf8(topic)
             .is_ok_and(|topic| self.state_log.is_deleted(topic, record.physical_offset))
     }
 
-    /// Prepares a record for delivery to its real topic and queue, with `properties` in place of
-    /// its own. Returns `None` if that topic is invalid, is the half message topic or was deleted,
-    /// or if the record has already been delivered.
+    /// Prepares a record for delivery to its real topic and queue. `properties` replaces the
+    /// record's own properties.
+    ///
+    /// Returns `None` if the record has already been delivered. Also returns `None` if the real
+    /// topic is invalid, is the half message topic, or was deleted.
     pub(super) fn restore<'a>(
         &self,
         record: MessageRecordView<'a>,
@@ -328,8 +335,9 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Delivers the messages to `target`. `progress` must already include them. Returns the log
-    /// position at which the last message ends, or 0 if they were not stored in this log.
+    /// Delivers the messages to `target`. `progress` must already count these messages as
+    /// delivered. Returns the log position at which the last message ends, or 0 if the messages
+    /// were not stored in this broker's log.
     pub(super) fn deliver(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -372,8 +380,8 @@ impl DueMessageDeliverer {
     /// Appends the messages to this broker's log, together with `progress` if it is given. Returns
     /// the position at which the last one ends, or 0 if none was stored.
     ///
-    /// A message that can never be stored is dropped. `progress` is then not appended, and the
-    /// caller must record it.
+    /// A message that can never be stored is dropped. In that case, `progress` is not appended, and
+    /// the caller must record the progress.
     pub(super) fn store(
         &self,
         messages: &[DueDelayedMessage<'_>],

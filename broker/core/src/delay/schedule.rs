@@ -6,15 +6,18 @@
 //! delayed message arrives. While messages are waiting, the thread also wakes once a second,
 //! because the wall clock may be changed.
 //!
-//! Only a master delivers, or a slave that acts for its master ([`DueMessageDestination`]).
+//! Only a master, or a slave that acts for its master, delivers messages
+//! ([`DueMessageDestination`]).
 //!
-//! Because a level is ordered, its messages cannot be copied to the end of the log. When their
-//! segment must be deleted before they are due, they become timer messages.
+//! Retention may have to delete a segment that still holds waiting messages. These messages cannot
+//! be copied to the end of the log, because that would break the order of their level. They are
+//! converted to timer messages instead.
 //!
-//! Each batch is appended together with the queue offset that follows it ([`crate::state_log`]),
-//! from which the next master continues. `config/delayOffset.json` exists for Apache's broker, and
-//! for when the state cannot be derived from the log. It only receives offsets whose delivered
-//! messages are on disk.
+//! Each batch of delivered messages is appended together with the level's next queue offset
+//! ([`crate::state_log`]). A new master continues from that offset. The file
+//! `config/delayOffset.json` exists for Apache's broker, and for cases in which the offsets cannot
+//! be derived from the log. An offset is saved to the file only when the messages delivered before
+//! that offset are on disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -40,9 +43,9 @@ use crate::metadata::topic::SCHEDULE_TOPIC;
 use crate::service::{CLOCK_CHECK_INTERVAL, NextStep, Service, ServiceWakeupSignal};
 use crate::state_log::DelayProgress;
 
-/// How far a due time may lie beyond "now plus the level's delay" before it indicates a clock
-/// rollback. A tolerance is needed because a message may be slightly newer than the last clock
-/// reading.
+/// The tolerance for detecting a clock rollback. A rollback is assumed if a message's due time
+/// exceeds "now plus the level's delay" by more than this. The tolerance is needed because a
+/// message may be slightly newer than the last clock reading.
 const CLOCK_ROLLBACK_TOLERANCE_MS: i64 = 1_000;
 /// How long shutdown or retention waits for delivered messages to be flushed. On a timeout,
 /// shutdown keeps the older offsets, and retention keeps the segment.
@@ -121,13 +124,13 @@ pub struct ScheduleMessageService {
 struct LevelProgress {
     /// The queue offset of each level's first undelivered message.
     offsets: QueueOffsetsByDelayLevel,
-    /// The offsets up to which delivered messages are visible to consumers. In a dledger group,
-    /// later deliveries may still be lost.
+    /// For each level, the queue offset up to which deliveries are confirmed, and so visible to
+    /// consumers. In a dledger group, later deliveries may still be lost.
     confirmed_offsets: QueueOffsetsByDelayLevel,
     /// Deliveries that are not visible yet, as `(end position in the log, level, queue offset)`.
     unconfirmed_deliveries: VecDeque<(u64, i32, i64)>,
-    /// Incremented whenever the offsets are replaced. A delivery that began in an earlier
-    /// generation must not update them.
+    /// A counter that is incremented whenever `offsets` is replaced. A delivery that began in an
+    /// earlier generation must not update the offsets.
     generation: u64,
     version: DataVersion,
     /// The log position at which the last delivered message ends.
@@ -136,9 +139,10 @@ struct LevelProgress {
     dirty: bool,
     /// Whether the offsets came from the state log and have not been saved to the file yet.
     is_only_in_state_log: bool,
-    /// A log position, and the file content to save once the log is flushed up to that position.
-    /// The content is captured in advance: under steady traffic the newest delivery is never on
-    /// disk, so the current offsets could never be saved.
+    /// The checkpoint that waits to be saved: a log position, and the file content to save once the
+    /// log is flushed up to that position. The content is captured in advance. Under steady
+    /// traffic, the newest delivery is never on disk yet, so the current offsets could never be
+    /// saved.
     pending_checkpoint: Option<(u64, String)>,
 }
 
@@ -165,8 +169,8 @@ impl Service for ScheduleMessageWorker {
 /// The state that the worker keeps between calls of [`ScheduleMessageService::step`].
 #[derive(Debug, Default)]
 struct WorkerState {
-    /// The wall-clock period during which each level is skipped, because its first message is not
-    /// due or because it is backing off after a failure.
+    /// For each level, the wall-clock period during which the worker skips the level. A level is
+    /// skipped while its first message is not due, or during the back-off after a failure.
     idle_period_by_level: BTreeMap<i32, Range<i64>>,
     clock_rollbacks: BTreeMap<i32, DelayLevelClockRollback>,
     /// When the next checkpoint is taken, on the monotonic clock.
@@ -175,18 +179,21 @@ struct WorkerState {
     expiring_below_phy_offset: u64,
 }
 
-/// A message that is about to leave its delay level, for delivery or to become a timer message.
+/// A message that is about to leave its delay level. It will be either delivered or converted to a
+/// timer message.
 struct DelayedMessageRef {
     /// The message's log position and size.
     phy_offset_and_size: (u64, u32),
-    /// The `TIMER_OUT_MS` with which the message becomes a timer message, or `None` if it is due.
+    /// The value of `TIMER_OUT_MS` if the message is to be converted to a timer message. `None` if
+    /// the message is due and is to be delivered.
     timer_due_ms: Option<i64>,
 }
 
 /// A clock rollback detected in a delay level.
 ///
-/// If messages are due more than the level's whole delay from now, the clock was set back after
-/// they were sent. Their remaining wait is unknown, but is at most the delay.
+/// If a message is due further in the future than its level's whole delay, the clock was set back
+/// after the message was sent. The message's remaining wait is then unknown, but it is at most the
+/// level's delay.
 #[derive(Debug, Clone, Copy)]
 struct DelayLevelClockRollback {
     /// Messages from this queue offset on were sent after the rollback.
@@ -232,8 +239,9 @@ impl ScheduleMessageService {
         })
     }
 
-    /// Allows delayed messages to be converted to timer messages with this `timerPrecisionMs`. With
-    /// `None`, they prevent the deletion of their segment until they are due.
+    /// Allows delayed messages to be converted to timer messages. `precision_ms` is the value of
+    /// `timerPrecisionMs`. If it is `None`, nothing is converted, and a delayed message prevents
+    /// the deletion of its segment until the message is due.
     pub fn with_timers(self, precision_ms: Option<i64>) -> Self {
         Self {
             timer_precision_ms: precision_ms,
@@ -275,8 +283,8 @@ impl ScheduleMessageService {
         corrected
     }
 
-    /// Returns the service that delivers to `destination`, and that saves the offsets when it
-    /// stops.
+    /// Returns the background service that delivers due messages to `destination`. The service
+    /// saves the offsets when it stops.
     pub fn service(self: &Arc<Self>, destination: DueMessageDestination) -> impl Service + use<> {
         ScheduleMessageWorker {
             schedule: Arc::clone(self),
@@ -294,7 +302,8 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Call this with each batch of new messages. It wakes the thread if one of them is delayed.
+    /// Wakes the delivery thread if `arrivals` contains a delayed message. Call this with each
+    /// batch of new messages.
     pub fn on_messages_arrived(&self, arrivals: &[DispatchedMessage]) {
         if arrivals
             .iter()
@@ -350,7 +359,8 @@ impl ScheduleMessageService {
         false
     }
 
-    /// The total size of a level's messages from queue offset `offset` on that lie below `log_end`.
+    /// Returns the total size of a level's messages, starting at the queue offset `offset`. Only
+    /// messages before the log position `log_end` are counted.
     fn pending_bytes(&self, level: i32, offset: i64, log_end: u64) -> Result<usize, ReadError> {
         let queue_id = queue_of_level(level);
         let mut offset = offset.max(self.store.min_offset(SCHEDULE_TOPIC, queue_id));
@@ -377,8 +387,8 @@ impl ScheduleMessageService {
         &self.levels
     }
 
-    /// Encodes the offsets as the response to GET_ALL_DELAY_OFFSET (45), which is also the file
-    /// format.
+    /// Encodes the offsets as the response to GET_ALL_DELAY_OFFSET (45). `delayOffset.json` has the
+    /// same format.
     pub fn encode_for_slaves(&self) -> String {
         let mut progress = self.progress.lock();
         progress.confirm_up_to(self.store.confirm_offset());
@@ -399,7 +409,7 @@ impl ScheduleMessageService {
         }
     }
 
-    /// Saves what [`Self::apply_logged`] has changed.
+    /// Saves the offsets to their file if [`Self::apply_logged`] has changed them.
     pub fn persist_logged(&self) {
         let mut progress = self.progress.lock();
         if std::mem::take(&mut progress.is_only_in_state_log) {
@@ -442,8 +452,8 @@ impl ScheduleMessageService {
             .save(self.offset_file_path.clone(), progress.encode());
     }
 
-    /// `(level, delivered offset, highest offset)` of every level that was ever used, for the
-    /// runtime information.
+    /// Returns `(level, delivered offset, highest offset)` for every level that was ever used. The
+    /// broker shows these values in its runtime information.
     pub fn progress(&self) -> Vec<(i32, i64, i64)> {
         let offsets = self.progress.lock().offsets.clone();
         let max = |level| self.store.max_offset(SCHEDULE_TOPIC, queue_of_level(level));
@@ -469,13 +479,14 @@ impl ScheduleMessageService {
             })
         };
 
-        // Messages may wait in a level that `messageDelayLevel` no longer has.
+        // Take the levels from the store's queues, because messages may still wait in a level that
+        // was removed from `messageDelayLevel`.
         let highest_queue_id = self.store.queues_of(SCHEDULE_TOPIC).into_iter().max();
         let highest_level = highest_queue_id.map_or(0, |queue_id| queue_id + 1);
         (1..=highest_level).filter_map(backlog_of).collect()
     }
 
-    /// If the offsets have changed, makes the confirmed ones the pending checkpoint.
+    /// If the offsets have changed, captures the confirmed offsets as the pending checkpoint.
     fn take_checkpoint(&self) {
         let mut progress = self.progress.lock();
         if progress.dirty {
@@ -498,8 +509,8 @@ impl ScheduleMessageService {
         checkpoint.is_some()
     }
 
-    /// Reverts to the confirmed offsets, because later deliveries may have been lost with the
-    /// leader. Those messages will be delivered again.
+    /// Reverts to the confirmed offsets, because unconfirmed deliveries may have been lost when the
+    /// leader changed. The affected messages will be delivered again.
     pub fn roll_back(&self) {
         let mut progress = self.progress.lock();
         progress.confirm_up_to(self.store.confirm_offset());
@@ -734,8 +745,9 @@ impl ScheduleMessageService {
         Ok((messages, NextStep::Again))
     }
 
-    /// The timer slot for the message at log position `position`, if its segment is expiring and it
-    /// can be converted to a timer message.
+    /// Returns the timer slot for converting the message at log position `position` to a timer
+    /// message. Returns `None` if the message's segment is not expiring, or if the message cannot
+    /// be converted.
     fn timer_slot(&self, position: u64, due_at: i64) -> Result<Option<i64>, store::ReadError> {
         let is_expiring = position < self.expiring_below_phy_offset.load(Ordering::Relaxed);
         if !is_expiring {
@@ -745,7 +757,8 @@ impl ScheduleMessageService {
             return Ok(None);
         };
 
-        // The message's properties must have room for those of a timer message.
+        // The conversion adds timer properties, so the message must have room for them within the
+        // size limit of properties.
         let has_room = self.store.record_at_known(position)?.is_some_and(|bytes| {
             MessageRecordView::parse(&bytes).is_ok_and(|record| {
                 record.properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES
@@ -757,9 +770,9 @@ impl ScheduleMessageService {
     /// Returns a message's due time, corrected for a clock rollback. `offset` is the message's
     /// queue offset, and `queue_end` the end of its queue.
     ///
-    /// If a message is due more than its whole delay from now, the clock was set back. Upstream's
-    /// `correctDeliverTimestamp` delivers such a message immediately, which may be hours early.
-    /// Here it waits for at most one more delay.
+    /// If a message is due further in the future than its whole delay, the clock was set back.
+    /// Upstream's `correctDeliverTimestamp` delivers such a message immediately, which may be hours
+    /// early. In this broker, the message waits for at most one more full delay.
     fn correct_deliver_timestamp(
         &self,
         level: i32,
@@ -779,8 +792,8 @@ impl ScheduleMessageService {
             return due_at;
         }
 
-        // The message was sent before a rollback. If the rollback is new, it covers all messages
-        // now in the queue, which are due at most one delay from now.
+        // The message was sent before a clock rollback. A newly detected rollback applies to all
+        // messages that are now in the queue. These messages become due at most one delay from now.
         let rollback = known_rollback.unwrap_or(DelayLevelClockRollback {
             end_queue_offset: queue_end,
             latest_due_at: monotonic + Duration::from_millis(delay.unsigned_abs()),
@@ -839,8 +852,9 @@ impl ScheduleMessageService {
         self.deliverer.deliver(&outgoing_messages, progress, target)
     }
 
-    /// Records that `level` is delivered up to queue offset `offset`, by messages that end at log
-    /// position `end`. Does nothing if the offsets have been replaced since `generation`.
+    /// Records that `level` has been delivered up to the queue offset `offset`. `end` is the log
+    /// position at which the delivered messages end. Does nothing if the offsets have been replaced
+    /// since `generation`.
     fn advance(&self, level: i32, offset: i64, end: u64, generation: u64) {
         let mut progress = self.progress.lock();
         if progress.generation != generation {
@@ -868,7 +882,7 @@ impl LevelProgress {
         }
     }
 
-    /// Replaces all offsets, and discards the deliveries and the checkpoint that are in flight.
+    /// Replaces all offsets, and discards the unconfirmed deliveries and the pending checkpoint.
     fn replace(&mut self, offsets: QueueOffsetsByDelayLevel) {
         self.confirmed_offsets.clone_from(&offsets);
         self.offsets = offsets;
@@ -879,7 +893,8 @@ impl LevelProgress {
     }
 
     /// Encodes the confirmed offsets as JSON. Unconfirmed offsets are left out, because their
-    /// deliveries may still be lost. A slave that copied them would never deliver those messages.
+    /// deliveries may still be lost. If a slave copied such an offset, it would never deliver the
+    /// lost messages.
     fn encode(&self) -> String {
         let version = json::to_string(&self.version);
         let mut out = format!("{{\"dataVersion\":{version},\"offsetTable\":");

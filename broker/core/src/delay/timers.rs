@@ -6,11 +6,13 @@
 //! message arrives. A slave that is acting for its master delivers, too
 //! ([`DueMessageDestination`]).
 //!
-//! Each batch is appended together with the progress that includes it ([`crate::state_log`]), from
-//! which the next master continues. The progress files next to the index record how far the index
-//! is complete. They only receive progress whose delivered messages are on disk. They are the sole
-//! source of progress while the state cannot be derived from the log, as on the slave of an Apache
-//! master, which requests the progress from its master (request code 60).
+//! Each batch of delivered messages is appended to the log together with the new delivery progress
+//! ([`crate::state_log`]). The next master continues from that progress.
+//!
+//! The progress files next to the index record how far the index is complete. Progress is written
+//! to these files only once the delivered messages that it covers are on disk. While the state
+//! cannot be derived from the log, these files are the sole source of progress. That is the case on
+//! the slave of an Apache master, which requests the progress from its master (request code 60).
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -41,12 +43,12 @@ use crate::state_log::DelayProgress;
 
 /// The id of the timer topic's only queue.
 const TIMER_QUEUE_ID: i32 = 0;
-/// The most by which another member's clock is expected to be ahead.
+/// How far another member's clock is expected to be ahead of this broker's clock, at most.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
-/// The interval at which changing progress is synced to disk.
+/// The interval at which the delivery progress is synced to disk, as long as it keeps changing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// How long shutdown waits for delivered messages to be flushed. On a timeout, the older progress
-/// is kept.
+/// How long shutdown waits for delivered messages to be flushed. On a timeout, the final delivery
+/// progress is not saved, and the previously saved progress stays on disk.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The property of a delivered message that says when it was stored in the timer topic.
 const TIMER_ENQUEUE_MS: &str = "TIMER_ENQUEUE_MS";
@@ -56,8 +58,8 @@ const TIMER_DEQUEUE_MS: &str = "TIMER_DEQUEUE_MS";
 /// delivered.
 pub const TIMER_PROPERTY_BYTES: usize = 256;
 
-/// The slot (`TIMER_OUT_MS`) of a message that is due at `due_ms`. A slot is delivered when the
-/// next one begins, so no message is delivered early.
+/// Returns the time slot (`TIMER_OUT_MS`) of a message that is due at `due_ms`. The messages of a
+/// slot are delivered when the next slot begins, so no message is delivered early.
 pub fn timer_slot(due_ms: i64, precision_ms: i64) -> i64 {
     (due_ms - 1).div_euclid(precision_ms) * precision_ms
 }
@@ -86,25 +88,26 @@ pub struct TimerMessageService {
     deliverer: DueMessageDeliverer,
     settings: TimerSettings,
     index: Mutex<Option<TimerIndex>>,
-    /// The progress whose deliveries are visible to consumers. It is the response to request code
-    /// 60.
+    /// The latest delivery progress that covers only messages that consumers can already see. This
+    /// broker sends it in response to request code 60.
     progress: Mutex<TimerDeliveryProgress>,
     inbox: Mutex<TimerInbox>,
     signal: Arc<ServiceWakeupSignal>,
-    /// Held by the worker during a step that delivers, so that [`Self::end_delivery`] can wait for
-    /// it.
+    /// The worker holds this lock during each step that delivers messages, so that
+    /// [`Self::end_delivery`] can wait for the step to finish.
     delivery_lock: Mutex<()>,
 }
 
 /// The inputs that other threads have left for the worker's next step.
 #[derive(Default)]
 struct TimerInbox {
-    /// Where this broker delivers to, or `None` if another broker delivers.
+    /// Where this broker delivers due messages, or `None` if another broker delivers them.
     destination: Option<DueMessageDestination>,
-    /// Whether deliveries that are not visible yet may have been lost with a leader.
+    /// Whether a leader change may have lost delivered messages that consumers could not see yet.
     may_have_lost_deliveries: bool,
     peer_progress: Option<PeerBrokerTimerProgress>,
-    /// A part of the log that should be deleted but contains waiting messages.
+    /// A part of the commit log that retention wants to delete, but that still contains waiting
+    /// timer messages.
     expiring_commit_log_range: Option<Range<u64>>,
     /// Where the timer topic and the log ended before this master accepted its first message.
     end_offsets_at_promotion: Option<EndOffsets>,
@@ -121,17 +124,19 @@ struct EndOffsets {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerBrokerTimerProgress {
     pub progress: TimerDeliveryProgress,
-    /// The position that the local log must reach before the progress may be used. Otherwise,
-    /// messages that are considered delivered could be lost together with the other member.
+    /// The position that the local log must reach before `progress` may be used. Before that, some
+    /// messages that count as delivered are missing from the local log, and would be lost if the
+    /// other member failed.
     pub required_phy_offset: u64,
-    /// Whether the member is the master. A starting master also asks its slaves, and uses their
-    /// progress only if it is ahead of its own.
+    /// Whether the progress comes from the master. It can also come from a slave, because a
+    /// starting master asks its slaves. The master adopts a slave's progress only if that progress
+    /// is ahead of its own.
     pub from_master: bool,
 }
 
 impl PeerBrokerTimerProgress {
-    /// Wraps progress from the state log. It is usable immediately, because its record follows the
-    /// deliveries that it covers.
+    /// Wraps progress that was read from the state log. Such progress is usable immediately,
+    /// because it is stored in the log after the delivered messages that it covers.
     pub fn logged(progress: TimerDeliveryProgress) -> Self {
         Self {
             progress,
@@ -243,8 +248,8 @@ impl TimerMessageService {
         &self.settings
     }
 
-    /// Returns the service, which runs on masters and slaves. When it stops, it saves the progress,
-    /// including in the files for Apache's broker.
+    /// Returns the timer service, which runs on masters and slaves. When the service stops, it
+    /// saves the delivery progress, and also writes the timer files that Apache's broker reads.
     pub fn service(self: &Arc<Self>) -> impl Service + use<> {
         TimerWorker {
             timers: Arc::clone(self),
@@ -252,11 +257,12 @@ impl TimerMessageService {
         }
     }
 
-    /// Moves progress that is past the end of the timer topic back to that end.
+    /// If the delivery progress is past the end of the timer topic, moves the progress back to that
+    /// end.
     ///
-    /// This can happen if the log was removed or truncated, or if the progress came from another
-    /// broker. Call this before a master accepts its first message; otherwise that message could be
-    /// considered delivered.
+    /// The progress can be past the end if the log was removed or truncated, or if the progress
+    /// came from another broker. Call this before a master accepts its first message; otherwise
+    /// that message could be considered delivered.
     pub fn correct_offset(&self) {
         let queue = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID);
         let end = EndOffsets {
@@ -285,8 +291,8 @@ impl TimerMessageService {
         self.signal.wake();
     }
 
-    /// Must be called with each batch of new records. Wakes the thread if one of them is a timer
-    /// message.
+    /// Must be called with each batch of new records. Wakes the worker thread if the batch contains
+    /// a timer message.
     pub fn on_messages_arrived(&self, arrivals: &[DispatchedMessage]) {
         if arrivals
             .iter()
@@ -296,8 +302,8 @@ impl TimerMessageService {
         }
     }
 
-    /// Hands the progress of another member to the worker. While this broker delivers, the progress
-    /// is held back until delivery stops.
+    /// Hands the progress of another member to the worker. If this broker is delivering timer
+    /// messages itself, the worker does not take the progress until delivery stops.
     pub fn apply_peer_progress(&self, peer: PeerBrokerTimerProgress) {
         self.wake(|inbox| match inbox.peer_progress {
             Some(pending) if peer.is_outdated_by(&pending.progress) => {}
@@ -305,8 +311,9 @@ impl TimerMessageService {
         });
     }
 
-    /// Must be called if the newest records may be lost together with a leader. Messages that are
-    /// not visible yet will be delivered again.
+    /// Rolls back the deliveries that consumers cannot see yet, so that those messages are
+    /// delivered again. Must be called whenever a leader change may have lost the newest records of
+    /// the log.
     pub fn roll_back(&self) {
         self.wake(|inbox| inbox.may_have_lost_deliveries = true);
     }
@@ -505,8 +512,9 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// The number of waiting messages for each of `topics` that has any. The caller supplies the
-    /// names, because the index holds only their hashes. Returns `None` if the index is not open.
+    /// Returns the number of waiting messages per topic, omitting topics that have none. The caller
+    /// supplies the names in `topics`, because the index holds only hashes of topic names. Returns
+    /// `None` if the index is not open.
     pub fn waiting<'a>(
         &self,
         topics: impl Iterator<Item = &'a str>,
@@ -780,12 +788,13 @@ impl TimerMessageService {
         })
     }
 
-    /// Takes the inputs for this step out of the inbox. The destination stays in the inbox, and so
-    /// does a peer's progress while this broker delivers.
+    /// Takes the inputs for this step out of the inbox. The destination is only copied, and stays
+    /// in the inbox. A peer's progress also stays there as long as this broker is delivering.
     fn take_inputs(&self, work: &mut TimerWorkerState) -> TimerInbox {
         let mut inbox = self.inbox.lock();
         if inbox.destination.is_none() || inbox.end_offsets_at_promotion.is_some() {
-            // Delivery has stopped since the last step, even if it has been restarted since.
+            // Delivery was stopped after the last step. Drop the worker's destination, even if a
+            // promotion has restarted delivery in the meantime.
             work.destination = None;
         }
 
@@ -802,7 +811,7 @@ impl TimerMessageService {
         }
     }
 
-    /// Adopts a peer's progress once the local log has reached the position that it requires.
+    /// Adopts a peer's progress once the local log has reached the peer's `required_phy_offset`.
     /// `latest` is the progress that has been received since the last step, if any.
     fn follow_peer(
         &self,
@@ -813,9 +822,9 @@ impl TimerMessageService {
             peer.required_phy_offset <= self.store.confirm_offset()
         };
 
-        // Prefer the latest progress if it is usable, and otherwise keep the pending one. Under
-        // load, the latest progress is always ahead of the local log, so always replacing the
-        // pending one would never adopt any.
+        // Prefer the latest progress if it is usable, and otherwise keep the pending progress.
+        // Under load, the latest progress is always ahead of the local log. If it always replaced
+        // the pending progress, this broker would never have usable progress to adopt.
         work.pending_peer_progress = latest
             .filter(is_usable)
             .or(work.pending_peer_progress)
@@ -825,7 +834,7 @@ impl TimerMessageService {
         };
         work.pending_peer_progress = None;
 
-        // A broker that delivers keeps its own progress.
+        // A broker that is delivering timer messages itself ignores the peer's progress.
         if work.destination.is_none() && !peer.is_outdated_by(&work.progress) {
             work.peer_progress = peer.progress;
             self.sync_from_master(work)?;
@@ -846,7 +855,7 @@ impl TimerMessageService {
             return Ok(false);
         }
 
-        // Earlier copies must be in the index before new ones are planned.
+        // Messages that were copied earlier must be in the index before more copies are planned.
         let is_index_complete =
             !has_unindexed && self.store.confirm_offset() >= work.last_copy_end_phy_offset;
         if let Some(range) = expiring_range
@@ -877,8 +886,9 @@ impl TimerMessageService {
         if progress.read_time_ms < work.progress.read_time_ms
             || progress.rollbacks != work.progress.rollbacks
         {
-            // The master's clock was set back, or a new master has older progress. The index then
-            // lacks messages that were considered delivered and are now waiting again.
+            // The master's clock was set back, or a new master has older progress. Some messages
+            // that counted as delivered are therefore waiting again. The index lacks those
+            // messages, so rebuild it.
             tracing::info!("the master's timers are behind: the timer topic is read again");
             return self.rebuild_index(work, progress);
         }
@@ -888,15 +898,17 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Rebuilds the index if the log has lost records that are indexed. Their entries would hide
-    /// the messages that they replaced, and would point to positions that now hold other records.
+    /// Rebuilds the index if the log has lost records that are indexed. The stale index entries
+    /// would point to positions that now hold other records. They would also hide the messages that
+    /// the lost records had replaced.
     fn check_index(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let truncations = Some(self.store.truncation_count());
         if work.seen_log_truncation_count == truncations {
             return Ok(());
         }
 
-        // The log may have been truncated. No progress may wait for a position past its new end.
+        // The log may have been truncated. Drop any unconfirmed progress that waits for a position
+        // past the new end of the log.
         let log_end = self.store.appended_offset();
         work.unconfirmed_progress
             .retain(|(required_offset, _)| *required_offset <= log_end);
@@ -969,8 +981,8 @@ impl TimerMessageService {
         self.resume_from(work, progress)
     }
 
-    /// Continues from `progress`, which may be earlier than the current progress. Reopens the index
-    /// at that point, and discards all work in flight.
+    /// Continues delivery from `progress`, which may be earlier than the current progress. Reopens
+    /// the index at `progress`, and discards all work in flight.
     fn resume_from(
         &self,
         work: &mut TimerWorkerState,
@@ -982,8 +994,8 @@ impl TimerMessageService {
             Ok(())
         })?;
 
-        // `progress` replaces all unconfirmed progress. It needs confirmation itself, unless it is
-        // the confirmed progress.
+        // `progress` replaces all unconfirmed progress. Unless `progress` equals the confirmed
+        // progress, it must be confirmed first, too.
         work.unconfirmed_progress.clear();
         if progress != work.confirmed_progress.1 {
             work.unconfirmed_progress
@@ -1157,8 +1169,8 @@ impl TimerMessageService {
             BATCH_MESSAGES,
         )?;
 
-        // A record is in its queue a moment before it is visible. Its arrival will wake this
-        // thread.
+        // A record appears in the timer queue a moment before it becomes visible. Such a record can
+        // be left for later, because this thread is woken when the record becomes visible.
         let mut locations: Vec<(u64, u32)> = entries
             .iter()
             .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs()))
@@ -1169,8 +1181,8 @@ impl TimerMessageService {
         Ok(locations)
     }
 
-    /// Prepares overdue records, which arrived too late for the index, for delivery. Messages that
-    /// are recalled within `records` are left out.
+    /// Prepares overdue records for delivery. A record is overdue if its slot had already passed
+    /// when the record arrived. A message is left out if `records` also contains its recall.
     fn restore_overdue<'a>(
         &self,
         records: &[(TimerRecordKind, &'a [u8])],
@@ -1193,9 +1205,9 @@ impl TimerMessageService {
         messages.into_iter().filter_map(restore).collect()
     }
 
-    /// Whether the key index has a later record for this message: its delivery, its recall, or a
-    /// copy that waits in its place (upstream `Timeline`). A message without a `UNIQ_KEY` or a real
-    /// topic is never superseded.
+    /// Whether the key index has a later record that supersedes this message (upstream `Timeline`).
+    /// Such a record is the delivered message, a recall, or a copy that waits instead of the
+    /// original. A message without a `UNIQ_KEY` or a real topic is never superseded.
     fn is_superseded(&self, message: &MessageRecordView<'_>) -> Result<bool, ReadError> {
         let text = |name| std::str::from_utf8(message.property(name)?).ok();
         let (Some(key), Some(topic)) = (text(property::UNIQ_KEY), text(property::REAL_TOPIC))
@@ -1211,7 +1223,8 @@ impl TimerMessageService {
                 && (other.topic == topic.as_bytes() || has_same(property::REAL_TOPIC))
         };
 
-        // A delivery is in the real topic. Recalls and copies are in the timer topic.
+        // A delivered message is stored in its real topic. Recalls and copies are stored in the
+        // timer topic.
         for queried_topic in [topic, TIMER_TOPIC] {
             let matches = self
                 .store
@@ -1314,14 +1327,16 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Prepares the slot with these entries for delivery, leaving out what `progress` covers.
+    /// Prepares the slot with these entries for delivery, leaving out the messages that are already
+    /// delivered according to `progress`.
     fn open_slot(
         due_ms: i64,
         entries: Vec<TimerIndexEntry>,
         progress: &TimerDeliveryProgress,
     ) -> DueSlot {
-        // Select the records that may cancel others, for `read_cancellations`. A recall always may.
-        // If the slot has copies, all its records are needed to find the last copy of each message.
+        // Select the records that may cancel other messages, for `read_cancellations`. Recalls are
+        // always selected. If the slot contains copies, all of its records are selected, because
+        // they are needed to find the last copy of each message.
         let has_rolled = entries
             .iter()
             .any(|entry| entry.kind == TimerRecordKind::Rolled);
@@ -1416,8 +1431,9 @@ impl TimerMessageService {
         Ok(self.deliverer.restore(record, Cow::Owned(properties)))
     }
 
-    /// Queues the waiting messages in the range `log`, which retention wants to delete, for
-    /// copying. Queues nothing if the disk has no room for all of them.
+    /// Adds the waiting messages in the range `log` to `work.entries_to_copy`, so that retention
+    /// can later delete that range. Adds nothing unless the disk has room for copies of all these
+    /// messages.
     fn plan_copies(
         &self,
         work: &mut TimerWorkerState,
@@ -1431,8 +1447,8 @@ impl TimerMessageService {
             .store
             .check_writable(AppendPriority::Essential, || bytes)
         {
-            // Copying only some messages would free nothing, and would use up the space that
-            // consumers need.
+            // Do not copy just some of the messages. The old file still could not be deleted, and
+            // the copies would use up the disk space that consumers need.
             tracing::error!(bytes, %error, "no room to copy timer messages out of the oldest commit log file: enlarge the volume");
             return Ok(());
         }
@@ -1504,9 +1520,10 @@ impl TimerMessageService {
         set(TIMER_ROLLED_FROM, position.to_string());
 
         if self.deliverer.is_of_deleted_topic(record) {
-            // The copy lies after the topic's deletion in the log, so it would pass for a message
-            // of a recreated topic and be delivered. Mark it as a recall instead: it still replaces
-            // the original in the index, but is never delivered.
+            // The message's topic has been deleted. The copy will come after that deletion in the
+            // log, so it would look like a message of a recreated topic and be delivered. Mark the
+            // copy as a recall instead. A recall still replaces the original in the index, but is
+            // never delivered.
             set(TIMER_DEL_UNIQKEY, format!("deleted at {position}"));
         }
         properties
@@ -1575,8 +1592,8 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Saves and syncs the final progress at shutdown, unless its deliveries cannot be flushed in
-    /// time.
+    /// Saves and syncs the final progress at shutdown. Skips this if the delivered messages cannot
+    /// be flushed in time.
     fn close(&self, mut work: TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         self.store.drive();
         work.confirm_up_to(self.store.confirm_offset());
@@ -1649,7 +1666,8 @@ impl TimerMessageService {
     }
 }
 
-/// The polling interval while progress waits for the log to be confirmed or flushed.
+/// How often the worker checks the log while delivery progress is waiting for the log to be
+/// confirmed or flushed.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The log position and size of an entry's record.
@@ -1685,7 +1703,7 @@ struct DueSlot {
     unread_cancellation_entries: Vec<TimerIndexEntry>,
 }
 
-/// The real topic of a timer record, and a `UNIQ_KEY`.
+/// Identifies a timer message by its real topic and its `UNIQ_KEY`.
 type TimerMessageKey = (Vec<u8>, Vec<u8>);
 
 /// Identifies the messages of a slot that must not be delivered, because they were recalled or
@@ -1744,42 +1762,46 @@ struct TimerWorkerState {
     progress: TimerDeliveryProgress,
     /// The log position at which the last message covered by `progress` ends.
     delivered_end_phy_offset: u64,
-    /// The timer topic is in the index up to this offset. On a slave this may be ahead of the
-    /// master's progress.
+    /// The queue offset up to which the timer topic has been indexed. On a slave, this offset may
+    /// be ahead of the master's progress.
     indexed_queue_offset: i64,
-    /// The queue offset and log position of the last indexed record. If another record has this
-    /// queue offset, the log was truncated.
+    /// The queue offset and log position of the last indexed record. If a different record is later
+    /// found at this queue offset, the log was truncated.
     last_indexed_record: Option<(i64, u64)>,
     /// A slot that has been taken from the index and is not completely delivered yet.
     current_slot: Option<DueSlot>,
-    /// Progress values, each with the log position that must be visible before it is confirmed.
+    /// The progress values that are not confirmed yet. Each is paired with a log position, and is
+    /// confirmed once the log is visible up to that position.
     unconfirmed_progress: VecDeque<(u64, TimerDeliveryProgress)>,
-    /// The latest progress whose deliveries are visible, and the log position at which they end.
+    /// The latest progress that covers only messages that consumers can already see, paired with
+    /// the log position at which those messages end.
     confirmed_progress: (u64, TimerDeliveryProgress),
     /// The progress that was last written to its file, possibly without a sync.
     written_progress: TimerDeliveryProgress,
     /// A log position, and the progress to sync once the log is flushed up to that position. The
-    /// progress is captured in advance: under steady traffic the newest delivery is never on disk,
-    /// so the current progress could never be synced.
+    /// progress is captured in advance because the current progress might never be ready to sync:
+    /// under steady traffic, the newest delivered message is never on disk yet.
     pending_checkpoint: Option<(u64, TimerDeliveryProgress)>,
     fsynced_progress: TimerDeliveryProgress,
     fsynced_at: Duration,
     /// The progress last adopted from another member, or the progress from before a rebuild of the
-    /// index. Records that it covers are not delivered again.
+    /// index. The records that this progress covers are not delivered again.
     peer_progress: TimerDeliveryProgress,
-    /// A peer's progress that cannot be used yet, because the local log has not reached it.
+    /// A peer's progress that cannot be used yet, because the local log has not reached its
+    /// `required_phy_offset`.
     pending_peer_progress: Option<PeerBrokerTimerProgress>,
-    /// Where this broker delivers to, or `None` if another broker delivers.
+    /// Where this broker delivers due messages, or `None` if another broker delivers them.
     destination: Option<DueMessageDestination>,
     /// The messages to copy out of a segment that retention wants to delete.
     entries_to_copy: VecDeque<TimerIndexEntry>,
     /// The log position at which the last copied message ends.
     last_copy_end_phy_offset: u64,
-    /// A sample of the timer topic's end offset, and the time at which it was taken. Once the index
-    /// has reached that offset, it has all recalls up to that time, so the slots up to that time
-    /// can be delivered.
+    /// A sample of the timer topic's end offset, and the time of the sample. Once the index has
+    /// reached this offset, it contains every recall that was stored before this time. Only then
+    /// can the slots up to this time be delivered.
     queue_end_sample: Option<(i64, i64)>,
-    /// [`MessageStore::truncation_count`] when the index was last compared with the log.
+    /// The value that [`MessageStore::truncation_count`] had when the index was last compared with
+    /// the log.
     seen_log_truncation_count: Option<u64>,
 }
 
@@ -1799,8 +1821,9 @@ impl TimerWorkerState {
         }
     }
 
-    /// Converts `progress` for the state log. The queue offset is raised to the peer's, because
-    /// this broker may still be indexing records that the previous master had handled.
+    /// Converts `progress` for the state log. The queue offset is raised to at least that of
+    /// `peer_progress`, because this broker may still be indexing records that the previous master
+    /// had already handled.
     fn progress_for_state_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
         DelayProgress::of_timers(TimerDeliveryProgress {
             queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
@@ -1808,8 +1831,9 @@ impl TimerWorkerState {
         })
     }
 
-    /// Limits the progress to `end`, the ends of the local timer topic and log. Progress that came
-    /// from a longer log would treat newly appended messages as delivered.
+    /// Moves the progress back so that it does not exceed `end`, which holds the end offsets of the
+    /// local timer topic and log. Otherwise, with progress that came from a longer log, newly
+    /// appended messages would count as delivered.
     fn rewind_to(&mut self, end: EndOffsets) {
         let offset = self.progress.queue_offset.max(self.indexed_queue_offset);
         if offset > end.queue_offset {
@@ -1830,7 +1854,8 @@ impl TimerWorkerState {
         self.advance(0, progress);
     }
 
-    /// Confirms the progress whose deliveries end at or before the log position `confirm`.
+    /// Confirms each unconfirmed progress value whose delivered messages end at or before the log
+    /// position `confirm`.
     fn confirm_up_to(&mut self, confirm: u64) {
         while let Some(next) = self
             .unconfirmed_progress
@@ -1841,7 +1866,8 @@ impl TimerWorkerState {
             let new = next.1;
             if new.read_time_ms < old.read_time_ms || new.queue_offset < old.queue_offset {
                 // The progress has moved back, because the clock was set back or the log was
-                // truncated. The pending checkpoint would claim too much, so discard it.
+                // truncated. The pending checkpoint would mark waiting messages as delivered, so
+                // discard it.
                 self.pending_checkpoint = None;
             }
             self.confirmed_progress = *next;

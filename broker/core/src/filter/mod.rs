@@ -20,7 +20,8 @@ const INLINE_TAGS: usize = 4;
 pub const MAX_TAG_EXPRESSION_BYTES: usize = 64 * 1024;
 /// Tag expressions of at least this length are cached. Shorter ones are parsed for each request.
 const MIN_CACHED_TAGS_BYTES: usize = 128;
-/// The cache's memory limit, which covers both the texts and their parsed forms.
+/// The memory limit of the filter cache. It covers both the texts of the expressions and their
+/// parsed forms.
 const MAX_CACHED_BYTES: usize = 4 << 20;
 /// An upper bound of the allocator's overhead for one small allocation.
 const ALLOCATION_BYTES: usize = 32;
@@ -40,7 +41,7 @@ pub enum SubscriptionFilter {
     Sql(Arc<ParsedFilter<SqlExpression>>),
 }
 
-/// A parsed expression and the accounting of its memory.
+/// A parsed filter expression, together with a record of how much memory it uses.
 #[derive(Debug)]
 pub struct ParsedFilter<T> {
     parsed: T,
@@ -75,8 +76,8 @@ impl SubscriptionFilter {
     }
 
     /// Makes a tag filter compare tag names as well as hashes. `expression` is the text that the
-    /// filter was parsed from. Remoting clients compare the names themselves, but gRPC clients
-    /// leave it to the server.
+    /// filter was parsed from. This is needed for gRPC clients, which leave the comparison of names
+    /// to the server. Remoting clients compare the names themselves.
     pub fn exact(self, expression: &str) -> Self {
         match self {
             Self::Tags(hashes) => Self::ExactTags(SubscriptionTagSet::parse(hashes, expression)),
@@ -85,8 +86,8 @@ impl SubscriptionFilter {
         }
     }
 
-    /// Reserves the filter's memory for a long poll that holds it. Returns `None` if the budget has
-    /// no room.
+    /// Reserves memory in `budget` for this filter, on behalf of a long poll that keeps the filter
+    /// alive. Returns `None` if the budget has no room.
     #[inline]
     pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollReservation> {
         match self {

@@ -1,15 +1,17 @@
-//! Subscriptions to lite topics, and for each client the lite topics that may have messages for it.
+//! The subscriptions to lite topics. For each client, this module also keeps a *ready list* of the
+//! lite topics that may have messages for the client.
 //!
-//! Every subscription change is a list of rows, which are also appended to the state log. Slaves
-//! and followers therefore have the same table.
+//! Every subscription change is expressed as a list of rows. The master applies the rows and
+//! appends them to the state log, so slaves and followers have the same subscription table.
 //!
 //! Offsets and leases alone decide which messages a pop receives. A *ready list* only tells the pop
 //! which lite topics to check.
 //!
 //! Invariant: if a group could pop from a lite topic, then each of the topic's subscribers in that
 //! group either has the topic in its ready list, or has a pop that is checking the topic right now.
-//! Two rules maintain this. An event that may make a lite topic ready adds the topic to the ready
-//! lists *after* it has taken effect. A pop removes the topic from its list *before* checking it.
+//! Two rules maintain this invariant. If an event may make a lite topic ready, the topic is added
+//! to the ready lists *after* the event has taken effect. A pop removes the topic from its ready
+//! list *before* checking the topic.
 
 #[cfg(test)]
 mod tests;
@@ -33,11 +35,12 @@ use crate::longpolling::PullRequestHoldService;
 /// Maximum number of clients in the table. This limit is needed because the subscription quotas do
 /// not limit clients without subscriptions.
 const MAX_CLIENTS: usize = 100_000;
-/// Maximum number of lite topics in a row, so that a long list can be split between records of the
-/// state log.
+/// The maximum number of lite topic names in one state log row. A longer list takes several rows,
+/// so that it can be split between records of the state log.
 const NAMES_PER_ROW: usize = 32;
 
-/// Identifies a client of a consumer group that consumes the lite topics of a parent topic.
+/// Identifies a client that consumes lite topics: by its parent topic, its consumer group and its
+/// client id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiteClientKey<'a> {
     /// The parent topic.
@@ -59,8 +62,8 @@ impl LiteClientKey<'_> {
     }
 }
 
-/// The pseudo topic name under which pops are suspended. `client` is empty for the ready list that
-/// the clients of a wildcard group share.
+/// The pseudo topic name under which the pops of `client` are suspended. The clients of a wildcard
+/// group share one ready list; for that list, `client` is empty.
 fn waiting_name(parent: &str, client: &str) -> String {
     [parent, "$", client].concat()
 }
@@ -87,7 +90,8 @@ pub(crate) struct LiteSubscriptionRow {
 }
 
 impl LiteSubscriptionRow {
-    /// The rows that set the client's subscriptions to the lite topics `names` to `state`.
+    /// Returns the state log rows that give `state` to the client's subscriptions to the lite
+    /// topics in `names`.
     fn for_topics(
         key: LiteClientKey<'_>,
         state: LiteSubscriberStatus,
@@ -116,7 +120,8 @@ impl LiteSubscriptionRow {
 /// The settings that apply to a subscription change.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LiteSubscriptionRules<'a> {
-    /// A client that subscribes replaces the other subscribers of its group.
+    /// Whether a client that subscribes to a lite topic replaces that topic's other subscribers in
+    /// the same group.
     pub is_exclusive: bool,
     /// Maximum number of subscriptions of the client.
     pub client_quota: usize,
@@ -169,7 +174,8 @@ pub struct LiteSubscriptionOutcome {
     pub is_changed: bool,
     /// Lite topics to which the client no longer subscribes.
     pub unsubscribed_topics: Vec<String>,
-    /// Clients that have lost a lite topic now, or have missed an earlier notice.
+    /// The notices to send. They go to clients that lose a lite topic through this change, and to
+    /// clients that have missed an earlier notice.
     pub evictions: Vec<LiteEvictionNotice>,
 }
 
@@ -184,7 +190,8 @@ pub struct LiteClientInfo {
     pub lite_topics: Vec<Arc<str>>,
 }
 
-/// A set of lite topics that are served in rounds, so that none starves.
+/// A set of lite topics that may have messages. The topics are served in rounds, so that none
+/// starves.
 #[derive(Debug, Default)]
 struct ReadyLiteTopics {
     this_round: BTreeSet<Arc<str>>,
@@ -233,8 +240,8 @@ struct LiteClientState {
     /// The id of the last pop attempt that received messages, and the lite topics of those
     /// messages.
     last_pop_attempt: (Box<str>, Vec<Arc<str>>),
-    /// Number of subscription changes that may still move offsets. The client receives no messages
-    /// until they have finished.
+    /// The number of subscription changes in progress that may still move consumer offsets. The
+    /// client receives no messages until these changes have finished.
     pending_offset_change_count: u32,
     usage: Option<LiteClientUsage>,
 }
@@ -253,7 +260,8 @@ impl LiteClientState {
         self.subscribed_topics.len() + self.evicted_topics.len()
     }
 
-    /// The tracked lite topics that a request with this action and these names removes.
+    /// Returns the tracked lite topics that the client stops tracking after a request with this
+    /// `action` and these `names`.
     fn topics_ended_by<'a>(
         &'a self,
         action: LiteSubscriptionAction,
@@ -282,8 +290,8 @@ impl LiteClientState {
         }
     }
 
-    /// If `attempt` repeats the last pop attempt, its response was lost. Marks the lite topics of
-    /// that response as ready again.
+    /// Marks the lite topics of the last pop response as ready again, if `attempt` is the id of the
+    /// last pop attempt. A client that repeats an attempt has not received the response to it.
     fn mark_repeated_attempt_ready(&mut self, attempt: &str, is_wildcard: bool) {
         let (last_attempt, names) = &self.last_pop_attempt;
         if attempt.is_empty() || **last_attempt != *attempt {
@@ -297,11 +305,13 @@ impl LiteClientState {
     }
 }
 
-/// The shared ready list of a wildcard group, which consumes all lite topics of its parent topic.
+/// The ready list that the clients of a wildcard group share. Such a group consumes all lite topics
+/// of its parent topic.
 #[derive(Debug, Default)]
 struct WildcardReadyLiteTopics {
     ready: ReadyLiteTopics,
-    /// Whether a pop has begun to add the lite topics that had messages before this list existed.
+    /// Whether a pop has begun the initial scan. That scan adds the lite topics that already had
+    /// messages when this list was created.
     has_begun_initial_scan: bool,
 }
 
@@ -314,8 +324,9 @@ struct LiteConsumerGroup {
 }
 
 impl LiteConsumerGroup {
-    /// Adds a lite topic to the ready lists of its subscribers. Calls `wake` with the id of each
-    /// client whose list did not have it yet, or with an empty id for the wildcard list.
+    /// Adds a lite topic to the ready lists of its subscribers. For each list that did not have the
+    /// topic yet, calls `wake` with the id of the list's client. The id is empty for the shared
+    /// list of a wildcard group.
     fn mark_ready(&mut self, name: &str, mut wake: impl FnMut(&str)) {
         if let Some(wildcard) = &mut self.wildcard_ready_topics
             && wildcard.ready.insert(&name.into())
@@ -430,8 +441,8 @@ impl TableInner {
         }
     }
 
-    /// Charges the client and its subscriptions to this user from now on. Returns `None`, and does
-    /// nothing, if there is no user or the client is not in the table.
+    /// From now on, counts the client and its subscriptions against the share of `user`. Returns
+    /// `None`, and does nothing, if there is no user or the client is not in the table.
     fn set_user(&mut self, key: LiteClientKey<'_>, user: Option<&str>) -> Option<()> {
         let user = user?;
         let subscriptions = self.client(key)?.subscribed_topics.len();
@@ -528,16 +539,17 @@ impl TableInner {
         }
     }
 
-    /// Rejects a request with `name_count` lite topics if so many would exceed a quota, no matter
-    /// which topics they are. Checking this first bounds the number of names that [`Self::plan`]
-    /// examines, and so how long it keeps the table locked.
+    /// Rejects a request with `name_count` lite topics if that number alone exceeds a quota,
+    /// whichever topics the request names. Calling this first limits the number of names that
+    /// [`Self::plan`] examines, and therefore the time for which the table stays locked.
     fn check_count(
         &self,
         client: &LiteClientState,
         name_count: usize,
         rules: LiteSubscriptionRules<'_>,
     ) -> Result<(), LiteQuotaExceeded> {
-        // At best, the request repeats every topic that the client already tracks.
+        // The request adds the fewest topics if it repeats every topic that the client already
+        // tracks.
         let min_new_count = name_count.saturating_sub(client.tracked_topic_count());
         if min_new_count > 0 && client.subscribed_topics.len() + min_new_count > rules.client_quota
         {
@@ -698,7 +710,7 @@ impl TableInner {
 /// documentation](self).
 pub struct LiteSubscriptionTable {
     table: Mutex<TableInner>,
-    /// False while the table is empty, so that new messages need not lock it.
+    /// False while the table is empty, so that the table need not be locked when messages arrive.
     has_entries: AtomicBool,
     clock: Arc<dyn Clock>,
 }
@@ -792,8 +804,8 @@ impl LiteSubscriptionTable {
         })
     }
 
-    /// Lets the client receive messages again. Must be called after each successful
-    /// [`Self::change`].
+    /// Lets the client receive messages again after a subscription change. Must be called after
+    /// each successful [`Self::change`].
     pub fn resume(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         if let Some(client) = self.table.lock().client_mut(key) {
             client.pending_offset_change_count =
@@ -802,8 +814,8 @@ impl LiteSubscriptionTable {
         self.wake_if_ready(key, suspended_polls);
     }
 
-    /// Ends all subscriptions of the clients that `is_gone` selects. `is_gone` receives a client's
-    /// key and the time since its last request. Call this only on a master.
+    /// Ends all subscriptions of the clients for which `is_gone` returns true. `is_gone` receives a
+    /// client's key and the time since the client's last request. Call this only on a master.
     pub fn remove_clients(&self, is_gone: impl Fn(LiteClientKey<'_>, Duration) -> bool) {
         let now = self.clock.monotonic();
         self.update(|table| {
@@ -968,9 +980,9 @@ impl LiteSubscriptionTable {
         })
     }
 
-    /// Claims the initial scan of a wildcard group. If this returns true, the caller must mark all
-    /// lite topics that already have messages for the group. Later messages mark their lite topics
-    /// as usual.
+    /// Claims the initial scan of a wildcard group. If this returns true, the caller must do the
+    /// scan: it must mark as ready all lite topics that already have messages for the group. A
+    /// later message marks its lite topic as ready in the usual way.
     pub fn begin_scan(&self, parent: &str, group: &str) -> bool {
         let mut table = self.table.lock();
         let wildcard = table
@@ -1021,7 +1033,7 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Wakes a pop that waits for the client's ready list, if that is not empty.
+    /// Wakes a suspended pop of the client, if the client's ready list is not empty.
     pub fn wake_if_ready(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         let table = self.table.lock();
         let Some(group) = table.group(key.parent_topic, key.group) else {
@@ -1117,8 +1129,9 @@ impl LiteSubscriptionTable {
         std::mem::take(&mut self.table.lock().pending_state_log_rows)
     }
 
-    /// The rows for a snapshot of the state log. They include the effects of all pending changes,
-    /// so this call also discards the pending rows.
+    /// Returns the rows for a snapshot of the state log. The snapshot includes the effects of the
+    /// changes that are not logged yet, so this call also discards the pending rows of those
+    /// changes.
     pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionRow> {
         use LiteSubscriberStatus::{Evicted, Subscribed};
         let mut table = self.table.lock();

@@ -226,7 +226,8 @@ fn one_user_cannot_use_up_the_subscription_quota() {
         ..RULES
     };
     let table = table();
-    // As on a new master: the table has the client, but not its user.
+    // Start in the state of a new master: the table knows the client, but not which user the client
+    // belongs to.
     change(&table, "1", PartialAdd, "ab", RULES).unwrap();
     change(&table, "1", CompleteAdd, "ab", of("first")).unwrap();
     change(&table, "2", PartialAdd, "a", of("first")).unwrap();

@@ -1,12 +1,13 @@
-//! Pulls that found no message and wait for one (upstream `PullRequestHoldService`).
+//! Holds the pulls that found no message, until a message arrives (upstream
+//! `PullRequestHoldService`).
 //!
-//! Waiting pulls are stored by queue. When a batch of messages is dispatched, each of its queues is
-//! looked up once, and only pulls with a matching tag are woken. One task ends waits that have
-//! timed out. When a connection closes, its pulls are removed.
+//! Waiting pulls are stored by queue. When a batch of messages is dispatched, each queue of the
+//! batch is looked up once, and only pulls with a matching tag are woken. A single task handles the
+//! pulls that time out. When a connection closes, its pulls are removed.
 //!
-//! Invariant: no message is missed between the read that found nothing and the wait. A pull is
-//! added under a lock, and the end of its queue is read again under the same lock. A wake-up takes
-//! this lock after the end of the queue has advanced.
+//! Invariant: a pull does not miss a message that arrives between its empty read and the start of
+//! its wait. The pull is added under a lock, and the end of its queue is read again under the same
+//! lock. The thread that wakes pulls takes this lock after the end of the queue has advanced.
 
 mod pops;
 
@@ -33,13 +34,14 @@ use crate::forks::{ConsumerIdentity, UncrossedFork};
 use crate::metadata::topic::Topic;
 use crate::quota::{LongPollQuotaPermits, QuotaExceeded, QuotaLimiter, RequestQuotaLimiters};
 
-/// The amount that a waiting pop adds to [`PullRequestHoldService::suspended_count`]; a waiting
-/// pull adds 1. So the upper half of that counter counts pops, and the lower half pulls. With one
-/// counter, the dispatching thread sees in a single load that nobody waits.
+/// The amount that a waiting pop adds to [`PullRequestHoldService::suspended_count`]. A waiting
+/// pull adds 1. So the upper 32 bits of the counter hold the number of pops, and the lower 32 bits
+/// hold the number of pulls. Sharing one counter lets the dispatching thread see with a single
+/// atomic load that no request is waiting.
 const POP_COUNT_UNIT: usize = 1 << 32;
 
-/// The indexes of the waiting pulls are compacted when their stale entries exceed this number plus
-/// the number of waiting pulls.
+/// The indexes of the waiting pulls are compacted when they have too many stale entries. The limit
+/// is this constant plus the number of waiting pulls.
 const MAX_STALE_ENTRIES: usize = 1024;
 
 /// Identifies a queue by its memory address. The address cannot be reused while a pull has a
@@ -72,8 +74,8 @@ pub struct ValidatedPullRequest {
     pub queue: Arc<ConsumeQueue>,
     /// The first offset to read.
     pub queue_offset: i64,
-    /// The consumer has committed an offset beyond the end of the queue, so it has read messages
-    /// that the log lost.
+    /// Whether the consumer has committed an offset beyond the end of the queue. If so, the
+    /// consumer has read messages that the log has since lost.
     pub has_committed_past_queue_end: bool,
     /// Set if the log has a fork that the consumer has not crossed.
     pub fork: Option<Box<ForkAhead>>,
@@ -83,7 +85,7 @@ pub struct ValidatedPullRequest {
     pub max_bytes: usize,
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,
-    /// Accounts for the filter in the memory budget.
+    /// The reservation that charges the filter's memory to the memory budget.
     pub filter_memory: LongPollReservation,
     /// How long the pull may wait for a message.
     pub suspend_timeout: Option<Duration>,
@@ -94,8 +96,8 @@ pub struct ValidatedPullRequest {
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer group.
     pub group_quota: Option<Arc<QuotaLimiter>>,
-    /// The permits that count this pull as a waiting poll in its quotas. `None` until the pull is
-    /// first suspended.
+    /// The permits with which this pull counts toward the quota limits on waiting polls. `None`
+    /// until the pull is first suspended.
     pub quota_permits: Option<LongPollQuotaPermits>,
 }
 
@@ -107,7 +109,8 @@ impl ValidatedPullRequest {
             .with_group(self.group_quota.as_ref())
     }
 
-    /// Counts the pull as a waiting poll in its [quotas](Self::quotas) until it is dropped.
+    /// Counts the pull as a waiting poll in its [quotas](Self::quotas). The pull stays counted
+    /// until this request is dropped.
     pub fn admit_waiting(&mut self) -> Result<(), QuotaExceeded> {
         if self.quota_permits.is_none() {
             self.quota_permits = Some(self.quotas().admit_waiting_poll()?);
@@ -149,14 +152,14 @@ pub struct SuspendedPull {
 
 /// The waiting pulls and their indexes.
 ///
-/// Removing a pull leaves stale entries in the indexes, so that a delivery touches only the list of
-/// its queue. [`SuspendedPullTable::compact`] removes them.
+/// Removing a pull does not update the indexes, so a delivery has to touch only the list of pulls
+/// for one queue. The stale index entries are removed later by [`SuspendedPullTable::compact`].
 #[derive(Default)]
 struct SuspendedPullTable {
     next_id: u64,
-    /// The pulls of each queue, sorted by id. A list that becomes empty is kept, because its
-    /// consumers will pull again at once. The fast hash function is safe from collision attacks,
-    /// because clients do not choose the keys.
+    /// The pulls of each queue, sorted by id. A list that becomes empty is kept, because the
+    /// queue's consumers will pull again at once. The map can use a fast hash function without
+    /// risking collision attacks, because clients do not choose the keys.
     pulls_by_queue: HashMap<QueueKey, VecDeque<SuspendedPull>>,
     indexes: SuspendedPullIndexes,
 }
@@ -303,8 +306,8 @@ impl PullRequestHoldService {
         woken_pulls
     }
 
-    /// Takes all pulls that wait for this queue, because its offsets were reset or its topic was
-    /// deleted.
+    /// Removes and returns all pulls that wait for this queue. Called when the queue's offsets are
+    /// reset or its topic is deleted.
     pub fn take_pulls_of_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
         let pulls = Vec::from(
@@ -318,7 +321,7 @@ impl PullRequestHoldService {
         pulls
     }
 
-    /// Takes all pulls, because this broker is no longer the master.
+    /// Removes and returns all waiting pulls. Called when this broker is no longer the master.
     pub fn take_all(&self) -> Vec<SuspendedPull> {
         let mut table = self.table.lock();
         let pulls: Vec<SuspendedPull> = table
@@ -393,7 +396,8 @@ impl SuspendedPullTable {
             .push_back(pull);
     }
 
-    /// The earliest deadline in the index. It may be stale, if its pull has already been removed.
+    /// The earliest deadline in the index. The deadline may belong to a pull that has already been
+    /// removed.
     fn next_deadline(&self) -> Option<Instant> {
         self.indexes
             .deadlines
@@ -411,7 +415,7 @@ impl SuspendedPullTable {
         self.pulls_by_queue.get_mut(&pull.1)?.remove(index)
     }
 
-    /// Builds the indexes again from the pulls that wait.
+    /// Rebuilds the indexes from the waiting pulls, which drops the stale entries.
     fn compact(&mut self) {
         self.indexes = SuspendedPullIndexes::default();
         self.pulls_by_queue.retain(|_, waiting| !waiting.is_empty());

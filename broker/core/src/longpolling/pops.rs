@@ -1,4 +1,4 @@
-//! Consumers that popped nothing and wait for a message.
+//! Pop requests that found no messages, and are suspended until a message arrives.
 //!
 //! Unlike a pull, a waiting pop has no offset, so a wake-up only tells it to retry. A pop registers
 //! before it looks for messages, so that no message is missed. Each message wakes one consumer of
@@ -31,7 +31,7 @@ pub struct SuspendedPopCriteria {
     pub queue_id: Option<i32>,
     /// The filter of the subscription.
     pub filter: SubscriptionFilter,
-    /// The connection of the consumer, or 0.
+    /// The id of the consumer's connection, or 0 if the consumer has no connection.
     pub connection_id: u64,
 }
 
@@ -100,8 +100,8 @@ impl SuspendedPopTable {
     }
 }
 
-/// A registered pop. If the guard is dropped with an unconsumed wake-up, the next pop of its group
-/// is woken instead.
+/// The guard of a registered pop. If the pop was woken but the guard is dropped without consuming
+/// the wake-up, the next pop of the same consumer group is woken instead.
 pub struct SuspendedPopGuard<'a> {
     service: &'a PullRequestHoldService,
     pop: Arc<SuspendedPop>,
@@ -113,7 +113,8 @@ impl SuspendedPopGuard<'_> {
         self.pop.woken.notified().await;
     }
 
-    /// Unregisters the pop without passing its wake-up on. Call this before retrying the pop.
+    /// Unregisters the pop without passing its wake-up on to another pop. Call this before retrying
+    /// the pop.
     pub fn consume_wakeup(self) {
         self.pop.is_woken.store(false, Ordering::Release);
     }
@@ -196,8 +197,9 @@ impl PullRequestHoldService {
         group_pops.map_or(0, |pops| pops.values().filter(accepts_queue).count())
     }
 
-    /// Wakes one pop of the group for each queue, because messages may be available now. Stops once
-    /// it has woken a pop that accepts any queue, because that pop checks them all.
+    /// Wakes one waiting pop of the consumer group for each queue, because messages may be
+    /// available now. Stops after waking a pop that accepts any queue, because that pop checks all
+    /// queues.
     pub fn wake_pop(&self, topic: &str, group: &str) {
         let mut table = self.pops.0.lock();
 
@@ -218,7 +220,7 @@ impl PullRequestHoldService {
         self.subtract_woken_pops(covered_queues.len());
     }
 
-    /// Wakes all consumers of a closed connection, so that they end.
+    /// Wakes all pops that arrived on a connection that has closed, so that they stop waiting.
     pub fn wake_pops_of_connection(&self, connection: u64) {
         self.wake_pops_if(|criteria| criteria.connection_id == connection);
     }
@@ -245,7 +247,8 @@ impl PullRequestHoldService {
 
         for pop in &selected_pops {
             table.remove(pop);
-            // This wake-up is not for a message, so `is_woken` stays false and it is not passed on.
+            // This wake-up is not for a message, so `is_woken` stays false and the wake-up is not
+            // passed on to another pop.
             pop.woken.notify_one();
         }
         drop(table);
@@ -261,7 +264,8 @@ impl PullRequestHoldService {
         }
     }
 
-    /// For each message, wakes one pop in each group whose queue and filter match the message.
+    /// For each message, wakes one pop per consumer group. Only a pop whose queue and filter match
+    /// the message is woken.
     pub(super) fn wake_pops_for_messages(
         &self,
         store: &MessageStore,

@@ -11,12 +11,12 @@ use store::PutError;
 
 use crate::access::users::AclUser;
 
-/// Maximum JSON size of a topic, group or user, because each must fit into every snapshot of the
-/// state log.
+/// The maximum JSON size of a topic, group or user. The size is limited because each of them must
+/// fit into every snapshot of the state log.
 const MAX_ROW_BYTES: u64 = 1 << 20;
 
-/// The state log row of a consumer group: its settings, and the operations that a 5.x tool has
-/// forbidden on each topic (request 353).
+/// The state log row of a consumer group. It holds the group's settings and, for each topic, the
+/// operations that a 5.x tool has forbidden (request 353).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SubscriptionGroupRow {
     /// The settings.
@@ -28,7 +28,7 @@ pub struct SubscriptionGroupRow {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AclUserTableChanges {
-    /// The version of the table with these changes.
+    /// The version that the table has after these changes.
     pub(crate) version: DataVersion,
     /// Created or changed users.
     pub(crate) users: Vec<AclUser>,
@@ -57,14 +57,14 @@ pub struct UnloggedMetadataChanges(Mutex<MetadataChangeQueue>);
 #[derive(Default)]
 struct MetadataChangeQueue {
     changes: Vec<MetadataChange>,
-    /// The topics whose deletion is in progress. A name occurs once for each request that deletes
-    /// it.
+    /// The topics whose deletion is in progress. A topic is listed once for each request that is
+    /// deleting it.
     topics_being_deleted: Vec<String>,
     is_replica: bool,
 }
 
 impl UnloggedMetadataChanges {
-    /// Sets whether the broker is master. On any other broker, the tables are replicas and changes
+    /// Sets whether this broker is the master. If it is not, its tables are replicas, and changes
     /// are rejected.
     pub(crate) fn set_role(&self, is_master: bool) {
         self.0.lock().is_replica = !is_master;

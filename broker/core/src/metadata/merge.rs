@@ -77,12 +77,12 @@ pub fn from_master(
     merged_offsets
 }
 
-/// Chooses between an `offset` that was committed to a slave and the offset of a master that writes
-/// its offsets to the state log.
+/// Chooses between `offset`, which a consumer committed to a slave, and the master's offset. This
+/// function is for a master that writes its offsets to the state log.
 ///
-/// `base` is the master's offset that the slave knew at the time of the commit. Such a master never
-/// loses offsets, so an offset below `base` means a reset or a deletion, which overrides the
-/// slave's commit.
+/// `base` is the master's offset that the slave knew at the time of the commit. A master with a
+/// state log never loses offsets. So if the master's offset is now below `base`, it was reset or
+/// deleted, and that overrides the commit to the slave.
 pub fn resolve_with_logging_master(offset: i64, base: i64, master: Option<i64>) -> Option<i64> {
     if master.unwrap_or(NO_OFFSET) < base {
         master
@@ -103,9 +103,10 @@ fn resolve_slave_commit(offset: i64, base: i64, master: Option<i64>) -> i64 {
     }
 }
 
-/// Merges the offset tables of its slaves into `master_table`, the table of a returning master.
+/// Merges the slaves' offset tables into `master_table`, the table of a master that returns after
+/// an outage.
 ///
-/// - Offsets that were committed to a slave in the meantime are kept.
+/// - Offsets that consumers committed to a slave during the outage are kept.
 /// - All other offsets of a slave are copies of this master's table. So the table with the newer
 ///   version wins, even if its offsets are lower. If the versions are equal, the higher offset
 ///   wins, because several commits share a version.
@@ -121,7 +122,8 @@ pub fn returning_master_offsets(
     let mut slaves_by_version: Vec<_> = slaves.iter().collect();
     slaves_by_version.sort_by_key(|slave| version_counter(slave));
 
-    // Merge all copies first, so that no copy overwrites a commit to another slave.
+    // First merge the offsets that the slaves have only copied from the master. Otherwise, one
+    // slave's copy could overwrite an offset that was committed to another slave.
     for slave in &slaves_by_version {
         merge_copied_offsets(master_table, version, slave);
     }
@@ -201,7 +203,8 @@ fn version_counter(slave: &ConsumerOffsetSerializeWrapper) -> i64 {
     slave.data_version.map_or(0, |version| version.counter)
 }
 
-/// If the offset of this queue was committed to the slave: the master's offset at that time.
+/// Returns the master's offset that the slave knew when a consumer committed this queue's offset to
+/// the slave. Returns `None` if there was no such commit.
 fn commit_base(slave: &ConsumerOffsetSerializeWrapper, key: &str, queue: i32) -> Option<i64> {
     let commits = slave.slave_commit_table.as_ref()?;
     commits.get(key)?.get(&queue).copied()
@@ -238,9 +241,12 @@ mod tests {
         );
     }
 
-    /// Each row is one queue. Inputs: the slave's offset, the master's offset when the slave's was
-    /// committed, and the master's last and current response. Results: the offset to keep, and
-    /// whether it must still be sent to the master.
+    /// Each row is one queue. `here` is the offset that was committed to the slave, and `base` is
+    /// the master's offset at the time of that commit. `seen` and `remote` are the offsets in the
+    /// master's previous and current response.
+    ///
+    /// The expected results are `kept`, the offset to keep, and `open`, whether that offset must
+    /// still be sent to the master.
     #[test]
     fn a_slave_keeps_its_commits_until_the_master_has_them() {
         let none = None::<i64>;
@@ -254,7 +260,8 @@ mod tests {
             (50, 10, None, Some(8), Some(50), true),
             (50, NO_OFFSET, None, none, Some(50), true),
             (50, NO_OFFSET, Some(none), none, Some(50), true),
-            // The master has the offset now, or the group has read further there.
+            // The master now has the slave's offset, or the consumer group has read further on the
+            // master.
             (50, 10, None, Some(50), Some(50), false),
             (50, 10, None, Some(70), Some(70), false),
             (50, 10, Some(Some(10)), Some(20), Some(50), true),
@@ -296,7 +303,7 @@ mod tests {
         for (own, slave, offset) in [
             (Some(10), slave(9, 50, Some(10)), Some(50)),
             (None, slave(9, 50, Some(NO_OFFSET)), Some(50)),
-            // The slave has missed a reset, or a deletion.
+            // The offset was reset or deleted on the master, and the slave has missed that change.
             (Some(0), slave(9, 100, None), Some(0)),
             (Some(0), slave(9, 110, Some(100)), Some(0)),
             (None, slave(9, 110, Some(100)), None),
@@ -316,14 +323,15 @@ mod tests {
         };
         let none = None::<i64>;
         for (own, slaves, offset) in [
-            // Committed to a slave meanwhile: a higher offset, a lower one, and one of a group that
-            // the master does not know.
+            // An offset was committed to a slave while the master was away. The cases are a higher
+            // offset, a lower offset, and an offset of a group that the master does not know.
             (Some(10), vec![slave(3, 50, Some(10))], Some(50)),
             (Some(8), vec![slave(3, 5, Some(10))], Some(5)),
             (none, vec![slave(3, 50, Some(NO_OFFSET))], Some(50)),
-            // The group has read further on the master, while the slave had no contact with it.
+            // The consumer group has read further on the master, while the slave was cut off from
+            // the master.
             (Some(70), vec![slave(3, 50, Some(10))], Some(70)),
-            // There are two slaves, and the group used one or both.
+            // There are two slaves, and the consumer group has committed to one or both of them.
             (
                 Some(10),
                 vec![slave(3, 10, None), slave(3, 5, Some(10))],
@@ -334,13 +342,14 @@ mod tests {
                 vec![slave(3, 50, Some(10)), slave(3, 60, Some(10))],
                 Some(60),
             ),
-            // Copies of the master's own table: the newer version wins, and with equal versions the
-            // higher offset wins.
+            // The slave has only a copy of the master's table. The table with the newer version
+            // wins. If the versions are equal, the higher offset wins.
             (Some(10), vec![slave(4, 2, None)], Some(2)),
             (Some(10), vec![slave(3, 12, None)], Some(12)),
             (Some(2), vec![slave(2, 10, None)], Some(2)),
             (none, vec![slave(2, 10, None)], none),
-            // A stock slave.
+            // A stock Apache slave does not report which offsets were committed to it, so the
+            // higher offset wins.
             (Some(10), vec![stock(1, 50)], Some(50)),
             (Some(10), vec![stock(9, 5)], Some(10)),
         ] {

@@ -1,13 +1,13 @@
-//! The users of RocketMQ 5.3 access control and their permissions, stored in `config/users.json`.
-//! They are also in the state log, and slaves copy them from their master. (Upstream keeps them in
-//! RocksDB, separately on each broker.)
+//! The users of RocketMQ 5.3 access control, and their permissions. Users are stored in
+//! `config/users.json` and in the state log, and slaves copy the users from their master. (Upstream
+//! keeps users in RocksDB, separately on each broker.)
 //!
-//! The super users in a broker's configuration always exist on that broker. A row of the table with
-//! the same name overrides them.
+//! The super users in a broker's configuration always exist on that broker. If the user table has a
+//! user with the same name, that user overrides the configured one.
 //!
-//! If the passwords are in the state log, where they are encrypted, a backup contains the file
-//! without them. After a restore with a different secret, users keep their permissions, but cannot
-//! sign in until they get a new password.
+//! The state log holds passwords only in encrypted form. If the passwords are in the state log, a
+//! backup contains `users.json` without passwords. After a restore with a different secret, users
+//! keep their permissions, but cannot sign in until they get a new password.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -33,14 +33,16 @@ use crate::node::settings::AuthSettings;
 use crate::quota::QuotaLimiter;
 
 /// How many table versions are reserved for each millisecond. A new master starts its versions at
-/// the current time multiplied by this number. No former master can have got that far, because it
-/// makes fewer changes per millisecond; see [`AclUserManager::begin_term`].
+/// the current time multiplied by this number. No former master can have reached that version,
+/// because a master makes fewer than this many changes per millisecond. See
+/// [`AclUserManager::begin_term`].
 const VERSIONS_PER_MS: i64 = 1_000;
-/// The version of a table that was restored from a backup, and so lacks the passwords. Such a table
-/// replaces that of an empty replica, but is replaced by any table that has seen a change.
+/// The version of a user table that was restored from a backup, and therefore lacks the passwords.
+/// This version is higher than that of an empty replica's table, but lower than that of any table
+/// that has ever been changed.
 const RESTORED_VERSION: i64 = 1;
 
-/// All users, as in the file and in the response to slaves.
+/// A snapshot of all users, in the format of `users.json` and of the response to slaves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AclUserTableSnapshot {
@@ -64,11 +66,12 @@ struct UsersFile {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum PasswordLocation {
-    /// Only in the file, because the broker has no secret to encrypt them for the state log.
+    /// The passwords are only in the file, because the broker has no secret with which to encrypt
+    /// them for the state log.
     #[default]
     File,
     FileAndLog,
-    /// Only in the state log, because the file comes from a backup.
+    /// The passwords are only in the state log, because the file comes from a backup.
     Log,
 }
 
@@ -318,7 +321,8 @@ impl AclUserManager {
     }
 
     /// Creates, changes or deletes a user. `update` receives the current user, if any, and returns
-    /// the new one, or `None` to delete the user. If both are equal, nothing happens.
+    /// the new user, or `None` to delete the user. If the new user equals the current one, nothing
+    /// happens.
     pub fn change(
         &self,
         name: &str,
@@ -348,7 +352,8 @@ impl AclUserManager {
         Ok(users.len())
     }
 
-    /// The table, with all unlogged changes.
+    /// Returns a snapshot of the user table, including the changes that are not in the state log
+    /// yet.
     pub fn snapshot(&self) -> AclUserTableSnapshot {
         // Wait for a writer that has queued a change but not yet published it.
         drop(self.write_lock.lock());
@@ -388,9 +393,10 @@ impl AclUserManager {
         (page, None)
     }
 
-    /// Replaces the table with the master's. `version_before_fetch` is this table's version from
-    /// before the master's table was fetched. If the state log has changed this table since then,
-    /// this table may be the newer one, and is kept.
+    /// Replaces this slave's user table with the master's table. `version_before_fetch` is the
+    /// version that the slave's table had before the master's table was fetched. If the state log
+    /// has changed the slave's table since then, the slave's table may be the newer one, and is
+    /// kept.
     pub fn sync_from_master(
         &self,
         version_before_fetch: DataVersion,
@@ -409,8 +415,8 @@ impl AclUserManager {
         }
     }
 
-    /// Replaces the table with `other`, from a slave or from the state log, if `other` has a higher
-    /// version. Returns whether the table was replaced.
+    /// Replaces the user table with `other` if `other` has a higher version, and returns whether
+    /// the table was replaced. `other` comes from a slave or from the state log.
     pub fn replace_if_newer(&self, other: AclUserTableSnapshot) -> bool {
         let _writing = self.write_lock.lock();
         let is_newer = other.data_version.counter > self.data_version().counter;
@@ -425,9 +431,9 @@ impl AclUserManager {
         is_newer
     }
 
-    /// Call this when the broker becomes master. Its changes then have higher versions than those
-    /// of a former master, even if the former master keeps making changes because it does not know
-    /// that it was replaced.
+    /// Call this when the broker becomes master. From then on, this broker's changes get higher
+    /// versions than those of any former master. That holds even if a former master does not know
+    /// that it was replaced, and keeps making changes.
     pub(crate) fn begin_term(&self, now_ms: i64) {
         self.master_since_ms.store(now_ms, Ordering::Release);
     }
@@ -447,13 +453,14 @@ impl AclUserManager {
 
     /// Stores a user, or deletes it if `user` is `None`. The caller holds `write_lock`.
     ///
-    /// Each change gets its own version, so that two tables with the same version are equal, no
-    /// matter where their logs end.
+    /// Each change gets its own version. So two tables with the same version are equal, no matter
+    /// where the logs of their brokers end.
     fn put(&self, name: &str, user: Option<AclUser>) -> Result<(), PutError> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
 
-        // The new version must exceed that of a restored table, and all versions of former masters.
-        // For the latter, it starts from the time at which this broker became master.
+        // The new version must exceed the version of a restored table, and all versions of former
+        // masters. To exceed those of former masters, its lower bound is derived from the time at
+        // which this broker became master.
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
         let since_ms = self.master_since_ms.load(Ordering::Acquire);

@@ -9,8 +9,9 @@ use remoting::metrics::RequestsByCodeCounter;
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// Upper bounds of the latency buckets in microseconds; one extra bucket holds all higher values.
-/// They include the bounds of upstream's buckets (`putMessageDistributeTime` in request 28).
+/// The upper bounds of the latency buckets, in microseconds. One extra bucket holds all higher
+/// values. The list includes the bounds of upstream's buckets (`putMessageDistributeTime` in
+/// request 28).
 const LATENCY_BOUNDS_US: [u64; 19] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000, 2_000_000, 3_000_000, 4_000_000, 5_000_000, 10_000_000,
@@ -44,7 +45,8 @@ impl LatencyHistogram {
         self.max_us.load(Ordering::Relaxed) / 1000
     }
 
-    /// Number of values above `from` and at most `to` microseconds. Both must be bounds of buckets.
+    /// Returns the number of recorded durations that are greater than `from` and at most `to`, in
+    /// microseconds. Both `from` and `to` must be bucket bounds.
     pub fn count_between(&self, from: u64, to: u64) -> u64 {
         LATENCY_BOUNDS_US
             .iter()
@@ -70,8 +72,8 @@ impl LatencyHistogram {
         self.max_ms() as f64
     }
 
-    /// Returns the buckets, and the sum of all values in seconds. Each bucket is its upper bound in
-    /// seconds and its own count, which is not cumulative.
+    /// Returns the buckets, and the sum of all values in seconds. Each bucket is a pair of its
+    /// upper bound in seconds and its count. The counts are not cumulative.
     pub fn buckets(&self) -> (Vec<(f64, u64)>, f64) {
         let bounds = LATENCY_BOUNDS_US.iter().map(|us| *us as f64 / 1e6);
         let counts = self.buckets.iter().map(|n| n.load(Ordering::Relaxed));
@@ -80,8 +82,8 @@ impl LatencyHistogram {
     }
 }
 
-/// The response codes with which a broker fails a valid send. All other codes are counted under
-/// `OTHER`.
+/// The response codes that mean that a send was valid but failed on the broker. Sends that fail
+/// with any other code are counted under `OTHER`.
 const BROKER_FAILURES: [i32; 6] = [
     response_code::FLUSH_DISK_TIMEOUT,
     response_code::FLUSH_SLAVE_TIMEOUT,
@@ -111,16 +113,17 @@ impl FailedSendCounter {
         count.last_at = Some(Instant::now());
     }
 
-    /// The number of failed sends for each status since startup. Statuses with a count of 0 are
-    /// included, because Prometheus would otherwise not see their first failure as an increase.
+    /// Returns the number of failed sends since startup, for each status. Statuses with a count of
+    /// 0 are included. Otherwise Prometheus would not see the first failure with such a status as
+    /// an increase.
     pub fn by_status(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
         let statuses = BROKER_FAILURES.map(response_code::name).into_iter();
         let totals = self.0.lock().map(|count| count.total);
         statuses.chain(["OTHER"]).zip(totals)
     }
 
-    /// The total number of failed sends for each status that has occurred within the last `window`,
-    /// excluding `OTHER`.
+    /// Returns the statuses with which a send has failed within the last `window`, except for
+    /// `OTHER`. The count of each status covers the whole time since startup.
     pub fn recent(&self, window: Duration) -> BTreeMap<String, u64> {
         let counts = *self.0.lock();
         BROKER_FAILURES
@@ -143,8 +146,8 @@ pub struct BrokerMetrics {
     pub committed_transactions: AtomicU64,
     /// Transactions that were rolled back.
     pub rolled_back_transactions: AtomicU64,
-    /// Requests by code. Requests that transfer messages are excluded, because counting would slow
-    /// them down.
+    /// The number of requests for each request code. Requests that transfer messages are not
+    /// counted, because counting would slow them down.
     pub requests: RequestsByCodeCounter,
 }
 

@@ -1,4 +1,5 @@
-//! The broker itself: its settings, role and statistics, and its handle for registrations.
+//! The state of the broker process itself: its settings, its role, its statistics, and the handle
+//! through which it registers with name servers.
 
 pub mod metrics;
 pub mod registrar;
@@ -30,11 +31,12 @@ use crate::access::plain::PlainAclManager;
 use crate::config_file;
 use crate::node::settings::BrokerSettings;
 
-/// The memory budget of a broker without a memory limit. Together with the commit log's tail cache
-/// and the program itself, it fits into the 128 MiB that the operator requests by default.
+/// The memory budget of a broker that has no memory limit. The budget, the commit log's tail cache
+/// and the program itself together fit into the 128 MiB that the operator requests by default.
 const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
-/// How long a master may leave forwarded oneway requests unread, which happens if a low quota
-/// throttles them. The limit can be this long because TCP detects a failed master much earlier.
+/// How long a broker waits for its master to read forwarded oneway requests. The master leaves such
+/// requests unread while a low quota throttles them. The limit can be this long because TCP detects
+/// a failed master much earlier.
 pub const MAX_FORWARDING_STALL: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Why [`BrokerNode::write_config`] failed.
@@ -74,9 +76,9 @@ pub struct BrokerNode {
     pub stats: Arc<BrokerStatsManager>,
     /// Memory for the requests and unsent responses of all ports.
     pub memory: MemoryBudget,
-    /// Counters of `/metrics`.
+    /// The counters that the `/metrics` endpoint exports.
     pub metrics: Arc<BrokerMetrics>,
-    /// Requests registrations with the name servers.
+    /// The handle through which the broker triggers a registration with the name servers.
     pub registrar: NamesrvRegistrar,
     /// Certificates, and whether connections are encrypted.
     pub tls: Arc<TlsContext>,
@@ -88,11 +90,11 @@ pub struct BrokerNode {
     pub booted_at: Duration,
     config: ArcSwap<BrokerConfig>,
     config_version: Mutex<DataVersion>,
-    /// Why a master does not serve yet. Set while the master queries its slaves for data that it
-    /// may have lost.
+    /// Why this master does not serve requests yet. The reason is set while the master asks its
+    /// slaves for data that it may have lost.
     not_serving_reason: Mutex<Option<String>>,
-    /// Set once a master has queried its slaves. They may then connect, although the master is not
-    /// registered yet.
+    /// Set once this master has asked its slaves for data that it may have lost. The slaves may
+    /// then connect, although the master is not registered yet.
     accepts_slaves: AtomicBool,
     store_host: SocketAddr,
     ha_port: u16,
@@ -116,7 +118,7 @@ pub struct BrokerNodeInitParams {
     pub role: RoleState,
     /// The statistics that upstream also keeps (`BrokerStatsManager`).
     pub stats: Arc<BrokerStatsManager>,
-    /// Requests registrations with the name servers.
+    /// The handle through which the broker triggers a registration with the name servers.
     pub registrar: NamesrvRegistrar,
     /// Certificates, and whether connections are encrypted.
     pub tls: Arc<TlsContext>,
@@ -195,7 +197,8 @@ impl BrokerNode {
         })
     }
 
-    /// A new client for requests to other brokers, which signs as the broker's own user.
+    /// A new client for requests to other brokers. The client signs its requests as this broker's
+    /// own user.
     pub fn client(&self) -> RemotingClient {
         RemotingClient::new(self.client_config())
     }
@@ -246,7 +249,8 @@ impl BrokerNode {
         *self.config_version.lock()
     }
 
-    /// Writes values into the file with which the broker was started. Blocks.
+    /// Writes values into the configuration file with which the broker was started. This function
+    /// blocks.
     pub fn write_config<'a>(
         &self,
         changes: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -255,7 +259,8 @@ impl BrokerNode {
             return Err(BrokerConfigWriteError::NoFile);
         };
 
-        // The lock of the version also keeps two threads from writing the file at once.
+        // Hold the lock of `config_version`, so that two threads cannot write the file at the same
+        // time.
         let _writing = self.config_version.lock();
         let text = std::fs::read(path)?;
         let merged = config::broker::merge_file(&text, changes)?;
@@ -292,7 +297,8 @@ impl BrokerNode {
         self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 
-    /// Why a master does not serve yet, while it queries its slaves for data that it may have lost.
+    /// Why this master does not serve requests yet. Returns a reason only while the master asks its
+    /// slaves for data that it may have lost.
     pub fn catch_up_reason(&self) -> Option<String> {
         self.not_serving_reason.lock().clone()
     }
@@ -332,7 +338,8 @@ impl BrokerNode {
             .address_for_brokers(&self.config.load(), self.ha_port)
     }
 
-    /// `brokerIP2:listenPort`: the main address for the other brokers of the group.
+    /// The address (`brokerIP2:listenPort`) at which the other brokers of the group reach this
+    /// broker's main port.
     pub fn address_for_brokers(&self) -> String {
         let port = self.listen_address.port();
         self.settings.address_for_brokers(&self.config.load(), port)
@@ -343,7 +350,7 @@ impl BrokerNode {
         self.listen_address
     }
 
-    /// The address in stored messages and message ids.
+    /// The broker address that is written into stored messages and message ids.
     pub fn store_host(&self) -> SocketAddr {
         self.store_host
     }
@@ -361,12 +368,13 @@ impl BrokerNode {
         self.total_memory_bytes / 100 * ratio
     }
 
-    /// Generates a unique key for a message whose producer has not set one (as RocketMQ 4.9 does).
+    /// Generates a unique key for a message whose producer has not set one. RocketMQ 4.9 does the
+    /// same.
     pub fn next_unique_key(&self) -> String {
         let counter = self.unique_key_counter.fetch_add(1, Ordering::Relaxed);
 
-        // As in clients, the prefix is followed by eight hex digits that depend on the time, and by
-        // four digits of a counter.
+        // The key has the same format as in clients: the prefix, then eight hex digits that depend
+        // on the time, then four hex digits of a counter.
         let [a, b, _, _] = (self.clock.now_ms() as u32).to_be_bytes();
         let low = self.clock.now_ms() as u16;
         format!(
@@ -403,8 +411,8 @@ impl BrokerNode {
     }
 }
 
-/// Encodes the properties that the broker adds to every message. Byte 1 separates a name from its
-/// value, and byte 2 ends a property.
+/// Encodes the properties that the broker adds to every message. The byte 0x01 separates a name
+/// from its value, and the byte 0x02 ends a property.
 fn added_properties(config: &BrokerConfig) -> Vec<u8> {
     format!(
         "MSG_REGION\u{1}{}\u{2}TRACE_ON\u{1}{}\u{2}CLUSTER\u{1}{}\u{2}",

@@ -15,7 +15,8 @@ const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum NamesrvRegistrarCommand {
     /// Register these changed topics. The `u64` is the sequence number of this change.
     Topics(Vec<String>, u64),
-    /// A send has created this topic. Create it on every other master of the cluster, too.
+    /// Create this topic on every other master of the cluster. A send has just created it on this
+    /// broker.
     Spread(TopicConfig),
     /// Register everything now.
     All,
@@ -23,7 +24,8 @@ pub enum NamesrvRegistrarCommand {
     Stop(oneshot::Sender<()>),
 }
 
-/// Requests registrations. It is cheap to clone and never blocks.
+/// A handle for asking the registration thread to register the broker with the name servers. The
+/// handle is cheap to clone, and requesting a registration never blocks.
 #[derive(Clone)]
 pub struct NamesrvRegistrar {
     commands: mpsc::UnboundedSender<NamesrvRegistrarCommand>,
@@ -47,14 +49,15 @@ pub struct NamesrvRegistrationState {
     pub known_server_count: AtomicUsize,
     /// Whether a name server has ever accepted a registration.
     pub has_ever_registered: AtomicBool,
-    /// Number of topic changes that were sent to the thread.
+    /// The number of topic changes that were sent to the registration thread.
     pub requested_topic_change_count: AtomicU64,
     /// Number of topic changes that have reached every name server with which the broker is
     /// registered.
     pub registered_topic_change_count: AtomicU64,
     /// Notifies when `registered_topic_change_count` has changed.
     pub topic_changes_registered: Notify,
-    /// Notifies a former master that is shutting down to stop waiting for its successor.
+    /// Ends the grace period of a shutdown. A former master that is shutting down waits for a new
+    /// master, and stops waiting when this is notified.
     pub shutdown_grace_period_ended: Notify,
     /// The error of the last registration, or `None` if it succeeded.
     pub last_error: Mutex<Option<String>>,
@@ -84,9 +87,9 @@ impl NamesrvRegistrationState {
 
 /// The inputs with which the registration thread is started.
 pub struct RegistrarInputs {
-    /// Requests to the thread.
+    /// The receiver of the commands for the registration thread.
     pub commands: mpsc::UnboundedReceiver<NamesrvRegistrarCommand>,
-    /// The state that the thread updates.
+    /// The registration status, which the registration thread updates.
     pub state: Arc<NamesrvRegistrationState>,
 }
 
@@ -119,7 +122,8 @@ impl NamesrvRegistrar {
             .send(NamesrvRegistrarCommand::Topics(topics, sequence_number));
     }
 
-    /// Whether every registered name server has all topic changes so far.
+    /// Whether all topic changes so far have reached every name server with which the broker is
+    /// registered.
     pub fn is_up_to_date(&self) -> bool {
         let state = &self.state;
         let registered_count = state.registered_topic_change_count.load(Ordering::Acquire);
@@ -128,8 +132,8 @@ impl NamesrvRegistrar {
     }
 
     /// Waits, for a limited time, until all topic changes so far have reached every name server
-    /// with which the broker is registered. This matters because a client that receives a success
-    /// response queries the name servers next.
+    /// with which the broker is registered. Call this before responding to a topic change, because
+    /// the client's next step is to query the name servers for the topic.
     pub async fn wait_up_to_date(&self) {
         let state = &self.state;
         let requested_count = state.requested_topic_change_count.load(Ordering::Acquire);
@@ -146,8 +150,9 @@ impl NamesrvRegistrar {
         let _ = tokio::time::timeout(REGISTRATION_WAIT_TIMEOUT, registration).await;
     }
 
-    /// Waits until all known name servers have accepted a registration, or until at least one has
-    /// accepted it and another has failed.
+    /// Waits until all known name servers have accepted a registration. The wait also ends when at
+    /// least one name server has accepted the registration, and registering with another has
+    /// failed.
     pub async fn wait_registered(&self) {
         loop {
             let notified = self.state.topic_changes_registered.notified();
@@ -162,8 +167,8 @@ impl NamesrvRegistrar {
         }
     }
 
-    /// Reports that a send has created this topic. It is then created on every other master of the
-    /// cluster, too.
+    /// Reports that a send has created this topic. The registration thread then creates the topic
+    /// on every other master of the cluster.
     pub fn created_by_send(&self, topic: TopicConfig) {
         let _ = self.commands.send(NamesrvRegistrarCommand::Spread(topic));
     }

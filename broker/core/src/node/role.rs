@@ -15,9 +15,9 @@ use crate::service::ServiceWakeupSignal;
 pub enum ReplicationMode {
     /// The configuration fixes the roles (`brokerRole`).
     Fixed,
-    /// The controller in the name servers (`enableControllerMode`).
+    /// The controller in the name servers elects the master (`enableControllerMode`).
     Controller,
-    /// The brokers themselves, with Raft (`enableDLegerCommitLog`).
+    /// The brokers elect the master among themselves, with Raft (`enableDLegerCommitLog`).
     DLedger,
 }
 
@@ -50,7 +50,7 @@ pub enum ReplicaRole {
 }
 
 impl ReplicaRole {
-    /// The name for metrics.
+    /// Returns the name of the role, as it appears in metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Master => "master",
@@ -118,7 +118,7 @@ impl RoleState {
     }
 }
 
-/// Holds the current role and notifies of changes.
+/// Holds the broker's current role, and notifies subscribers when the role changes.
 #[derive(Debug)]
 pub struct ReplicaRoleWatch {
     current: watch::Sender<Arc<RoleState>>,
@@ -152,7 +152,8 @@ impl ReplicaRoleWatch {
         }
     }
 
-    /// Changes the role under the lock. Subscribers are notified if it has changed.
+    /// Applies `change` to the role state under the lock. Subscribers are notified if the state has
+    /// changed.
     pub(crate) fn update(&self, change: impl FnOnce(&mut RoleState)) {
         self.current.send_if_modified(|current| {
             let mut next = RoleState::clone(current);

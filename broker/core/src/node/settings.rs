@@ -273,7 +273,8 @@ fn normalize_identity(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Rejects a number that is outside of its key's range, unless the key is clamped instead.
+/// Rejects a number that is outside of its key's range. The keys in `CLAMPED_KEYS` are not checked,
+/// because their values are clamped to the range.
 fn check_ranges(config: &BrokerConfig) -> Result<(), ConfigError> {
     for key in KEYS.iter().filter(|key| !CLAMPED_KEYS.contains(&key.name)) {
         if let Some((value, low, high)) = key.out_of_range(config) {
@@ -519,8 +520,8 @@ pub fn id_of(name: &str) -> Option<u64> {
     Some(u64::from(number) + 1)
 }
 
-/// Longest name of a cluster or broker. This is upstream's limit for topics, because both names are
-/// also topics.
+/// The maximum length of a cluster name or broker name. This is upstream's limit for topic names,
+/// because both names are also used as topic names.
 const MAX_NAME_BYTES: usize = 127;
 /// Maximum length of a DNS host name.
 const MAX_HOST_BYTES: usize = 253;
@@ -583,7 +584,7 @@ impl fmt::Display for AdvertisedHost {
 /// The validated settings of a broker, including those that depend on the machine.
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
-    /// The values as they were set.
+    /// The configuration values as they were set, without derived values.
     pub raw_config: BrokerConfig,
     /// Who decides which broker is master.
     pub replication_mode: ReplicationMode,
@@ -605,7 +606,7 @@ pub struct BrokerSettings {
     pub trusted_proxies: TrustedProxies,
     /// Set if the main port also answers `GET /readyz`.
     pub readiness: Option<Arc<dyn ReadinessProbe>>,
-    /// Delays of the levels, beginning with level 1.
+    /// The delay of each message delay level, beginning with level 1.
     pub delay_levels: Vec<Duration>,
     /// Hours of the day at which expired files are deleted.
     pub delete_when_hours: Vec<u8>,
@@ -618,7 +619,8 @@ pub struct BrokerSettings {
     pub election_timeout: ElectionTimeout,
     /// The memory limit of the process in bytes, if it has one.
     pub memory_limit_bytes: Option<u64>,
-    /// Hash of the file with which the process started; empty without a file.
+    /// The hash of the configuration file with which the process started. Empty if there was no
+    /// such file.
     pub config_file_hash: String,
     /// The file given with `-c`.
     pub config_path: Option<PathBuf>,
@@ -721,7 +723,7 @@ impl BrokerSettings {
 
     /// The address that the other brokers of the group use for this broker: `brokerIP2`, or else
     /// the `brokerIP1` with which the broker started. A later change of `brokerIP1` is ignored,
-    /// because the new value is often an address that only clients reach.
+    /// because the new value is often an address that only clients can reach.
     pub fn address_for_brokers(&self, config: &BrokerConfig, port: u16) -> String {
         AdvertisedHost::parse_reachable(&config.broker_ip2)
             .unwrap_or_else(|| self.client_host(&self.raw_config))
@@ -796,8 +798,8 @@ impl BrokerSettings {
     }
 }
 
-/// The source address of packets to other machines, preferring IPv4. No packet is sent. Without a
-/// route, this is the loopback address.
+/// Returns the source address that this machine uses for packets to other machines, preferring
+/// IPv4. No packet is sent. If there is no route to other machines, returns the loopback address.
 fn local_address() -> IpAddr {
     // Each pair has a local address to bind and a remote address that is reserved for
     // documentation. Connecting a datagram socket only looks up the route.
@@ -1019,8 +1021,8 @@ mod tests {
     #[test]
     fn trailing_comments_do_not_prevent_startup() {
         for (text, line) in [
-            // With this line Apache's broker does not create topics, although the file seems to
-            // enable that.
+            // With this line, Apache's broker does not create topics automatically, although the
+            // line seems to enable automatic creation.
             ("autoCreateTopicEnable=true # for tests\n", "false"),
             ("autoCreateTopicEnable=yes\n", "false"),
             ("flushDiskType=ASYNC_FLUSH # fast\n", "ASYNC_FLUSH"),

@@ -128,8 +128,8 @@ impl StatsItem {
         now_ms - *changed_at_ms < UNUSED_AFTER_MS
     }
 
-    /// The sum, the rate per second and the average per addition, between the first and the last
-    /// of the samples that `window` selects.
+    /// Returns the sum, the rate per second and the average per addition. They are computed between
+    /// the first and the last of the samples that `window` selects.
     fn rate(
         &self,
         window: impl FnOnce(&StatsHistory) -> &VecDeque<StatsSample>,
@@ -222,7 +222,7 @@ pub struct BrokerStatsManager {
     idle_since_ms: AtomicI64,
 }
 
-/// Totals since the start, for the runtime information.
+/// The message totals since the broker started, which are reported in its runtime information.
 #[derive(Debug, Default)]
 pub struct BrokerMessageTotals {
     put_times: AtomicU64,
@@ -242,7 +242,7 @@ struct MessageTotalsSnapshot {
     get_transferred: u64,
 }
 
-/// Totals at the last two midnights (upstream `BrokerStats`).
+/// The message totals as they were at the last two midnights (upstream `BrokerStats`).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MidnightMessageTotals {
     day: i64,
@@ -292,8 +292,8 @@ impl BrokerStatsManager {
         manager
     }
 
-    /// Returns the handle to a topic's counters, which VIEW_BROKER_STATS_DATA (315) shows from now
-    /// on. Look it up once and keep it.
+    /// Returns the handle to a topic's counters. From this call on, VIEW_BROKER_STATS_DATA (315)
+    /// shows these counters. Callers should look up the handle once and keep it.
     pub fn topic(&self, topic: &str) -> TopicStats {
         TopicStats {
             put_nums: self.item_or_insert(TOPIC_PUT_NUMS, topic),
@@ -548,9 +548,9 @@ impl BrokerStatsManager {
         (last.at_ms - idle_since_ms).max(0)
     }
 
-    /// Restarts [`Self::idle_ms`] at zero. Call this when the broker's permission changes: clients
-    /// have not learned of the change yet, so earlier idle time does not show that they have
-    /// stopped sending.
+    /// Restarts [`Self::idle_ms`] at zero. Call this when the broker's permission changes. Idle
+    /// time from before the change does not show that clients have stopped sending, because they
+    /// did not know of the change yet.
     pub fn reset_idle_time(&self) {
         let now_ms = self
             .totals_snapshots

@@ -9,8 +9,8 @@ use super::{PopQueueId, PopSourceTopicKind};
 /// The revive queue id that upstream puts into the receipt handles of ordered consumption.
 pub const ORDERED: i32 = 999;
 
-/// What a consumer sends back with each popped message (upstream `ExtraInfoUtil`). The fields are
-/// separated by blanks.
+/// The handle that a consumer gets with each popped message, and sends back to refer to that
+/// message (upstream `ExtraInfoUtil`). In its text form, the fields are separated by spaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptHandle {
     /// The batch in which the message was popped.
@@ -26,8 +26,8 @@ pub struct ReceiptHandle {
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
     pub queue_offset: i64,
-    /// The lite topic to which the queue belongs. Only gRPC clients get it, as a last field with
-    /// the prefix `$`.
+    /// The lite topic to which the queue belongs. Only the handles for gRPC clients contain it, as
+    /// their last field and with the prefix `$`.
     pub lite_topic: Option<Box<str>>,
 }
 
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(handle.queue.topic_kind, PopSourceTopicKind::Retry);
         assert_eq!((handle.batch.start_offset, handle.queue_offset), (0, 2));
 
-        // A proxy adds the position in the log.
+        // A proxy appends the message's log position to the handle. That field is ignored.
         assert_eq!(format!("{text} 4711").parse(), Ok(handle));
         for wrong in [
             "",

@@ -7,8 +7,8 @@
 //! are replicated like messages. When a broker becomes master, it restores them from that topic.
 //! [`queue`] decides what happens to a lease.
 //!
-//! The committed offset of a group is that of its first unacknowledged message. So a consumer that
-//! switches to pulls, or to an Apache broker, misses no message.
+//! A group's committed offset is the offset of its first unacknowledged message. A consumer
+//! therefore misses no message if it switches from popping to pulling, or to an Apache broker.
 
 pub mod handle;
 pub mod queue;
@@ -66,8 +66,9 @@ impl PopSourceTopicKind {
         format!("{RETRY_GROUP_TOPIC_PREFIX}{group}{separator}{topic}")
     }
 
-    /// The inverse of [`Self::topic_for_client`]: the popped topic whose messages are kept in the
-    /// topic `stored`. Returns `None` if `stored` is not a topic of this kind and group.
+    /// The inverse of [`Self::topic_for_client`]. Given the topic `stored` in which messages are
+    /// kept, returns the topic that the consumer asks for when it pops them. Returns `None` if
+    /// `stored` is not a topic of this kind and group.
     pub fn original<'a>(self, group: &str, stored: &'a str) -> Option<&'a str> {
         let separator = match self {
             Self::Topic => return Some(stored),
@@ -127,8 +128,8 @@ pub struct GroupTopicPopLeasesInner {
     pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread is currently reading from disk, without holding the lock.
     pub queues_being_read: HashSet<PopQueueId>,
-    /// Whether a consumer found only queues in [`Self::queues_being_read`], and must therefore be
-    /// woken when a read ends.
+    /// Whether a consumer has found all its queues busy (see [`Self::queues_being_read`]). That
+    /// consumer must be woken when one of the reads ends.
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
@@ -151,7 +152,7 @@ impl GroupTopicPopLeases {
     }
 }
 
-/// A batch whose lease the broker renews for its holder.
+/// A batch whose lease the broker renews automatically for a connected consumer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AutoRenewedPopBatch {
     /// The consumer group.
@@ -168,7 +169,7 @@ pub struct AutoRenewedPopBatch {
 
 type BatchesByHolder = HashMap<PopAutoRenewConsumerId, Vec<AutoRenewedPopBatch>>;
 
-/// Leases while they are being read from the log.
+/// Collects the leases while they are being read from the log.
 #[derive(Debug, Default)]
 pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
 
@@ -224,9 +225,10 @@ pub struct PopLeaseTable {
     /// Incremented each time the table is cleared or queues are removed. Leases that were loaded
     /// for an earlier generation are discarded.
     generation: Mutex<u64>,
-    /// Automatically renewed batches that were loaded from the log, until their holders reconnect.
+    /// Automatically renewed batches that were loaded from the log. They are kept here until the
+    /// consumers that hold them reconnect.
     batches_awaiting_reconnect: Mutex<BatchesByHolder>,
-    /// Whether there are too many leases.
+    /// Whether there are so many leases that no further message is handed out.
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
     rng_state: AtomicU64,
@@ -254,8 +256,8 @@ impl Default for PopLeaseTable {
 struct PopReviveWakeupTimer {
     /// When the next lease expires, in ms since 1970.
     due_ms: i64,
-    /// Whether the service waits for `due_ms`, and must be woken if that time is brought forward.
-    /// False while it is scanning for expired leases.
+    /// Whether the revive service is sleeping until `due_ms`. If so, the service must be woken when
+    /// `due_ms` moves to an earlier time. False while the service scans for expired leases.
     is_armed: bool,
 }
 
@@ -323,7 +325,8 @@ impl PopLeaseTable {
 
     /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
     pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
-        // A load that is in progress may include these queues, so it has to start again.
+        // If the leases are being loaded from the log right now, the result may include these
+        // queues. A new generation makes that load start again.
         *self.generation.lock() += 1;
 
         for topic_leases in self.all() {
@@ -436,8 +439,8 @@ impl PopLeaseTable {
         true
     }
 
-    /// Takes the batches that this holder had when the leases were read from the log. The caller
-    /// renews them from now on.
+    /// Removes and returns the batches that the consumer `holder` had on lease when the leases were
+    /// read from the log. The caller must renew these batches from now on.
     pub fn claim(&self, holder: PopAutoRenewConsumerId) -> Vec<AutoRenewedPopBatch> {
         self.batches_awaiting_reconnect
             .lock()
@@ -445,7 +448,7 @@ impl PopLeaseTable {
             .unwrap_or_default()
     }
 
-    /// Forgets the holders that have not reconnected before their leases expired.
+    /// Forgets the lease-holding consumers that did not reconnect before their leases expired.
     pub fn forget_unclaimed(&self, now: i64) {
         let is_waiting = |batches: &[AutoRenewedPopBatch]| {
             batches.first().is_some_and(|b| b.invisible_until_ms > now)
@@ -455,11 +458,12 @@ impl PopLeaseTable {
             .retain(|_, batches| is_waiting(batches));
     }
 
-    /// A random number that decides where a pop begins (SplitMix64, with a fixed seed).
+    /// Returns a random number that decides which queue a pop reads first (SplitMix64, with a fixed
+    /// seed).
     ///
-    /// A counter could fall into lockstep with consumers that poll their topics or queues
-    /// round-robin, or with pops that need two attempts each. Some queues would then never be read
-    /// first.
+    /// A simple counter would not do. It could fall into lockstep with consumers that poll their
+    /// topics or queues round-robin, or with pops that need two attempts each. Some queues would
+    /// then never be read first.
     pub fn next_random(&self) -> u64 {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut z = self.rng_state.fetch_add(STEP, Ordering::Relaxed);
@@ -494,9 +498,9 @@ impl PopLeaseTable {
         }
     }
 
-    /// Sets the revive timer, and returns the time of the revive service's next step. That is the
-    /// result of `scan`, which finds the next expiry of a lease, unless [`Self::schedule_expiry`]
-    /// has set an earlier time during the scan.
+    /// Sets the revive timer, and returns the time of the revive service's next step. Normally this
+    /// time is the result of `scan`, which finds the next expiry of a lease. If
+    /// [`Self::schedule_expiry`] sets an earlier time during the scan, the earlier time is used.
     pub fn next_expiry(&self, scan: impl FnOnce() -> i64) -> i64 {
         *self.revive_timer.lock() = PopReviveWakeupTimer {
             due_ms: i64::MAX,

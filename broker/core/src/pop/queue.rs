@@ -1,8 +1,8 @@
 //! The leases of one queue as plain data: no clock, no lock, no file.
 //!
-//! The functions that decide take `&self` and return a [`PopLeaseChange`]. The caller stores it in
-//! the log and passes it to [`QueuePopLeases::apply`], which is also how a new master restores the
-//! leases.
+//! The functions that make decisions take `&self` and return a [`PopLeaseChange`]. The caller
+//! stores the change in the log and passes it to [`QueuePopLeases::apply`]. A new master restores
+//! the leases by applying the logged changes in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -23,7 +23,8 @@ pub struct PopBatchId {
     pub pop_time: i64,
 }
 
-/// Identifies a consumer whose leases the broker renews for as long as it is connected.
+/// Identifies a consumer whose leases the broker renews automatically while the consumer is
+/// connected. This consumer is called the *holder* of those leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PopAutoRenewConsumerId(pub NonZeroU64);
 
@@ -52,7 +53,8 @@ pub struct OrderedPopBatchInfo {
     /// The id of the pop attempt, chosen by the consumer. A consumer that did not get the response
     /// retries with the same id.
     pub attempt_id: Box<str>,
-    /// How many times each message was handed out before. Empty if never.
+    /// How many times each message was handed out before. Empty if all messages of the batch are
+    /// handed out for the first time.
     pub reconsume_times: Box<[u16]>,
 }
 
@@ -139,7 +141,7 @@ pub enum PopLeaseChange {
     /// All earlier changes are void: the offset was reset, or a complete list of the leases
     /// follows.
     Restarted {
-        /// The next message to hand out.
+        /// The queue offset of the next message to hand out.
         next: i64,
     },
     /// Messages were handed out.
@@ -148,7 +150,7 @@ pub enum PopLeaseChange {
         id: PopBatchId,
         /// The messages of the batch and the terms of their lease.
         batch: LeasedPopBatch,
-        /// The next message to hand out.
+        /// The queue offset of the next message to hand out.
         next: i64,
     },
     /// Messages were acknowledged, or copied to another topic.
@@ -183,15 +185,15 @@ pub struct ExpiredPopLeases {
 /// The leases of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueuePopLeases {
-    /// The first message that was never handed out.
+    /// The queue offset of the first message that was never handed out.
     next_pop_offset: i64,
     batches: BTreeMap<PopBatchId, LeasedPopBatch>,
     /// The batches by the time at which their leases expire. An ordered batch is removed from this
     /// set once its expiry has been reported.
     batches_by_expiry: BTreeSet<(i64, PopBatchId)>,
-    /// Expired messages that were *revived*, that is, copied to another topic, as long as the
-    /// copies are not durable. Each entry has the log position at which the copies end, and the
-    /// lowest queue offset of the originals.
+    /// The revives whose copies are not durable yet. To *revive* an expired message is to copy it
+    /// to another topic. Each entry has the log position at which the copies end, and the lowest
+    /// queue offset of the original messages.
     unconfirmed_revives: VecDeque<(u64, i64)>,
 }
 
@@ -204,7 +206,7 @@ impl QueuePopLeases {
         }
     }
 
-    /// The next message to hand out.
+    /// The queue offset of the next message to hand out.
     pub fn next_pop_offset(&self) -> i64 {
         self.next_pop_offset
     }
@@ -366,7 +368,8 @@ impl QueuePopLeases {
             .is_some_and(|batch| batch.skips_reconsume_increment)
     }
 
-    /// The batch that was handed out at `pop_time` and contains the message at `offset_of_bit`.
+    /// Returns the batch that was handed out at `pop_time` and contains the unacknowledged message
+    /// at `offset`.
     pub fn batch_of(&self, pop_time: i64, offset: i64) -> Option<PopBatchId> {
         self.batches
             .iter()
@@ -383,8 +386,9 @@ impl QueuePopLeases {
             .any(|batch| batch.invisible_until_ms > now)
     }
 
-    /// Makes [`Self::collect_expired`] report each lease that has not expired yet when it does
-    /// expire, even an ordered lease that was reported before. Returns when the next lease expires.
+    /// Registers all unexpired leases again, so that [`Self::collect_expired`] reports them when
+    /// they expire. This includes ordered leases that were already reported once. Returns the time
+    /// at which the next lease expires.
     pub fn rearm_expiry_reports(&mut self, now: i64) -> Option<i64> {
         let unexpired_batches = self
             .batches
@@ -395,8 +399,9 @@ impl QueuePopLeases {
         self.next_expiry()
     }
 
-    /// Changes the expiry time and the holder of a whole batch, which keeps its id. Returns `None`
-    /// if the batch is completely acknowledged.
+    /// Changes the expiry time of a whole batch, and its `holder`: the consumer for which the
+    /// broker renews the lease. The batch keeps its id. Returns `None` if the batch is completely
+    /// acknowledged.
     pub fn renew(
         &self,
         id: PopBatchId,
@@ -581,8 +586,8 @@ impl QueuePopLeases {
         self.next_pop_offset = self.next_pop_offset.max(offset);
     }
 
-    /// Removes the leases on messages at or after the offset `end`, which the queue no longer has
-    /// because the log has lost its tail.
+    /// Removes the leases on messages at or after the offset `end`. The queue no longer has these
+    /// messages, because the log has lost its tail.
     pub fn truncate(&mut self, end: i64) {
         if self.next_pop_offset <= end {
             return;
@@ -604,8 +609,8 @@ impl QueuePopLeases {
         }
     }
 
-    /// Extends the leases that have a holder to at least `until`. Returns their holders and
-    /// batches.
+    /// Extends all automatically renewed leases until at least `until`. Returns the id of each such
+    /// batch, together with the consumer that holds it.
     pub fn extend_held_leases(&mut self, until: i64) -> Vec<(PopAutoRenewConsumerId, PopBatchId)> {
         let mut held = Vec::new();
         for (id, batch) in &mut self.batches {
@@ -664,7 +669,7 @@ impl QueuePopLeases {
             PopLeaseChange::Leased { id, batch, next } => {
                 if batch.ordered_pop_info.is_some() {
                     // A message of an ordered queue is redelivered while its previous batch still
-                    // exists, so it has to be removed from that batch.
+                    // exists, so the message has to be removed from the previous batch.
                     for (_, offset) in batch.unacked_messages(id.start_offset) {
                         self.remove_lease(offset);
                     }

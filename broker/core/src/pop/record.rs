@@ -74,7 +74,7 @@ pub struct PopLeaseRecordEncoder {
 }
 
 impl PopLeaseRecordEncoder {
-    /// Whether nothing was written.
+    /// Whether the body has no entries yet.
     pub fn is_empty(&self) -> bool {
         self.body.is_empty()
     }

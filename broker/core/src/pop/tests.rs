@@ -124,7 +124,8 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
     assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Blocked);
     assert_eq!(queue.next_ordered("", 1), OrderedPopDecision::Blocked);
 
-    // The consumer did not get the response.
+    // The consumer did not get the response and retries with the same attempt id, so it gets the
+    // same messages again.
     let again = vec![(0, 0), (1, 0), (2, 0)];
     assert_eq!(
         queue.next_ordered("a", 1),
@@ -157,7 +158,7 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
         OrderedPopDecision::Redeliver(vec![(0, 1), (2, 1)])
     );
 
-    // The group is no longer ordered.
+    // Once the group is no longer ordered, its expired batches are collected like any others.
     queue.forget_order();
     assert_eq!(queue.collect_expired(3 * INVISIBLE, 9).batches.len(), 2);
 }
@@ -242,7 +243,8 @@ fn records_are_read_back_and_damaged_ones_are_refused() {
     assert!(writer.is_empty());
 
     for cut in 1..body.len() {
-        // A cut between two changes leaves a valid record, so either result is allowed.
+        // Cutting the record between two changes leaves a valid record, so reading may either
+        // succeed or fail.
         let _ = read(&body[..cut], drop);
     }
     assert_eq!(read(b"", drop), Err(MalformedPopLeaseRecord));
@@ -336,7 +338,8 @@ fn a_million_messages_on_lease_need_little_memory() {
         (queue.message_count(), queue.batch_count()),
         (1_000_000, 31_250)
     );
-    // Each batch is in two ordered maps, whose nodes are at least half full.
+    // Each batch has an entry in two ordered maps. The maps' nodes are at least half full, so the
+    // size of the two entries bounds the memory used per batch.
     let entry = size_of::<(PopBatchId, LeasedPopBatch)>() + size_of::<(i64, PopBatchId)>();
     assert!(entry <= 88, "{entry} bytes");
 }
@@ -525,8 +528,8 @@ impl LeaseSimulation {
                 .unwrap()
                 .collect_expired(self.now, most);
             for (batch, offsets) in expired.batches {
-                // Append the retry copies before the release: if a crash loses the release, the
-                // messages are still leased.
+                // Append the retry copies before releasing the leases. If a crash loses the release
+                // record, the messages are then still leased.
                 for offset in &offsets {
                     self.put(RETRY, content[*offset as usize]);
                     let before = self.simple.insert((id, *offset), ModelLeaseState::Done);
@@ -549,7 +552,8 @@ impl LeaseSimulation {
         }
     }
 
-    /// Stores all leases again, so that the older part of the log is not needed.
+    /// Appends a snapshot of all leases to the log, so that a restart does not need to replay the
+    /// older part of the log.
     fn summarize(&mut self) {
         let begin = self.log.len();
         for id in [TOPIC, RETRY] {

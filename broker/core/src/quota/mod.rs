@@ -19,8 +19,8 @@ use self::rate::QuotaRateLimiter;
 /// after 3 s by default.
 pub const MAX_DELAY: Duration = Duration::from_secs(2);
 
-/// The limit of waiting polls for a quota that does not set one. Every quota needs such a limit,
-/// because each poll that waits for the quota uses memory.
+/// The default limit on the number of waiting polls, for a quota that sets no such limit. Every
+/// quota needs a limit, because each poll that waits for the quota uses memory.
 const MAX_WAITING_POLLS: u64 = 100_000;
 
 const SEND_RATES: [QuotaKind; 2] = [QuotaKind::MessagesIn, QuotaKind::BytesIn];
@@ -38,7 +38,7 @@ pub enum QuotaScope {
 }
 
 impl QuotaScope {
-    /// The name in metrics and messages.
+    /// The name of this scope in metrics and error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::User => "user",
@@ -54,13 +54,13 @@ impl QuotaScope {
 pub struct QuotaExceeded {
     /// Whether the quota is that of a user, a topic or a group.
     pub scope: QuotaScope,
-    /// The limit of the quota that was exceeded.
+    /// Which of the quota's limits was exceeded.
     pub kind: QuotaKind,
     /// The value of the exceeded limit.
     pub limit: u64,
 }
 
-/// The counters of one limit. They outlive changes of the quota.
+/// The counters of one limit of a quota. They keep their values when the quota is changed.
 #[derive(Debug, Default)]
 pub struct QuotaCounters {
     /// For a rate, the total number of messages or bytes. For other limits, the current number of
@@ -82,7 +82,8 @@ type QuotaCountersByKind = [QuotaCounters; QuotaKind::ALL.len()];
 pub struct QuotaLimiter {
     scope: QuotaScope,
     quota: Quota,
-    /// The limiter of each rate, indexed by [`QuotaKind`], whose first four variants are the rates.
+    /// The limiter of each rate, indexed by [`QuotaKind`]. The first four variants of that enum are
+    /// the rates.
     rate_limiters: [Option<QuotaRateLimiter>; 4],
     counters: Arc<QuotaCountersByKind>,
 }
@@ -133,8 +134,9 @@ impl QuotaLimiter {
         &self.counters[kind as usize]
     }
 
-    /// For a rate, whether a request has exceeded it after `since`. For connections and polls,
-    /// whether all permits are in use and a request has been rejected.
+    /// Returns whether the limit `kind` is exhausted. A rate is exhausted if a request has exceeded
+    /// it after `since`. A limit on connections or polls is exhausted if all permits are in use and
+    /// a request has been rejected.
     pub fn is_exhausted(&self, kind: QuotaKind, since: Duration) -> bool {
         let counters = self.counters(kind);
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -153,8 +155,8 @@ impl QuotaLimiter {
         rate.is_none_or(|rate| rate.is_prepaid(units))
     }
 
-    /// If the rate `kind` is limited, calls `charge` with its limiter and adds the messages or
-    /// bytes to its usage.
+    /// If the quota limits the rate `kind`, calls `charge` with the limiter of that rate, and adds
+    /// the messages or bytes to the rate's usage counter.
     #[inline]
     fn record_usage(
         &self,
@@ -211,8 +213,8 @@ impl Drop for QuotaPermit {
     }
 }
 
-/// The permits of one connection in the quotas of its users, topics and groups. They are dropped
-/// with the connection.
+/// The permits that one connection holds in the quotas of the users, topics and groups that it
+/// uses. The permits are dropped with the connection.
 #[derive(Debug, Default)]
 pub struct ConnectionQuotaPermits(Mutex<Vec<QuotaPermit>>);
 
@@ -223,7 +225,7 @@ impl ConnectionQuotaPermits {
     }
 }
 
-/// The permits of a waiting poll in its quotas.
+/// The permits that a waiting poll holds, one for each quota that applies to the poll.
 #[derive(Debug)]
 pub struct LongPollQuotaPermits {
     _slots: [Option<QuotaPermit>; 3],
@@ -320,8 +322,9 @@ impl<'a> RequestQuotaLimiters<'a> {
         max_delay: Duration,
         now: impl FnOnce() -> Duration,
     ) -> Result<Duration, QuotaExceeded> {
-        // Fast path: if units that were taken from the rate limiters in advance cover the request,
-        // deduct them without reading the clock. A send request has no group quota to check.
+        // Fast path: each rate limiter may hold prepaid units, which were charged in advance. If
+        // those units cover the request, deduct them without reading the clock. Only the user and
+        // the topic are checked, because a send request has no group quota.
         let is_prepaid = |limiter: &QuotaLimiter| {
             limiter.is_prepaid(QuotaKind::MessagesIn, messages)
                 && limiter.is_prepaid(QuotaKind::BytesIn, bytes)
@@ -344,13 +347,13 @@ impl<'a> RequestQuotaLimiters<'a> {
         Ok(delay)
     }
 
-    /// Counts the rejection of a send request that has been queued for too long, and returns the
-    /// limit to blame. Returns `None` if sends are no longer limited.
+    /// Counts the rejection of a send request that has been queued for too long. Returns the limit
+    /// that is reported as the cause, or `None` if sends are no longer limited.
     pub fn refuse_send(self, now: Duration) -> Option<QuotaExceeded> {
         let longest = self.longest_delay(SEND_RATES, nanoseconds(now));
         let mut cause = longest.map(|(limiter, kind, _)| (limiter, kind));
 
-        // If no limit causes a delay at the moment, blame the first one that is set.
+        // If no limit causes a delay at the moment, report the first configured limit as the cause.
         self.for_each_limiter(|limiter| {
             let mut kinds = SEND_RATES.into_iter();
             let limited_kind = kinds.find(|kind| limiter.quota.get(*kind).is_some());
@@ -359,8 +362,8 @@ impl<'a> RequestQuotaLimiters<'a> {
         cause.map(|(limiter, kind)| limiter.refuse(kind))
     }
 
-    /// Returns how long a pull or pop has to wait before it reads. The messages that it gets are
-    /// charged afterwards, with [`RequestQuotaLimiters::charge_poll`].
+    /// Returns how long a pull or pop has to wait before it may read messages. The messages are
+    /// charged to the quotas after they are read, with [`RequestQuotaLimiters::charge_poll`].
     ///
     /// # Errors
     ///
@@ -381,7 +384,8 @@ impl<'a> RequestQuotaLimiters<'a> {
         }
     }
 
-    /// The lowest limit of this kind; `usize::MAX` without any.
+    /// Returns the lowest limit of this kind among the request's quotas, or `usize::MAX` if none of
+    /// them sets that limit.
     pub fn limit(self, kind: QuotaKind) -> usize {
         let mut lowest = u64::MAX;
         self.for_each_limiter(|limiter| {
@@ -414,7 +418,7 @@ impl<'a> RequestQuotaLimiters<'a> {
         });
     }
 
-    /// The limit for which a request has to wait longest, with that time in nanoseconds.
+    /// Returns the limit that delays a request longest, and that delay in nanoseconds.
     #[inline]
     fn longest_delay(
         self,
@@ -434,8 +438,9 @@ impl<'a> RequestQuotaLimiters<'a> {
         longest
     }
 
-    /// Returns how long a request has to wait for these rates, or refuses it if that is longer
-    /// than `max_delay`. Either outcome is counted for the limit with the longest delay.
+    /// Returns how long a request has to wait for these rates. Refuses the request if the wait
+    /// would be longer than `max_delay`. The delay or the refusal is recorded in the counters of
+    /// the limit with the longest delay.
     #[inline]
     fn delay_or_refuse(
         self,

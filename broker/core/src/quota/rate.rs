@@ -1,8 +1,9 @@
 //! A limit of messages or bytes per second, as a token bucket that may be overdrawn.
 //!
-//! A request passes when the requests before it are paid for, whatever its own size. So a message
-//! that is larger than one second's quota gets through, and a pull can be charged once its size is
-//! known. `governor` implements the bucket, and calls a token a *cell*.
+//! A request may pass once the cost of all earlier requests has been paid off, regardless of its
+//! own size. So a message that is larger than one second's quota gets through, and a pull can be
+//! charged after its size is known. The crate `governor` implements the bucket, and calls a token a
+//! *cell*.
 //!
 //! Reading the clock and the bucket takes about 450 instructions. So while the bucket has enough
 //! cells, a few are taken in advance, and most sends only decrement that prepaid amount.
@@ -17,9 +18,9 @@ use governor::nanos::Nanos;
 use governor::state::{InMemoryState, NotKeyed};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// A client that was idle may use this period's worth of quota in one burst.
+/// The allowed burst. A client that was idle may use the quota for this much time all at once.
 const BURST_NS: u64 = SECOND_NS;
-/// This period's worth of quota is taken from the bucket in advance.
+/// The size of a prepayment. The quota for this much time is taken from the bucket in advance.
 const ADVANCE_NS: u64 = SECOND_NS / 100;
 /// `governor` needs a whole number of nanoseconds per cell. With at most this many cells per
 /// second, rounding loses less than 1 %. At higher rates, a cell stands for several bytes.
@@ -32,8 +33,9 @@ thread_local! {
     static REQUEST_TIME_NS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Gives `governor` the time that the caller has read from the broker's clock. Reading that clock
-/// again for each limit would cost more than all the rest.
+/// A clock for `governor` that returns the time which the caller has already read from the broker's
+/// clock. Reading the broker's clock again for each limit would cost more than the rest of the rate
+/// check.
 struct RateLimiterClock;
 
 impl governor::clock::Clock for RateLimiterClock {
@@ -51,8 +53,9 @@ pub(super) struct QuotaRateLimiter {
     cell_interval_ns: u64,
     /// When the next request may pass.
     next_allowed_at_ns: AtomicU64,
-    /// Units that have been taken from the bucket but not yet used by a request. The value is
-    /// negative if several threads took the last ones concurrently.
+    /// Messages or bytes that have been taken from the bucket in advance, but that no request has
+    /// used yet. The value can be negative if several threads used the last prepaid units
+    /// concurrently.
     prepaid_units: AtomicI64,
 }
 
@@ -63,7 +66,8 @@ impl QuotaRateLimiter {
         let quota = governor::Quota::with_period(std::time::Duration::from_nanos(cell_ns))
             .unwrap_or(governor::Quota::per_second(CAPACITY));
 
-        // `governor` measures time from the creation of the limiter, so that has to be at time 0.
+        // `governor` measures time from the creation of the limiter, so create the limiter at time
+        // 0.
         REQUEST_TIME_NS.set(0);
         let state = InMemoryState::default();
         Self {
@@ -75,7 +79,7 @@ impl QuotaRateLimiter {
         }
     }
 
-    /// How long a request has to wait until the requests before it are paid for.
+    /// How long a request has to wait until the cost of all earlier requests has been paid off.
     #[inline]
     pub(super) fn delay_ns(&self, now_ns: u64) -> u64 {
         let ready_at_ns = self.next_allowed_at_ns.load(Ordering::Relaxed);
@@ -106,9 +110,9 @@ impl QuotaRateLimiter {
             return;
         };
 
-        // `owed_ns` is the time until the bucket is full again. The part that exceeds the allowed
-        // burst delays later requests. If instead the burst has room for an advance, prepay some
-        // units.
+        // `owed_ns` is the time until the bucket is full again. If it exceeds the allowed burst,
+        // later requests are delayed by the excess. Otherwise, prepay some units if the burst has
+        // room for them.
         if owed_ns > BURST_NS {
             let ready_at_ns = now_ns + owed_ns - BURST_NS;
             self.next_allowed_at_ns
@@ -122,8 +126,8 @@ impl QuotaRateLimiter {
         }
     }
 
-    /// Takes cells from the bucket, and returns the time until it is full again. Returns `None` if
-    /// `cells` is 0.
+    /// Takes cells from the bucket, and returns the time until the bucket is full again. Returns
+    /// `None` if `cells` is 0.
     fn debit(&self, cells: u64, now_ns: u64) -> Option<u64> {
         let cells = NonZeroU32::new(u32::try_from(cells).unwrap_or(u32::MAX))?;
         REQUEST_TIME_NS.set(now_ns);

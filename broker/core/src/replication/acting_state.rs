@@ -1,5 +1,6 @@
-//! Whether this slave acts for its master. While the master of the group is down, the slave with
-//! the smallest id sends messages that become due to other masters.
+//! Tracks whether this slave acts for its master. While the master of a group is down, the slave
+//! with the smallest id acts for it: when delayed messages become due, that slave sends them to
+//! other masters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use runtime::sync::{Condvar, Mutex};
 
 use crate::service::ServiceWakeupSignal;
 
-/// The state of a slave's work for its master.
+/// Tracks whether this slave is acting for its master, and lets a returning master stop it.
 #[derive(Debug, Default)]
 pub struct ActingMasterState {
     inner: Mutex<ActingMasterInner>,
@@ -29,16 +30,17 @@ impl ActingMasterState {
         self.inner.lock().is_acting
     }
 
-    /// Starts acting for the master, and returns true, unless a master has returned since the
-    /// caller read `seen_return_time` from [`Self::master_returned`].
+    /// Starts acting for the master, and returns true. `seen_return_time` is the value that the
+    /// caller has read from [`Self::master_returned`]. If a master has returned since then, does
+    /// not start, and returns false.
     pub fn begin(&self, seen_return_time: Option<Duration>) -> bool {
         let mut state = self.inner.lock();
         state.is_acting = state.master_returned_at == seen_return_time;
         state.is_acting
     }
 
-    /// Notes that this slave no longer acts for its master. Call this only when its delivery
-    /// progress has stopped changing, because a returning master then takes that progress over.
+    /// Records that this slave no longer acts for its master. A returning master then takes over
+    /// the slave's delivery progress. So call this only after that progress has stopped changing.
     pub fn end(&self) {
         self.inner.lock().is_acting = false;
         self.changed.notify_all();
@@ -49,9 +51,9 @@ impl ActingMasterState {
         self.inner.lock().master_returned_at
     }
 
-    /// Asks this slave to stop acting, and waits until it has. Called when the master returns,
-    /// before it takes over this slave's progress. Returns false if the slave is still acting after
-    /// `timeout`.
+    /// Asks this slave to stop acting for its master, and waits until it has stopped. This is
+    /// called when the master returns, before the master takes over the slave's delivery progress.
+    /// Returns false if the slave is still acting after `timeout`.
     pub fn end_for_master(&self, now: Duration, timeout: Duration) -> bool {
         let mut state = self.inner.lock();
         state.master_returned_at = Some(now);

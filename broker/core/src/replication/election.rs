@@ -7,8 +7,9 @@ use controller::member::ReplicaStateMachine;
 use remoting::InvokeError;
 use runtime::sync::{Mutex, MutexGuard};
 
-/// Whether a send in controller mode waits for all in-sync slaves. Unlike upstream, which ignores
-/// `brokerRole` in that mode, `SYNC_MASTER` also enables the wait.
+/// Whether a send in controller mode waits for all in-sync slaves. Setting `brokerRole` to
+/// `SYNC_MASTER` is one way to enable the wait. This differs from upstream, which ignores
+/// `brokerRole` in controller mode.
 pub fn is_synchronous(config: &BrokerConfig) -> bool {
     config.broker_role == BrokerRole::SyncMaster
         || config.all_ack_in_sync_state_set
@@ -83,7 +84,8 @@ impl ControllerModeState {
         contact.error = result.err();
     }
 
-    /// Why the controller has not answered recently; `None` if it has.
+    /// Returns the reason why the controller has not answered recently, or `None` if it has
+    /// answered.
     pub fn controller_error(&self, now: Duration) -> Option<String> {
         let timeout = self.replica().election_timeout().duration();
         let contact = self.heartbeat_status.lock();

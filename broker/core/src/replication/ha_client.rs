@@ -5,10 +5,10 @@ use runtime::sync::Mutex;
 /// The state of a slave's replication connection to its master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HaClientStatus {
-    /// The master's replication address, if it is connected.
+    /// The master's replication address, if the slave is connected to a master.
     pub master_ha_address: Option<String>,
-    /// The broker address that a returning master has announced with EXCHANGE_BROKER_HA_INFO. It is
-    /// kept until a name server knows that master.
+    /// The broker address that a returning master has announced with EXCHANGE_BROKER_HA_INFO. The
+    /// address is kept until a name server lists that master.
     pub announced_master_address: Option<String>,
     /// Whether the connection is open.
     pub connected: bool,
@@ -21,7 +21,7 @@ pub struct HaClientStatus {
     pub disconnect_reason: Option<String>,
     /// The last known end of the master's log.
     pub master_max_offset: Option<u64>,
-    /// Bytes of the log received since the start.
+    /// The number of log bytes received since the broker started.
     pub received_bytes: u64,
     /// Bytes received in the last full second.
     pub bytes_per_second: u64,
@@ -33,8 +33,8 @@ pub struct HaClientStatus {
     pub connect_count: u64,
     /// Number of connections that broke or could not be opened.
     pub failure_count: u64,
-    /// Whether the master's log was refused because the two logs have nothing in common; `None` if
-    /// they were not compared yet.
+    /// Whether the slave has refused the master's log because it has nothing in common with the
+    /// slave's own log. `None` if the logs have not been compared yet.
     pub is_master_log_unrelated: Option<bool>,
     /// Bytes that were truncated from this slave's log because the master did not have them.
     pub truncated_bytes: u64,
@@ -46,10 +46,10 @@ pub enum SlaveNotReadyReason {
     /// The connection is not open. Contains [`HaClientStatus::disconnect_reason`].
     #[error("not connected to its master: {}", .0.as_deref().unwrap_or("not tried yet"))]
     Disconnected(Option<String>),
-    /// The master has not said where its log ends.
+    /// The master has not yet reported where its log ends.
     #[error("the end of the master's log is not known yet")]
     MasterEndUnknown,
-    /// The slave lacks this many bytes, which is more than allowed.
+    /// The slave is this many bytes behind its master, which is more than allowed.
     #[error("{0} bytes behind its master")]
     Lagging(u64),
 }
@@ -76,8 +76,9 @@ impl SharedHaClientStatus {
             ha_client.has_heard_master = false;
             ha_client.failure_count += 1;
             ha_client.bytes_per_second = 0;
-            // The next connection compares the logs again, so forget that they were related. If
-            // they were unrelated, keep reporting that until the next comparison.
+            // The next connection compares the slave's log with the master's again, so forget an
+            // earlier result of "related". A result of "unrelated" stays in the status until the
+            // next comparison.
             ha_client.is_master_log_unrelated = ha_client
                 .is_master_log_unrelated
                 .filter(|is_unrelated| *is_unrelated);
@@ -100,7 +101,8 @@ impl SharedHaClientStatus {
             .map(|end| end.saturating_sub(own_end))
     }
 
-    /// Checks readiness: the connection must be open, and the slave at most `max_lag` bytes behind.
+    /// Checks that the slave is ready. The connection must be open, and the slave must be at most
+    /// `max_lag` bytes behind its master.
     pub fn ready(&self, own_end: u64, max_lag: u64) -> Result<(), SlaveNotReadyReason> {
         let ha_client = self.0.lock();
         if !ha_client.connected {

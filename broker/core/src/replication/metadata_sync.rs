@@ -1,4 +1,5 @@
-//! The state of a slave's copies of its master's metadata, for requests and registrations.
+//! Tracks how far a slave has copied its master's metadata. Request handlers and the broker's
+//! registration use this state.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -12,22 +13,24 @@ use tokio::sync::Notify;
 
 use crate::metadata::topic::{TopicTable, needs_settings};
 
-/// Maximum number of unknown topics that are recorded. The next metadata sync finds any others.
+/// The maximum number of topics in `unknown_topics`. Further unknown topics are not recorded, but
+/// the next metadata sync still finds them.
 const MAX_UNKNOWN_TOPICS: usize = 1_024;
 
 /// The state of a slave's synchronization of metadata from its master.
 #[derive(Default)]
 pub struct MetadataSyncState {
-    /// Topics in the log that this broker does not know.
+    /// The topics that have messages in the log but are missing from this broker's topic table.
     pub unknown_topics: Mutex<HashSet<Box<str>>>,
-    /// Notifies that there may be unknown topics.
+    /// Notified to request a metadata sync when there may be unknown topics.
     pub sync_requested: Notify,
     /// The connection on which the master last responded.
     master_connection: Mutex<Option<Arc<Connection>>>,
     is_master_responding: AtomicBool,
     is_initial_sync: AtomicBool,
-    /// The range of the oldest log file, while retention cannot delete it until the master has
-    /// copied the messages that still wait in it.
+    /// The range of positions in the oldest log file, if retention is blocked from deleting that
+    /// file. The file still contains messages that wait for delivery, so it must be kept until the
+    /// master has copied these messages.
     pub retention_blocked_range: Mutex<Option<Range<u64>>>,
     /// The master has confirmed that it no longer needs the log below this position.
     pub deletable_below_phy_offset: AtomicU64,
@@ -66,8 +69,9 @@ impl MetadataSyncState {
         }
     }
 
-    /// Whether this replica has not caught up since it started or its log was emptied. Its offsets
-    /// may then be far older than those that clients have seen.
+    /// Whether this replica is still making its initial copy: it has not caught up with the master
+    /// since it started, or since its log was emptied. During that time, its offsets may be far
+    /// older than the offsets that clients have seen.
     pub fn is_initial_copy(&self) -> bool {
         self.is_initial_sync.load(Ordering::Acquire)
     }

@@ -1,5 +1,5 @@
-//! The slaves of a master: how much of the log each has, and up to which position enough of them
-//! have it.
+//! Tracks the slaves of a master: how much of the log each slave has, and up to which position
+//! enough slaves have replicated the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use config::broker::BrokerConfig;
 use runtime::sync::Mutex;
 use store::Clock;
 
-/// The conditions for an acknowledgement by a synchronous master.
+/// The conditions that must hold before a synchronous master acknowledges a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InSyncReplicaPolicy {
     /// Number of replicas that must have a message, including the master.
@@ -20,15 +20,17 @@ pub struct InSyncReplicaPolicy {
     pub min_in_sync_replicas: usize,
     /// Every slave that is in sync must have the message.
     pub needs_all_acks: bool,
-    /// Require only as many copies as are in sync, but at least `min_in_sync_replicas`.
+    /// If set, a message needs only as many copies as there are replicas in sync, but at least
+    /// `min_in_sync_replicas` copies.
     pub auto_in_sync_replicas: bool,
-    /// A slave that is more bytes behind than this is not in sync.
+    /// The maximum number of bytes by which a slave may lag behind the master and still count as in
+    /// sync.
     pub max_gap_bytes: u64,
 }
 
 impl InSyncReplicaPolicy {
-    /// Derives the policy from the configuration. At least one slave must have the message, as in
-    /// RocketMQ 4.9.
+    /// Derives the policy from the configuration. As in RocketMQ 4.9, the policy always requires at
+    /// least one slave to have a message before it is acknowledged.
     pub fn new(config: &BrokerConfig) -> Self {
         let count = |n: i32| usize::try_from(n).unwrap_or(0).max(2);
         Self {
@@ -116,8 +118,8 @@ impl SlaveReplica {
 
 /// Maximum number of slaves whose addresses are recorded. A group has only a few.
 const MAX_SLAVE_ADDRESSES: usize = 64;
-/// How long a disconnected slave is expected to return, unless `totalReplicas` sets the number of
-/// replicas.
+/// How long a disconnected slave still counts as a replica, because it is expected to return. This
+/// period does not apply if `totalReplicas` sets the number of replicas.
 const SLAVE_RETURN_PERIOD: Duration = Duration::from_secs(3600);
 /// The value of [`SlaveReplicaSet::in_sync_replicated_offset`] while too few slaves are in sync.
 const NOT_REPLICATED: i64 = -1;
@@ -126,7 +128,8 @@ const NOT_REPLICATED: i64 = -1;
 pub struct SlaveReplicaSet {
     clock: Arc<dyn Clock>,
     slaves: Mutex<Vec<Arc<SlaveReplica>>>,
-    /// How many hosts were connected before a slave left, and when that was on the monotonic clock.
+    /// The number of slave hosts just before the most recent disconnect, and the time of that
+    /// disconnect on the monotonic clock.
     host_count_before_loss: Mutex<(usize, Duration)>,
     /// The highest position that enough slaves have ever reported.
     max_replicated_offset: AtomicU64,
@@ -137,8 +140,8 @@ pub struct SlaveReplicaSet {
     /// The position that enough of the current slaves have reported, or [`NOT_REPLICATED`]. Unlike
     /// [`Self::max_replicated_offset`], it can decrease.
     in_sync_replicated_offset: AtomicI64,
-    /// The broker-facing address of each slave that has asked this broker whether it is its master,
-    /// by the slave's client-facing address.
+    /// Maps a slave's client-facing address to its broker-facing address. A slave is added when it
+    /// contacts this broker to ask whether this broker is its master.
     internal_by_external_address: Mutex<BTreeMap<String, String>>,
 }
 
@@ -157,8 +160,8 @@ impl SlaveReplicaSet {
         }
     }
 
-    /// Sets the replicated position and the master's lease in controller mode, where
-    /// [`Self::evaluate`] is not used. See [`controller::in_sync::MasterWatermarks`].
+    /// Sets the replicated position and the master's lease. Controller mode calls this instead of
+    /// [`Self::evaluate`]. See [`controller::in_sync::MasterWatermarks`].
     pub fn set_marks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
         let until = lease_until.map_or(0, |until| until.as_millis() as u64);
         self.max_replicated_offset
@@ -172,8 +175,8 @@ impl SlaveReplicaSet {
         self.has_enough_in_sync.load(Ordering::Acquire)
     }
 
-    /// Records the addresses of a slave that has contacted this broker. Name servers know only its
-    /// client-facing address.
+    /// Records both addresses of a slave that has contacted this broker. This is needed because the
+    /// name servers know only the slave's client-facing address.
     pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
         let mut addresses = self.internal_by_external_address.lock();
         if addresses.len() < MAX_SLAVE_ADDRESSES || addresses.contains_key(for_clients) {
@@ -204,8 +207,9 @@ impl SlaveReplicaSet {
             .retain(|slave| !Arc::ptr_eq(slave, replica));
     }
 
-    /// The number of slaves, including those that have disconnected within the last hour. It counts
-    /// hosts, because a slave may reconnect before its old connection is closed.
+    /// Returns the number of slaves, including those that have disconnected within the last hour.
+    /// Hosts are counted rather than connections, because a slave may reconnect before its old
+    /// connection is closed.
     pub fn recent_slave_count(&self) -> usize {
         let hosts = BTreeSet::from_iter(self.slaves().iter().map(|slave| slave.peer.ip())).len();
         let (hosts_before_loss, lost_at) = *self.host_count_before_loss.lock();
@@ -221,8 +225,8 @@ impl SlaveReplicaSet {
         self.slaves.lock().clone()
     }
 
-    /// Recomputes the replicated position from the reports of all slaves. Returns true if it has
-    /// advanced.
+    /// Recomputes the replicated position from the reports of all slaves. Returns true if the
+    /// position has advanced.
     pub fn evaluate(&self, end: u64, policy: &InSyncReplicaPolicy) -> bool {
         let slaves = self.slaves.lock();
         let mut acked: smallvec::SmallVec<[u64; 8]> = slaves
@@ -247,9 +251,9 @@ impl SlaveReplicaSet {
         }
     }
 
-    /// The position up to which enough slaves have the log. It does not decrease when slaves
-    /// disconnect. Returns `u64::MAX` while this master holds a lease, because it then acknowledges
-    /// messages without waiting for a slave.
+    /// Returns the position up to which enough slaves have the log. The position does not decrease
+    /// when slaves disconnect. While this master holds a lease, the result is `u64::MAX`, because
+    /// the master then acknowledges messages without waiting for a slave.
     pub fn replicated_position(&self) -> u64 {
         let lease_until_ms = self.master_lease_until_ms.load(Ordering::Acquire);
         if lease_until_ms > 0 && self.clock.monotonic() < Duration::from_millis(lease_until_ms) {
@@ -258,8 +262,8 @@ impl SlaveReplicaSet {
         self.max_replicated_offset.load(Ordering::Acquire)
     }
 
-    /// Whether a send whose record ends at `end` can wait for slaves. Otherwise the response is
-    /// SLAVE_NOT_AVAILABLE.
+    /// Whether enough slaves are available to replicate a send whose record ends at `end`. If so,
+    /// the send waits for them. If not, the send gets the response SLAVE_NOT_AVAILABLE.
     pub fn may_wait(&self, config: &BrokerConfig, end: u64) -> bool {
         let max_gap = u64::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0);
         self.available(end, max_gap)

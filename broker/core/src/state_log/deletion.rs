@@ -1,7 +1,8 @@
 //! Deletes topics and consumer groups, on the master.
 //!
-//! An election can roll a deletion back. So the queues of a topic are kept until the record of its
-//! deletion is confirmed. Meanwhile they accept no messages, and the topic cannot be created again.
+//! An election can roll back a deletion. The queues of a deleted topic are therefore kept until the
+//! log record of the deletion is confirmed. Until then, the queues accept no messages, and the
+//! topic cannot be created again.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,14 @@ use super::{StateLog, StateLogInner};
 pub(super) struct PendingTopicDeletion {
     topic: String,
     deletion_phy_offset: u64,
-    /// The end of the deletion's record in the log; `None` while the deletion is deferred to the
-    /// next snapshot.
+    /// The log position at which the record of this deletion ends. It is `None` while the deletion
+    /// has no record yet, because logging it was deferred to the next snapshot.
     pub(super) record_end_phy_offset: Option<u64>,
 }
 
 impl StateLogInner {
-    /// Whether this topic or light queue is deleted, although the store still has it.
+    /// Whether the topic or light queue `name` has been deleted, but its queues have not yet been
+    /// removed from the store.
     pub(super) fn is_being_deleted(&self, name: &str) -> bool {
         self.pending_deletions.iter().any(|deletion| {
             deletion.topic == parse_queue_name(name).map_or(name, |(parent, _)| parent)
@@ -111,7 +113,8 @@ impl StateLog {
         Ok(())
     }
 
-    /// Deletes a consumer group and its request modes, and its offsets if `deletes_offsets` is set.
+    /// Deletes a consumer group and its request modes. If `deletes_offsets` is set, also deletes
+    /// the group's offsets.
     ///
     /// # Errors
     ///
@@ -122,8 +125,8 @@ impl StateLog {
         self.prepare_deletion(&mut inner)?;
         metadata.groups.delete(group, deletes_offsets)?;
 
-        // `write_rows` appends the pending changes of groups, even without further rows. If it
-        // fails, the next snapshot logs the deletion.
+        // Log the deletion. `write_rows` always appends the pending changes to groups, so it needs
+        // no further rows here. If the write fails, the next snapshot logs the deletion.
         inner.needs_snapshot |= self.write_rows(&mut inner, Vec::new()).is_err();
         self.forget_group(group, deletes_offsets);
         Ok(())
@@ -183,8 +186,9 @@ impl StateLog {
         result
     }
 
-    /// Drops the pending deletions of a former writer. They take effect only if their records
-    /// survive in the log.
+    /// Drops the topic deletions that were still pending when this broker stopped writing the state
+    /// log, and unblocks their topics. Such a deletion takes effect only if its record survives in
+    /// the log.
     pub(super) fn abandon_deletions(&self, inner: &mut StateLogInner) {
         for deletion in inner.pending_deletions.drain(..) {
             self.deletion_phy_offset_by_topic

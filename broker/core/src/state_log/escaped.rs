@@ -1,12 +1,13 @@
-//! The part of an acting slave's progress that its offsets cannot express.
+//! Tracks the due messages that a slave, while acting as master, has sent to another master. The
+//! slave's delivery offsets cannot express this progress if only a part of a batch was sent.
 
 use std::collections::BTreeSet;
 
 use runtime::sync::Mutex;
 
-/// The log positions of due messages that have *escaped*: another master has stored them, while
-/// other messages of their batch are still waiting. The member that delivers next takes over these
-/// positions, and skips the messages.
+/// The log positions of due messages that have *escaped*. A message has escaped if another master
+/// has stored it, while other messages of its batch are still waiting. The group member that
+/// delivers due messages next takes over these positions, and skips the escaped messages.
 #[derive(Debug, Default)]
 pub struct EscapedDueMessages(Mutex<BTreeSet<u64>>);
 
@@ -28,9 +29,9 @@ impl EscapedDueMessages {
 
     /// Sends the messages of a batch that have not escaped yet, and returns the first error.
     ///
-    /// `batch` has the log positions of the messages. `send` gets the indices of those to send, and
-    /// returns an outcome for each. If it returns too few, `missing_outcome` provides the errors
-    /// for the rest.
+    /// `batch` holds the log positions of the messages. `send` receives the indices of the messages
+    /// to send, and returns an outcome for each of them. If `send` returns too few outcomes,
+    /// `missing_outcome` provides the errors for the remaining messages.
     pub(crate) fn send_rest<E>(
         &self,
         batch: &[u64],
@@ -50,8 +51,8 @@ impl EscapedDueMessages {
             result = result.and(outcome);
         }
 
-        // The whole batch is sent, so the delivery progress can pass it and its positions are no
-        // longer needed.
+        // If the whole batch has been sent, the delivery offset can move past it. The positions of
+        // its messages are then no longer needed.
         if result.is_ok() {
             for position in batch {
                 escaped.remove(position);
@@ -80,7 +81,7 @@ mod tests {
         // A batch of another delay level comes in between.
         assert_eq!(send(&[50], &[0], vec![Ok(())]), Ok(()));
         assert_eq!(escaped.to_vec(), [10, 30], "the fourth has no outcome");
-        // The next attempt may read more messages.
+        // The retry of the first batch may contain more messages than the first attempt did.
         let batch = [10, 20, 30, 40, 60];
         assert_eq!(send(&batch, &[1, 3, 4], vec![Ok(()); 3]), Ok(()));
         assert!(escaped.take().is_empty(), "a complete batch is forgotten");

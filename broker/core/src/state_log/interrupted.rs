@@ -1,8 +1,10 @@
-//! Finds out which due messages were delivered by a batch whose end is lost.
+//! Finds out which due messages a batch has already delivered, when the end of that batch is
+//! missing from the log.
 //!
-//! Outside of a dledger group an append is not atomic: a power failure, or the loss of a master,
-//! can end the log between two of its records. So a batch begins with an *intent* record that lists
-//! the positions of its waiting messages, and ends with the progress. The next master skips the
+//! Outside of a dledger group, an append is not atomic. A power failure or the loss of a master can
+//! cut off the log between two records of one batch. So a batch begins with an *intent* record,
+//! which lists the positions of the due messages. Copies of these messages follow, and the last
+//! record stores the delivery progress. If that last record is missing, the next master skips the
 //! messages whose copies are in the log.
 
 use protocol::message::MessageRecordView;
@@ -12,8 +14,8 @@ use store::{MessageStore, ReadError};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DeliveryIntent {
     pub(super) phy_offset: u64,
-    /// The log positions of the waiting messages whose copies follow this record, in the same
-    /// order.
+    /// The log positions of the original delayed messages. Their copies follow this record in the
+    /// same order.
     pub(super) source_phy_offsets: Vec<u64>,
 }
 

@@ -1,4 +1,5 @@
-//! Light queues in the state log: their ends and offsets in snapshots, and their removal.
+//! How the state log handles light queues. Snapshots store their end offsets and consumer offsets,
+//! and a removal record removes queues.
 
 use protocol::lite::parse_queue_name;
 use store::{PendingLightQueueRemoval, PutError};
@@ -8,8 +9,8 @@ use super::record::{
 };
 use super::{StateLog, StateLogInner};
 
-/// Maximum total size of the queue names in one removal record. They are stored in a message
-/// property, which is limited to 32 KiB.
+/// The maximum total size of the queue names in one removal record. The names are stored in a
+/// message property, which is limited to 32 KiB.
 const MAX_REMOVED_BYTES: usize = 16 * 1024;
 
 impl StateLog {
@@ -41,9 +42,9 @@ impl StateLog {
         }
     }
 
-    /// Appends a record that removes the first of these lite queues, as many as fit into one
-    /// record. Each queue is given as its name and its end offset. When the record is confirmed,
-    /// call [`Self::forget_lite_queues`].
+    /// Appends one record that removes lite queues. It takes as many queues from the start of
+    /// `queues` as fit into the record. Each queue is given as its name and its end offset. When
+    /// the record is confirmed, call [`Self::forget_lite_queues`].
     ///
     /// # Errors
     ///
@@ -69,12 +70,13 @@ impl StateLog {
         removal
     }
 
-    /// On a new master: lets a lite queue without messages continue at a consumer's offset.
+    /// Sets the end of an empty lite queue to a consumer's offset, so that the queue's next message
+    /// gets that offset. A new master calls this.
     ///
-    /// The former master may have removed the queue, but not yet its consumer offsets. If the
-    /// offsets were reset instead, the reset would reach the log after the next messages, and after
-    /// another crash the old offsets would skip those messages. The queue later expires again,
-    /// together with its offsets.
+    /// The former master may have removed the queue, but not yet its consumer offsets. Resetting
+    /// those offsets would be unsafe: the reset would reach the log after the next messages, so
+    /// after another crash consumers would have their old offsets and skip those messages. The
+    /// queue later expires again, together with its consumer offsets.
     pub(crate) fn continue_lite_queue(&self, queue: &str, offset: i64) {
         // Ignore an impossible offset. A client can commit any number, but a queue cannot have had
         // more messages than the log has had bytes.
@@ -88,9 +90,9 @@ impl StateLog {
         }
     }
 
-    /// Removes the consumer offsets of removed queues, and appends that change to the log. Only
-    /// afterwards may these queues restart at offset 0, so that no prefix of the log has both a new
-    /// message and an old consumer offset.
+    /// Removes the consumer offsets of removed queues, and appends that change to the log. The
+    /// queues may restart at offset 0 only after this call. That way, no prefix of the log has both
+    /// a new message and an old consumer offset.
     ///
     /// # Errors
     ///
@@ -101,8 +103,8 @@ impl StateLog {
         self.offsets.remove_lite_queues(removed_queues);
         self.write_changes(&mut inner)?;
 
-        // Log the end 0 for each removed queue. Otherwise the ends in the last snapshot would bring
-        // the queues back, without messages.
+        // Log an end offset of 0 for each removed queue. Otherwise the end offsets in the last
+        // snapshot would bring the queues back as empty queues.
         let ends = Vec::from_iter(removed_queues.iter().map(|queue| (queue, 0)));
         let rows = OffsetsByLightQueueName::chunks(&ends).map(StateLogRow::LightQueueEnds);
         self.write_rows(&mut inner, rows.collect()).map(drop)

@@ -1,4 +1,4 @@
-//! Turns the store's suspicion that the log has lost its tail into a [fork](crate::forks).
+//! Records a [fork](crate::forks) when the store suspects that the log has lost its tail.
 
 use super::{StateLog, StateLogInner};
 use crate::forks::{
@@ -6,30 +6,32 @@ use crate::forks::{
 };
 
 impl StateLog {
-    /// The forks of the log, which are a part of the state.
+    /// Returns the table of the log's forks. The table is part of the state that the state log
+    /// stores.
     #[inline]
     pub fn forks(&self) -> &ForkTable {
         &self.forks
     }
 
-    /// Notes that a consumer has crossed all forks up to this one. Does not block.
+    /// Records that a consumer has crossed all forks up to `fork`. Does not block.
     pub fn cross_fork(&self, consumer: &ConsumerIdentity, fork: ForkId) {
         let now = self.clock.monotonic();
         self.forks.cross(consumer, fork, now, self.is_writer());
 
-        // A replica that does not have this change yet would rewind the consumer, so log it at
-        // once.
+        // Log the crossing at once. A replica that does not know about the crossing would rewind
+        // the consumer.
         self.signal.wake();
     }
 
-    /// Notes that a group's committed offset is no proof that it has crossed a fork. Does not
-    /// block.
+    /// Records that a group's committed offset may come from lost messages, and so does not prove
+    /// that the group has crossed a fork. Does not block.
     pub fn distrust_commit(&self, group: QueueReader) {
         self.forks.distrust_commit(group, self.is_writer());
     }
 
-    /// Lets a group use any offset in a queue, because it is new there or has just been reset. Does
-    /// not block.
+    /// Exempts a consumer group from the forks of a queue, so that the group may use any offset
+    /// there. Call this when the group is new to the queue, or when its offset has just been reset.
+    /// Does not block.
     pub fn exempt_from_forks(&self, group: &str, topic: &str, queue_id: i32) {
         if !self.forks.is_empty() {
             let reader = QueueReader::of_group(group, topic, queue_id);
@@ -38,8 +40,9 @@ impl StateLog {
         }
     }
 
-    /// Applies the rows about forks that were read from the log. If they add a fork, offsets that
-    /// were committed to this slave are lowered to where their queues ended at that fork.
+    /// Applies fork rows that were read from the log. If the rows add a fork, the consumer offsets
+    /// that were committed to this slave are lowered. Each offset is lowered to the end that its
+    /// queue had at the fork.
     pub(super) fn apply_forks(&self, rows: Vec<ForkRow>, is_snapshot: bool) {
         let newest_before = self.forks.newest();
         self.forks.apply_logged(rows, is_snapshot);
@@ -109,17 +112,21 @@ impl StateLog {
         }
     }
 
-    /// Whether there are changes of forks to append.
+    /// Whether the fork table has changes that must be appended to the log.
     ///
-    /// An empty log gets no record for a fork alone: a slave keeps its copy while its master's log
-    /// is empty, in case the master's log was emptied by mistake.
+    /// While the log is empty, a fork alone does not cause a record to be appended. The reason is
+    /// that a master's log may have been emptied by mistake, and a slave keeps its own copy only as
+    /// long as the master's log stays empty.
     pub(super) fn must_log_forks(&self) -> bool {
         self.forks.has_unlogged() && self.store.appended_offset() > self.store.min_phy_offset()
     }
 
-    /// Clears the store's suspicion of a lost tail once a master has confirmed a state record after
-    /// the suspected loss. That master has either recorded a fork, or has had the whole log. A
-    /// slave with a fixed role must not call this, because it may lack the tail at any time.
+    /// Clears the store's suspicion that the log has lost its tail. This happens once a master has
+    /// confirmed a state record that lies after the suspected loss. Such a record shows that the
+    /// master either recorded a fork or had the whole log.
+    ///
+    /// A slave with a fixed role must not call this, because such a slave may lack the tail at any
+    /// time.
     pub fn settle_lost_tail(&self) {
         let _inner = self.inner.lock();
         let Some(log_end) = self.store.lost_tail() else {

@@ -1,9 +1,9 @@
 //! Converts topics, consumer groups and users to rows of the state log, and applies such rows.
 //!
-//! Topics and groups are derived from the log, like offsets. Users are not: a slave that replicates
-//! an old part of the log would accept revoked passwords again. So a slave requests the users from
-//! its master, and a broker adopts the users in the log only when it has caught up and they are
-//! newer than its own.
+//! A broker derives its topics and groups from the log, as it does its offsets. It does not derive
+//! its users that way, because a slave that replicates an old part of the log would accept revoked
+//! passwords again. Instead, a slave requests the users from its master. A broker adopts the users
+//! in the log only when it has caught up, and only if they are newer than its own users.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ pub struct StateLogMetadataManagers {
     pub alternate_user_cipher: Option<AclUserRecordCipher>,
 }
 
-/// The users that result from the newest snapshot and the changes after it.
+/// The table of users as replayed from the state log: the newest snapshot, with the later changes
+/// applied.
 #[derive(Default)]
 pub(super) struct ReplayedAclUserTable {
     /// Rows that have not been decrypted and merged into `users` yet.
@@ -100,7 +101,8 @@ impl StateLogMetadataManagers {
         let topics = Vec::from_iter(changes.topics.into_values().flatten());
         let groups = Vec::from_iter(changes.groups.into_values().flatten());
 
-        // An equal table keeps its version, so that it is neither saved nor registered again.
+        // Replace a table only if it differs. An unchanged table keeps its version, so it is
+        // neither saved nor registered again.
         if self.topics.rows() != topics {
             self.topics.replace(topics);
         }
@@ -112,16 +114,17 @@ impl StateLogMetadataManagers {
             .remove_first(self.changes_pending_state_log.len());
     }
 
-    /// Removes system topics, which each broker derives from its own configuration, and topics with
-    /// invalid names, because a topic's name becomes a directory name.
+    /// Removes system topics and topics with invalid names from `topics`. Each broker derives its
+    /// system topics from its own configuration. Invalid names are unsafe, because a topic's name
+    /// becomes a directory name.
     fn remove_unusable_topics(&self, topics: &mut BTreeMap<String, Option<TopicConfig>>) {
         let system = self.topics.system_topics();
         topics.retain(|name, _| !system.contains(name) && validate_name(name).is_ok());
     }
 
-    /// Adopts the users in the log if they are newer than the table. Returns true if the log then
-    /// has the same users that this broker would write into a snapshot, and false if it needs a new
-    /// snapshot.
+    /// Adopts the users from the log if they are newer than this broker's user table. Returns true
+    /// if the log has the same users that this broker would now write into a snapshot. Returns
+    /// false if the log needs a new snapshot.
     pub(super) fn merge_users(&self, logged: &mut ReplayedAclUserTable) -> bool {
         for row in std::mem::take(&mut logged.encrypted_rows) {
             self.decrypt_users(&row, logged);
@@ -131,7 +134,7 @@ impl StateLogMetadataManagers {
             return false;
         }
 
-        // A log without users is up to date only if this broker does not log users.
+        // A log without users is up to date only if this broker does not write users to the log.
         let Some(data_version) = logged.version else {
             return self.user_cipher.is_none();
         };
@@ -157,8 +160,8 @@ impl StateLogMetadataManagers {
             return;
         };
 
-        // A snapshot may already include changes that are appended after it, so older versions are
-        // skipped.
+        // A snapshot may already include changes whose records come after it in the log. So skip
+        // changes that are older than the replayed version.
         if logged
             .version
             .is_none_or(|v| v.counter <= changes.version.counter)

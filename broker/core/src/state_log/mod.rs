@@ -1,16 +1,20 @@
-//! The state log: topics, consumer groups, users, consumer offsets, resets, request modes, the
-//! progress of delayed messages, deletions, queue ends and forks, as messages of the system topic
-//! [`STATE_TOPIC`] (`docs/adr/0008-state-in-the-log.md`).
+//! The state log stores the broker's state as messages of the system topic [`STATE_TOPIC`]
+//! (`docs/adr/0008-state-in-the-log.md`). The state consists of topics, consumer groups, users,
+//! consumer offsets, offset resets, request modes, the progress of delayed messages, deletions,
+//! queue ends and forks.
 //!
-//! The master, the *writer*, changes its tables in memory and appends what has changed. So a value
-//! is logged after everything that it depends on, and every prefix of the log has a consistent
-//! state. Every other broker runs [`StateLog::catch_up`]: a master that starts, a slave, a
-//! follower, and a broker with an empty volume or a restored backup. That function reads the newest
-//! snapshot and the records after it. Retention never deletes that snapshot.
+//! The master is the *writer*: it changes its tables in memory, and appends the changes to the log.
+//! So a value is logged after everything that it depends on, and every prefix of the log has a
+//! consistent state.
 //!
-//! The state is *detached* while it is not derived from the log: before the first snapshot, after
-//! another program has written one of the JSON files, while a slave copies it from a master that
-//! does not log it, and while a slave acts for its master. The next snapshot attaches it again.
+//! Every other broker runs [`StateLog::catch_up`], which reads the newest snapshot and the records
+//! after it. This applies to a starting master, a slave, a follower, and a broker with an empty
+//! volume or a restored backup. Retention never deletes the newest snapshot.
+//!
+//! The state is *detached* while it is not derived from the log. This is the case before the first
+//! snapshot, and after another program has written one of the JSON files. It is also the case while
+//! a slave copies the state from a master that has no state log, and while a slave acts for its
+//! master. The next snapshot attaches the state again.
 
 mod deletion;
 mod escaped;
@@ -68,19 +72,20 @@ pub struct StateLog {
     store_host: SocketAddr,
     /// Held while records are appended or applied.
     inner: Mutex<StateLogInner>,
-    /// The position of each topic's last deletion, while the log has records before it.
+    /// The log position of each topic's last deletion. An entry is kept for as long as the log has
+    /// records before that position.
     deletion_phy_offset_by_topic: RwLock<HashMap<String, u64>>,
-    /// Positions of waiting messages that an interrupted batch has already delivered. They are kept
-    /// for as long as the messages are in the log.
+    /// The log positions of delayed messages that were already delivered by a delivery batch that
+    /// was then interrupted. The positions are kept for as long as the messages are in the log.
     delivered_delayed_phy_offsets: RwLock<BTreeSet<u64>>,
     escaped_due_messages: EscapedDueMessages,
     /// See [`Self::read_phy_offset`].
     applied_phy_offset: AtomicU64,
-    /// A log position in the last record that has a deletion or a reset, or in a later snapshot.
-    /// See [`Self::is_stale`].
+    /// A log position inside the last record that has a deletion or an offset reset, or inside a
+    /// later snapshot. See [`Self::is_stale`].
     last_delete_or_reset_phy_offset: AtomicU64,
-    /// One more than the position of the last deletion for which queues were removed; 0 if there is
-    /// none.
+    /// The log position of the last topic deletion that removed queues, plus one. 0 if there is no
+    /// such deletion.
     queues_deleted_below_phy_offset: AtomicU64,
     is_writer: AtomicBool,
     is_state_derived_from_log: AtomicBool,
@@ -104,8 +109,8 @@ struct StateLogInner {
     next_queue_offset: i64,
     /// [`MessageStore::truncation_count`] when records were last applied.
     seen_log_truncation_count: u64,
-    /// Whether the next snapshot that is loaded must also reapply the topic deletions that were
-    /// applied before.
+    /// Whether loading the next snapshot must also repeat the topic deletions that were already
+    /// applied.
     must_replay_topic_deletions: bool,
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
@@ -117,17 +122,18 @@ struct StateLogInner {
     durable_snapshot_phy_offset: u64,
     snapshot_bytes: u64,
     bytes_since_snapshot: u64,
-    /// Whether the tables have a change that only a snapshot can bring into the log.
+    /// Whether the tables have a change that can be written to the log only as part of a snapshot.
     needs_snapshot: bool,
     delay_progress: DelayProgress,
     /// The part of `delay_progress` that is in the log.
     logged_delay_progress: DelayProgress,
-    /// The last applied record, if it begins a batch of due messages.
+    /// The last applied record, if that record announces the delivery of a batch of due messages.
     unfinished_delivery_intent: Option<DeliveryIntent>,
     /// The users that were read from the log. Empty on the writer.
     users: ReplayedAclUserTable,
-    /// The end of the last appended record with topics, groups or users. It is 0 if this writer has
-    /// appended none, and `None` if unlogged changes of them were rolled back.
+    /// The end position of the last appended record that has topics, groups or users. It is
+    /// `Some(0)` if this writer has appended no such record. It is `None` if changes to topics,
+    /// groups or users were rolled back before they were logged.
     metadata_end_phy_offset: Option<u64>,
     /// Topics that were removed from the table. Snapshots still include them until their deletion
     /// is in the log.
@@ -194,7 +200,8 @@ impl StateLog {
         }
     }
 
-    /// Sets the listener for progress that is read from the log. Only the first call has an effect.
+    /// Sets the listener that receives the progress of delayed messages when it is read from the
+    /// log. Only the first call has an effect.
     pub fn on_progress(&self, listener: DelayProgressListener) {
         let _ = self.delay_progress_listener.set(listener);
     }
@@ -249,9 +256,9 @@ impl StateLog {
         !self.deletion_phy_offset_by_topic.read().is_empty()
     }
 
-    /// Whether queues were removed for a deletion at or after this position. If the log is
-    /// truncated there, the topic exists again, but only copying the whole log again refills its
-    /// queues.
+    /// Whether a topic deletion at or after this position has removed queues. Truncating the log at
+    /// this position would bring the topic back, but its queues could be refilled only by copying
+    /// the whole log again.
     pub fn has_deleted_queues_from(&self, position: u64) -> bool {
         self.queues_deleted_below_phy_offset.load(Ordering::Acquire) > position
     }
@@ -267,29 +274,30 @@ impl StateLog {
             .fetch_max(position + 1, Ordering::AcqRel);
     }
 
-    /// Whether the waiting message at this position is delivered, although the progress may not
-    /// include it. Does not block.
+    /// Whether the delayed message at this position has already been delivered, even though the
+    /// logged delivery progress may not include it. Does not block.
     pub fn is_delivered(&self, position: i64) -> bool {
         self.delivered_delayed_phy_offsets
             .read()
             .contains(&position.unsigned_abs())
     }
 
-    /// The due messages that another master has stored. [`Self::begin_writing`] brings them into
-    /// the log as [delivered](Self::is_delivered).
+    /// The due messages that have *escaped*: they were delivered by storing them on another master.
+    /// [`Self::begin_writing`] records them in the log as [delivered](Self::is_delivered).
     pub fn escaped(&self) -> &EscapedDueMessages {
         &self.escaped_due_messages
     }
 
-    /// On a slave, the log position below which all deletions and resets have been applied to the
-    /// offsets that were committed to this slave. The slave sends it along when it hands those
-    /// offsets back to its master. Does not block.
+    /// On a slave, the log position up to which deletions and offset resets have been applied to
+    /// the slave's own consumer offsets, which consumers committed directly to it. When the slave
+    /// hands those offsets back to its master, it sends this position along. Does not block.
     pub fn read_phy_offset(&self) -> u64 {
         self.applied_phy_offset.load(Ordering::Acquire)
     }
 
-    /// Whether the offsets of a slave with this [`Self::read_phy_offset`] may belong to a deleted
-    /// topic or group, or be older than a reset. Does not block.
+    /// Whether a slave's consumer offsets may be stale: they may belong to a deleted topic or
+    /// group, or predate an offset reset. `read_position` is the slave's [`Self::read_phy_offset`].
+    /// Does not block.
     pub fn is_stale(&self, read_position: u64) -> bool {
         self.is_attached()
             && read_position <= self.last_delete_or_reset_phy_offset.load(Ordering::Acquire)
@@ -312,16 +320,16 @@ impl StateLog {
         end
     }
 
-    /// Applies the rest of the log and makes this broker the writer. In between, `prepare` corrects
-    /// the tables and returns the progress from which the delivery of delayed messages continues.
-    /// If a read fails, the store is poisoned.
+    /// Applies the rest of the log, calls `prepare`, and then makes this broker the writer.
+    /// `prepare` corrects the tables, and returns the progress from which the delivery of delayed
+    /// messages continues. If a read fails, the store is poisoned.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayProgress) {
         let mut inner = self.inner.lock();
         self.catch_up_before_writing(&mut inner);
 
-        // A leader that was wrongly believed to be deposed has appended records that are not
-        // committed yet. The catch-up has not applied them, so a new snapshot has to supersede
-        // them.
+        // If this leader was wrongly believed to be deposed, it may have appended records that are
+        // not committed yet. The catch-up has not applied those records, so a new snapshot has to
+        // supersede them.
         let appended_end = self.store.cached_end_offset(STATE_TOPIC, 0);
         inner.needs_snapshot |= appended_end.is_some_and(|end| end != self.end_offset());
 
@@ -330,8 +338,8 @@ impl StateLog {
 
         inner.delay_progress.merge(&prepare());
         if inner.snapshot_phy_range.is_none() {
-            // Treat the progress of timers as logged, so that it alone does not trigger the first
-            // snapshot.
+            // Treat the progress of timers as logged, so that this progress alone does not trigger
+            // the first snapshot.
             inner.logged_delay_progress.timers = inner.delay_progress.timers;
         }
 
@@ -346,8 +354,8 @@ impl StateLog {
 
     /// Applies the rest of the log on a broker that is about to become the writer.
     fn catch_up_before_writing(&self, inner: &mut StateLogInner) {
-        // A detached state has skipped changes in the log that may be newer than the state, so
-        // reload it from the newest snapshot.
+        // While the state was detached, changes in the log were skipped. They may be newer than the
+        // state, so reload the state from the newest snapshot.
         self.must_reload
             .fetch_or(inner.snapshot_phy_range.is_none(), Ordering::AcqRel);
 
@@ -383,9 +391,10 @@ impl StateLog {
         }
     }
 
-    /// Finds the due messages that are delivered although the logged progress does not include
-    /// them: those of an interrupted batch, and those that have escaped to another master. A
-    /// detached state first discards the progress that was read from the log.
+    /// Finds the due messages that were delivered although the logged progress does not include
+    /// them. These are the messages of an interrupted batch, and those that were sent to another
+    /// master. If the state is detached, the progress that was read from the log is discarded
+    /// first.
     fn recover_delivered_messages(&self, inner: &mut StateLogInner) {
         let unfinished_intent = inner.unfinished_delivery_intent.take();
         if inner.snapshot_phy_range.is_none() {
@@ -440,9 +449,11 @@ impl StateLog {
         }
     }
 
-    /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. A master
-    /// whose slave may act for it calls this continually, so the lease expires only while the
-    /// process is frozen. Returns false if it has expired. Does not block.
+    /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. Returns false
+    /// if the lease has already expired. Does not block.
+    ///
+    /// If a slave may act for its master, the master calls this function continually. The lease
+    /// therefore expires only while the master's process is frozen.
     pub fn renew_lease(&self, duration: Option<Duration>) -> bool {
         // Read the clock before checking the lease. If the process freezes after the check, the new
         // lease then still counts from before the freeze.

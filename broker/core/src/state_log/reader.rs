@@ -1,4 +1,5 @@
-//! Applies the records of the state log, on every broker except the writer.
+//! Applies the records of the state log. This runs on every broker except the *writer*, which is
+//! the master that appends the records.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -18,18 +19,20 @@ use crate::metadata::topic::STATE_TOPIC;
 const READ_UNITS: usize = 1_024;
 
 impl StateLog {
-    /// Applies the records that have become visible. Does nothing on the writer.
+    /// Applies the state log records that have become visible. Does nothing on the broker that
+    /// writes the state log.
     ///
     /// # Errors
     ///
-    /// If a record cannot be read. Nothing is applied then. The next call repeats a failed read;
-    /// after any other error the state is detached.
+    /// Fails if a record cannot be read. In that case, no record is applied. If the read itself has
+    /// failed, the next call tries it again. After any other error, the state is detached: it no
+    /// longer follows the log.
     pub fn catch_up(&self) -> Result<(), StateLogRecordError> {
         self.apply_new_records(&mut self.inner.lock())
     }
 
-    /// Like [`Self::catch_up`], for callers that can continue with a detached state. Returns false
-    /// after a failed read.
+    /// Like [`Self::catch_up`], but for callers that can continue if an error detaches the state
+    /// from the log. Returns false only if the read of a record has failed.
     pub(super) fn catch_up_or_detach(&self, inner: &mut StateLogInner) -> bool {
         match self.apply_new_records(inner) {
             Ok(()) => {}
@@ -128,8 +131,9 @@ impl StateLog {
         attach_result.map(drop)
     }
 
-    /// Applies the changes of users that were read from the log. Call it only on a broker that has
-    /// caught up, because later records may have revoked these passwords.
+    /// Applies the changes to user accounts that were read from the log. Call this only after the
+    /// broker has caught up with the log. Before that, a change may contain a password that a later
+    /// record revokes.
     pub fn apply_users(&self) {
         let users = &mut self.inner.lock().users;
         if let Some(metadata) = self.metadata.get()
@@ -139,18 +143,20 @@ impl StateLog {
         }
     }
 
-    /// Whether offsets were committed to this slave that its master does not have.
+    /// Whether consumers have committed offsets to this slave that the master does not have yet.
     pub fn has_own_commits(&self) -> bool {
-        // `retain_slave_commits` drops the commits that the master has logged meanwhile. While it
-        // runs, `may_have_own_commits` is false, which would make a concurrent `drop_stale_commits`
-        // skip its work. The lock prevents that.
+        // `retain_slave_commits` drops the commits that the master has logged in the meantime.
+        // While that function runs, `may_have_own_commits` is false, so a concurrent
+        // `drop_stale_commits` would skip its work. Holding the lock keeps the two functions from
+        // running concurrently.
         let _inner = self.inner.lock();
         self.offsets.retain_slave_commits(|_, _, _| true);
         self.offsets.may_have_own_commits()
     }
 
-    /// Drops the offsets committed to this slave that a deletion or a reset in these records
-    /// invalidates. The records are read even if a snapshot follows or the state is detached.
+    /// Reads the state log records with the queue offsets `offsets`, and looks for deletions and
+    /// offset resets. Drops each commit to this slave that such a record invalidates. The records
+    /// are read even if a snapshot follows them or the state is detached.
     fn drop_stale_commits(&self, offsets: Range<i64>) {
         if offsets.is_empty() || !self.offsets.may_have_own_commits() {
             return;
@@ -197,7 +203,8 @@ impl StateLog {
             .collect())
     }
 
-    /// The last record of the newest snapshot that ends in this range.
+    /// Returns the last record of the newest snapshot that ends within the given range of queue
+    /// offsets.
     fn newest_snapshot(
         &self,
         offsets: Range<i64>,
@@ -215,7 +222,8 @@ impl StateLog {
         Ok(None)
     }
 
-    /// Calls `visit` with every row of these records, and the position of the row's record.
+    /// Calls `visit` for every row in these records, passing the row and the log position of its
+    /// record.
     fn visit_rows(
         &self,
         records: &[StateRecordEntry],
@@ -235,7 +243,8 @@ impl StateLog {
         Ok(())
     }
 
-    /// Adds the changes with these queue offsets to `update`. Returns their records.
+    /// Reads the change records with the queue offsets `offsets`, and adds their changes to
+    /// `update`. Returns the queue entries of these records.
     fn read_changes(
         &self,
         offsets: Range<i64>,
@@ -366,8 +375,9 @@ impl StateLog {
         Ok(true)
     }
 
-    /// Replaces the known topic deletions by those of a snapshot, and applies the new ones.
-    /// `is_log_newer` says whether the snapshot also replaces the consumer offsets.
+    /// Replaces the list of known topic deletions with the list from a snapshot, and applies the
+    /// deletions that were not known before. `is_log_newer` says whether the snapshot also replaces
+    /// the consumer offsets.
     fn replace_topic_deletions(
         &self,
         inner: &mut StateLogInner,
@@ -390,7 +400,8 @@ impl StateLog {
                 self.clear_queues(topic, *position);
             }
             if is_new_deletion && is_log_newer {
-                // Offsets that were committed to this slave may belong to the old topic.
+                // Offsets that were committed to this slave may belong to the deleted topic rather
+                // than to a new topic with the same name, so remove them.
                 self.offsets.remove_topic(topic);
             }
         }
@@ -483,10 +494,10 @@ impl StateLog {
             .remove(|mode| mode.consumer_group == group);
     }
 
-    /// Empties the queues of a topic that was deleted at this position.
+    /// Empties the queues of a topic that was deleted at the log position `position`.
     fn clear_queues(&self, topic: &str, position: u64) {
-        // Flush first: if a power failure rolled the deletion back, nothing would refill the
-        // queues.
+        // Wait until the deletion record is flushed. Otherwise a power failure could undo the
+        // deletion after the queues were emptied, and nothing would refill the queues.
         if !self.store.wait_flushed(position + 1, FLUSH_TIMEOUT) {
             tracing::warn!(topic, "queues are removed before their deletion is on disk");
         }
@@ -544,7 +555,8 @@ impl StateLog {
         }
     }
 
-    /// Attaches the state to the snapshot in this range of the log, or detaches it for `None`.
+    /// Records that the state is derived from the snapshot in the log range `snapshot`. If
+    /// `snapshot` is `None`, marks the state as detached from the log.
     pub(super) fn set_snapshot(&self, inner: &mut StateLogInner, snapshot: Option<Range<u64>>) {
         self.is_state_derived_from_log
             .store(snapshot.is_some(), Ordering::Release);
@@ -553,9 +565,12 @@ impl StateLog {
         inner.snapshot_phy_range = snapshot;
     }
 
-    /// Detaches the state and lets `change` replace it by a state that was fetched from another
-    /// source. `end_offset` is [`Self::end_offset`] from before that fetch. Does nothing if records
-    /// have arrived since, because they may be newer, or if records cannot be read.
+    /// Detaches the state from the log, and calls `change` to replace it with a state that was
+    /// fetched from another source. `end_offset` is the value that [`Self::end_offset`] had before
+    /// that fetch.
+    ///
+    /// Does nothing if records have arrived since then, because they may be newer than the fetched
+    /// state. Also does nothing if records cannot be read.
     pub fn detach(&self, end_offset: i64, change: impl FnOnce()) {
         let mut inner = self.inner.lock();
         if self.is_writer.load(Ordering::Acquire) || self.end_offset() != end_offset {
@@ -570,15 +585,16 @@ impl StateLog {
         change();
     }
 
-    /// Catches up, and reattaches a detached state to the log. Call this when the master's state is
-    /// attached. Returns false if this log has no snapshot.
+    /// Catches up with the log, and reattaches this broker's state to the log if the state is
+    /// detached. Call this when the master's own state is attached. Returns false if this broker's
+    /// log has no snapshot.
     pub fn attach(&self) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);
 
-        // If the state is still detached, reload it and accept a snapshot of any age, by lowering
-        // the queue offset from which snapshots are usable to 0. If there is no snapshot, restore
-        // that offset.
+        // If the state is still detached, reload it from a snapshot of any age. Snapshots are only
+        // usable at or after `state_log_offset`, so set that offset to 0 for the reload. If there
+        // is no snapshot, restore the previous offset.
         if inner.snapshot_phy_range.is_none() && !self.is_writer.load(Ordering::Acquire) {
             let usable_from = self.offsets.state_log_offset();
             self.offsets.set_state_log_offset(0);

@@ -1,8 +1,9 @@
 //! The records of the state log, and the merged result of a sequence of them. Plain data without
 //! I/O.
 //!
-//! The body of a record is one byte with the version, then one [`StateLogRow`] in JSON on each
-//! line. A new kind of row either raises the version, or is wrapped in [`StateLogRow::Optional`].
+//! The body of a record starts with one byte for the format version. Each line after that is one
+//! [`StateLogRow`] in JSON. When you add a new kind of row, either raise the version, or wrap the
+//! row in [`StateLogRow::Optional`].
 
 use std::collections::BTreeMap;
 
@@ -26,12 +27,12 @@ pub(super) const NO_ROWS: &[u8] = &[VERSION];
 /// records.
 pub(super) const ITEMS_PER_ROW: usize = 32;
 
-/// The kind of a record. It is the record's tag, so the ConsumeQueue alone shows where snapshots
-/// are.
+/// The kind of a state record. The kind is stored as the record's message tag, so snapshots can be
+/// found by reading only the ConsumeQueue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StateLogRecordKind {
     Changes,
-    /// A part of a snapshot. It takes effect only if the snapshot's end follows.
+    /// A part of a snapshot. It takes effect only if the snapshot's `SnapshotEnd` record follows.
     SnapshotPart,
     /// The last part of a snapshot.
     SnapshotEnd,
@@ -64,7 +65,8 @@ pub(super) enum StateLogRow {
     Users(String),
     Offsets(ConsumerOffsetRow),
     RequestMode(SetMessageRequestModeRequestBody),
-    /// Messages of the level below this queue offset are delivered.
+    /// The progress of one delay level: all of its messages below the given queue offset have been
+    /// delivered.
     DelayLevel {
         level: i32,
         offset: i64,
@@ -72,27 +74,28 @@ pub(super) enum StateLogRow {
     Timers(TimerDeliveryProgress),
     /// See [`DeliveryIntent::source_phy_offsets`].
     Delivering(Vec<u64>),
-    /// Only in snapshots: positions of waiting messages that are delivered, although the progress
-    /// may not include them.
+    /// The log positions of delayed messages that have already been delivered, although the
+    /// recorded delivery progress may not cover them. This row occurs only in snapshots.
     Delivered(Vec<u64>),
-    /// Everything that belongs to this topic before `position` is deleted. If `position` is `None`,
-    /// the position of this row's record applies.
+    /// The topic was deleted. The deletion covers everything of the topic that lies before
+    /// `position` in the log. If `position` is `None`, the position of this row's own record is
+    /// used.
     TopicDeleted {
         topic: String,
         position: Option<u64>,
     },
     GroupDeleted {
         group: String,
-        /// Whether its consumer offsets are deleted, too.
+        /// Whether the consumer offsets of the deleted group are deleted too.
         offsets: bool,
     },
-    /// Only in snapshots: the next offset of each queue that ever had a message; `None` if the
-    /// queue could not be read.
+    /// The next offset of each queue that has ever had a message. An offset is `None` if its queue
+    /// could not be read. This row occurs only in snapshots.
     QueueEnds {
         topic: String,
         ends: Vec<(i32, Option<i64>)>,
     },
-    /// The next offsets of light queues; 0 for one that was removed.
+    /// The next offset of each listed light queue. The offset is 0 if the queue was removed.
     LightQueueEnds(OffsetsByLightQueueName),
     /// Only in snapshots: a group's offsets on light queues.
     OffsetsByLightQueueName {
@@ -110,12 +113,14 @@ pub(super) enum StateLogRow {
         /// position.
         position: u64,
     },
-    /// Wraps a row that a reader may skip if it does not know it. This version knows none.
+    /// Wraps a row that a broker may skip if it does not know that kind of row. This version of the
+    /// broker knows no optional rows, so it skips all of them.
     #[serde(skip_serializing)]
     Optional(IgnoredAny),
 }
 
-/// An offset for each of some light queues. The common prefix of their names is stored once.
+/// A list of light queues with one offset each. The common prefix of the queue names is stored only
+/// once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OffsetsByLightQueueName {
     prefix: String,
@@ -124,7 +129,8 @@ pub(super) struct OffsetsByLightQueueName {
 }
 
 impl OffsetsByLightQueueName {
-    /// Splits pairs of full queue name and offset into lists that fit into one row each.
+    /// Splits `queues` into lists that each fit into one row. Each item of `queues` is a full queue
+    /// name with an offset.
     pub(super) fn chunks<N: AsRef<str>>(queues: &[(N, i64)]) -> impl Iterator<Item = Self> {
         queues.chunks(ITEMS_PER_ROW).map(|chunk| {
             // Shorten the first name until it is a prefix of all names in the chunk.
@@ -152,8 +158,9 @@ impl OffsetsByLightQueueName {
 }
 
 impl StateLogRow {
-    /// Whether this row is a *barrier*: a deletion, a reset or a new fork. A barrier invalidates or
-    /// limits the offsets that were committed to a slave before the slave received the row.
+    /// Whether this row is a *barrier*: a deletion, an offset reset or a new fork. Consumers may
+    /// have committed offsets to a slave before the slave received the barrier. The barrier
+    /// invalidates or limits those offsets.
     pub(super) fn is_barrier(&self) -> bool {
         match self {
             Self::Offsets(row) => !row.reset_queue_ids.is_empty(),
@@ -333,15 +340,16 @@ impl DelayProgress {
     }
 }
 
-/// The last row of each topic and consumer group that has changed; `None` if it was deleted.
+/// The latest configuration of each topic and consumer group that has changed. The value is `None`
+/// if the topic or group was deleted.
 #[derive(Debug, Default)]
 pub(super) struct MergedMetadataChanges {
     pub(super) topics: BTreeMap<String, Option<TopicConfig>>,
     pub(super) groups: BTreeMap<String, Option<SubscriptionGroupRow>>,
 }
 
-/// The result of a sequence of rows: the deletions, and the last value of everything that was not
-/// deleted afterwards.
+/// The combined effect of a sequence of rows. It consists of all deletions, and of the latest value
+/// of each item that was not deleted afterwards.
 #[derive(Debug, Default)]
 pub(super) struct MergedStateLogChanges {
     pub(super) metadata: MergedMetadataChanges,
@@ -356,7 +364,8 @@ pub(super) struct MergedStateLogChanges {
     /// Rows about forks, in their order.
     pub(super) forks: Vec<ForkRow>,
     pub(super) progress: DelayProgress,
-    /// The last row, if it begins a batch of due messages.
+    /// Set if the last merged row announces the delivery of a batch of due messages, and no row has
+    /// confirmed that delivery yet.
     pub(super) unfinished_delivery_intent: Option<DeliveryIntent>,
     /// See [`StateLogRow::Delivered`].
     pub(super) delivered_delayed_phy_offsets: Vec<u64>,

@@ -1,4 +1,5 @@
-//! Encrypts users for the log, because the log is also copied to Apache's slaves and to backups.
+//! Encrypts ACL users before they are written to the log, because the log is also copied to
+//! Apache's slaves and to backups.
 //!
 //! The cipher is ChaCha20-Poly1305 (RFC 8439) with a random nonce. Its key is derived with
 //! HKDF-SHA256 (RFC 5869) from the secret that the brokers of a group share.
@@ -12,15 +13,16 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::metadata::changes::AclUserTableChanges;
 
-/// Separates this key from other uses of the secret.
+/// The HKDF `info` value. It makes the derived key differ from other keys that are derived from the
+/// same secret.
 const KEY_INFO: &[u8] = b"rocketcluster state log users 1";
 
 /// Encrypts and decrypts the rows of the state log that contain users.
 pub struct AclUserRecordCipher(LessSafeKey);
 
 impl AclUserRecordCipher {
-    /// The cipher of all brokers with these `innerClientAuthenticationCredentials`; `None` if the
-    /// secret is empty.
+    /// Creates the cipher from `innerClientAuthenticationCredentials`. All brokers with the same
+    /// credentials get the same cipher. Returns `None` if the secret is empty.
     pub fn new(credentials: &Credentials) -> Option<Self> {
         let secret = Some(&credentials.secret_key).filter(|secret| !secret.is_empty())?;
         let salt = Salt::new(HKDF_SHA256, credentials.access_key.as_bytes());
@@ -29,8 +31,8 @@ impl AclUserRecordCipher {
         Some(Self(LessSafeKey::new(key.into())))
     }
 
-    /// Encrypts changes of users. Returns the nonce and the encrypted JSON in Base64, or `None` if
-    /// the system provides no random numbers.
+    /// Encrypts changes to the user table. Returns the nonce and the encrypted JSON in Base64, or
+    /// `None` if the system provides no random numbers.
     pub(super) fn seal(&self, changes: &AclUserTableChanges) -> Option<String> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).ok()?;

@@ -17,18 +17,20 @@ use crate::metadata::topic::STATE_TOPIC;
 const MAX_RECORD_BYTES: u64 = 64 * 1024;
 /// A segment has room for at least this many records.
 const MIN_RECORDS_PER_SEGMENT: u64 = 8;
-/// A new snapshot is due when the changes after the last one exceed both this size and twice that
-/// snapshot's size. This limits how much a broker has to read at startup.
+/// A new snapshot is due when the changes since the last snapshot are larger than this many bytes,
+/// and also more than twice as large as that snapshot. This limits how much a broker has to read at
+/// startup.
 const MIN_CHANGE_BYTES: u64 = 4 << 20;
-/// A new segment gets a snapshot once the log has grown by this multiple of the last snapshot's
-/// size.
+/// When the log reaches a new segment, a snapshot is written, but only after the log has grown by
+/// this many times the size of the last snapshot.
 const LOG_BYTES_PER_SNAPSHOT_BYTE: u64 = 16;
 /// How many times an append to a busy log is retried, with [`BUSY_PAUSE`] before each retry.
 const BUSY_RETRIES: u32 = 50;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 impl StateLog {
-    /// The periodic work: the writer appends what has changed, all others apply what has arrived.
+    /// Does the periodic work. The broker that writes the state log appends its pending changes.
+    /// Any other broker applies the state records that it has received.
     pub fn tick(&self) {
         let mut inner = self.inner.lock();
         let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
@@ -55,17 +57,18 @@ impl StateLog {
             .expire(self.store.min_phy_offset(), self.clock.now_ms());
     }
 
-    /// Appends what has changed.
+    /// Appends the pending changes of the state to the log.
     ///
     /// # Errors
     ///
-    /// If this broker is not the writer, or the log refuses. The changes are then appended later.
+    /// If this broker is not the writer of the state log, or the log rejects the append. The
+    /// changes are then appended later.
     pub fn flush(&self) -> Result<(), PutError> {
         self.write_changes(&mut self.inner.lock())
     }
 
-    /// Appends the changes of topics, groups and users. Returns where the last of their records
-    /// ends; 0 if this writer has appended none.
+    /// Appends the pending changes of topics, groups and users. Returns the log position at which
+    /// the last record with such changes ends, or 0 if this writer has appended no such record.
     ///
     /// # Errors
     ///
@@ -79,8 +82,9 @@ impl StateLog {
         inner.metadata_end_phy_offset.ok_or(PutError::NotLeader)
     }
 
-    /// Makes the next [`Self::tick`] write a snapshot if the state is detached and has topics,
-    /// groups or users, which then exist only in the files.
+    /// Makes the next [`Self::tick`] write a snapshot if the state is detached from the log and has
+    /// topics, groups or users. Until that snapshot is written, this metadata exists only in the
+    /// broker's files.
     pub(crate) fn log_detached_metadata(&self) {
         let has_rows = |tables: &StateLogMetadataManagers| {
             !(tables.topics.rows().is_empty()
@@ -107,8 +111,8 @@ impl StateLog {
         self.unlogged_metadata_count() > 0
     }
 
-    /// Whether the log may lack a change of the subscriptions to lite topics. A change that the log
-    /// has rejected is deferred to the next snapshot.
+    /// Whether a change to the lite topic subscriptions may be missing from the log. If the log
+    /// rejects such a change, the change stays unlogged until the next snapshot.
     pub fn has_unlogged_subscriptions(&self) -> bool {
         let inner = self.inner.lock();
         inner.needs_snapshot || self.lite_subscriptions.has_unlogged()
@@ -119,7 +123,8 @@ impl StateLog {
         metadata.map_or(0, |metadata| metadata.changes_pending_state_log.len())
     }
 
-    /// Notes that the first `count` unlogged changes are in the log below `end`.
+    /// Records that the first `count` pending metadata changes are now in the log, before the
+    /// position `end`.
     fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
         if count > 0
             && let Some(metadata) = self.metadata.get()
@@ -129,8 +134,8 @@ impl StateLog {
         }
     }
 
-    /// Records delivery progress that did not involve appending a message. The next [`Self::tick`]
-    /// logs it.
+    /// Records progress in the delivery of delayed messages, for cases in which no message was
+    /// appended. The next [`Self::tick`] writes the progress to the log.
     pub fn note_progress(&self, progress: &DelayProgress) {
         let mut inner = self.inner.lock();
         if self.is_writer() {
@@ -138,8 +143,9 @@ impl StateLog {
         }
     }
 
-    /// Appends due messages, followed by the progress that includes them. `sources` are the log
-    /// positions of the waiting messages from which they were copied.
+    /// Appends delayed messages that are due, followed by a record of the delivery progress that
+    /// covers them. The messages are copies of waiting messages, and `sources` has the log
+    /// positions of those originals.
     ///
     /// # Errors
     ///
@@ -171,7 +177,8 @@ impl StateLog {
         Ok(appended)
     }
 
-    /// Sets how a group consumes a topic. If the log refuses, a later snapshot contains it.
+    /// Sets the request mode (pull or pop) in which a group consumes a topic. If the log rejects
+    /// the change, a later snapshot contains it.
     pub fn set_request_mode(&self, mode: SetMessageRequestModeRequestBody) {
         let mut inner = self.inner.lock();
         self.write_or_defer(&mut inner, StateLogRow::RequestMode(mode.clone()));
@@ -243,9 +250,11 @@ impl StateLog {
             && self.store.confirm_offset() >= snapshot.end
     }
 
-    /// Whether to write a new snapshot: after many changes, or when the log has reached a new
-    /// segment. A replica can delete a segment only if a snapshot follows it, and cannot request
-    /// one, so nearly every segment gets a snapshot.
+    /// Whether a new snapshot should be written. That is the case after many changes, or when the
+    /// log has reached a new segment.
+    ///
+    /// A replica can delete a segment only if a snapshot follows that segment, and a replica cannot
+    /// request a snapshot. So nearly every segment gets one.
     fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
         let log_start = self.store.min_phy_offset();
         let log_end = self.store.appended_offset();
@@ -266,8 +275,8 @@ impl StateLog {
 
     /// Checks that this broker is the writer, and writes a snapshot if one is needed.
     ///
-    /// Changes take effect only after a snapshot. The first snapshot is written on demand, so that
-    /// an unused broker has an empty log.
+    /// A change record takes effect only if a snapshot precedes it in the log. The first snapshot
+    /// is written on demand, so that an unused broker has an empty log.
     pub(super) fn prepare_append(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         if !self.is_writer() {
             return Err(PutError::Busy("this broker is not the master of its group"));
@@ -492,7 +501,8 @@ impl StateLog {
         encoder.bodies
     }
 
-    /// Adds the topic deletions after `log_start` to a snapshot, and forgets the older ones.
+    /// Encodes the topic deletions that lie after `log_start` into a snapshot. Older deletions are
+    /// forgotten.
     fn snapshot_topic_deletions(&self, log_start: u64, encoder: &mut StateLogRecordEncoder) {
         self.deletion_phy_offset_by_topic
             .write()
@@ -512,8 +522,8 @@ impl StateLog {
         }
     }
 
-    /// Adds the positions of [delivered](Self::is_delivered) messages from `log_start` on to a
-    /// snapshot, and forgets the older ones.
+    /// Encodes the log positions of [delivered](Self::is_delivered) messages into a snapshot.
+    /// Positions before `log_start` are forgotten instead.
     fn snapshot_delivered_messages(&self, log_start: u64, encoder: &mut StateLogRecordEncoder) {
         self.delivered_delayed_phy_offsets
             .write()
@@ -525,7 +535,8 @@ impl StateLog {
         }
     }
 
-    /// Adds the end of each queue that has ever had a message to a snapshot.
+    /// Encodes the end offsets of queues into a snapshot. Every queue that has ever had a message
+    /// is included.
     fn snapshot_queue_ends(&self, inner: &StateLogInner, encoder: &mut StateLogRecordEncoder) {
         for (topic, queue_ids) in self.store.queues() {
             if inner.is_being_deleted(&topic) {
@@ -552,15 +563,15 @@ impl StateLog {
         MAX_RECORD_BYTES.min(self.store.segment_size() / MIN_RECORDS_PER_SEGMENT) as usize
     }
 
-    /// Maximum size of a row with many topics, groups or users. It leaves room for the overhead of
-    /// encryption.
+    /// Maximum size of a row that holds many topics, groups or users. The limit leaves room in the
+    /// record for the overhead of encryption.
     fn row_limit(&self) -> u64 {
         self.record_limit() as u64 / 2
     }
 
-    /// Appends one state record. If the log is busy, retries for a while, so that a large snapshot
-    /// need not start again. A Raft log is not retried, because it may stay busy for as long as it
-    /// has no majority.
+    /// Appends one state record. If the log is busy, the append is retried for a while, so that a
+    /// large snapshot need not start again. An append to a Raft log is not retried, because that
+    /// log may stay busy for as long as the group has no majority.
     fn write_record(
         &self,
         kind: StateLogRecordKind,

@@ -6,10 +6,10 @@
 //! stays a copy of the master's.
 //!
 //! The slave records its progress in the metadata that it otherwise copies from its master:
-//! consumer offsets (request code 43), delay offsets (45) and the timer checkpoint (60). Its
-//! response to HA_PEER_INFO lists the messages that it has sent beyond these positions. A returning
-//! master first asks the slave to stop (906), then copies all of this progress, and only then
-//! registers.
+//! consumer offsets (request code 43), delay offsets (45) and the timer checkpoint (60). In its
+//! response to HA_PEER_INFO, the slave also lists the messages that it has sent beyond these
+//! positions. A returning master first asks the slave to stop (906), then copies all of this
+//! progress, and only then registers.
 
 mod rule;
 mod sender;
@@ -29,7 +29,7 @@ use self::sender::RemoteEscapeSender;
 use crate::master_services::MasterOnlyServices;
 use crate::replication::ha::metadata_sync;
 
-/// Limit for the request to a name server for the members of the group.
+/// The timeout of the request that asks a name server for the members of the group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn milliseconds(value: impl TryInto<u64>) -> Duration {
@@ -70,8 +70,9 @@ impl Service for SlaveActingMasterService {
 }
 
 impl SlaveActingMasterService {
-    /// Creates the service, or returns `None` unless the broker is configured as a slave. Members
-    /// of a group that elects its master start as undecided, so they never get this service.
+    /// Creates the service if the broker is configured as a slave, and returns `None` otherwise. In
+    /// a group that elects its master, members start with an undecided role, so they never get this
+    /// service.
     pub(crate) fn of_slave(
         state: &Arc<BrokerState>,
         master_services: &Arc<MasterOnlyServices>,
@@ -109,8 +110,8 @@ impl SlaveActingMasterService {
         }
     }
 
-    /// The members of the group, merged from all name servers that respond, because each of them
-    /// may lack some. Returns `None` if no name server responds.
+    /// Returns the members of the group, or `None` if no name server responds. The lists of all
+    /// responding name servers are merged, because any one list may be incomplete.
     fn members(state: &BrokerState, client: &RemotingClient) -> Option<MemberAddresses> {
         let config = state.node.config();
         let admin = AdminClient::new(client.clone(), config.namesrv_addr.clone())
@@ -119,7 +120,8 @@ impl SlaveActingMasterService {
         state.pools.admin_requests.wait(async {
             let mut members: Option<MemberAddresses> = None;
             for name_server in admin.name_server_addresses().await.ok()? {
-                // Name servers of 4.x do not know the request for the members of one group (901).
+                // Request the whole cluster info, because 4.x name servers do not support the
+                // request for the members of one group (901).
                 if let Ok(mut cluster) = admin.cluster_info_of(&name_server.to_string()).await {
                     let group = cluster.broker_addr_table.remove(&config.broker_name);
                     let addresses = group.map(|group| group.broker_addrs).unwrap_or_default();

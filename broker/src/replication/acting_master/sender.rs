@@ -1,4 +1,5 @@
-//! Sends messages of a group without a master to other masters of the cluster, as a producer would.
+//! While a broker group has no master, sends the group's due messages to other masters of the
+//! cluster, as a producer would.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::append::remote::{EscapeDestination, destinations, request};
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of messages that are sent at the same time.
 const MAX_CONCURRENT_SENDS: usize = 64;
-/// How long a cached route is used. It is also dropped when no master could store a message.
+/// How long a cached route is used. A route is dropped earlier if none of its masters could store a
+/// message.
 const ROUTE_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of cached routes.
 const MAX_ROUTES: usize = 10_000;
@@ -66,7 +68,8 @@ impl RemoteEscapeSender {
         }
     }
 
-    /// The queues on other masters that can store messages of a topic, from the cache if possible.
+    /// Returns the queues on other masters that can store messages of a topic. Uses the cached
+    /// route if possible.
     async fn find_destinations(&self, topic: &str) -> Result<Vec<EscapeDestination>, AdminError> {
         let cached_route = self.cached_destinations_by_topic.lock().get(topic).cloned();
         if let Some((fetched_at, cached_destinations)) = cached_route

@@ -1,6 +1,6 @@
-//! The greeting, or handshake: the first bytes of a connection between two members. It says who
-//! connects and what the connection is for, and lists the settings that must be equal on both
-//! sides.
+//! The greeting, or handshake: the first bytes of a connection between two members. The greeting
+//! says which member connects and what the connection is for. It also lists the settings that must
+//! be equal on both members.
 //!
 //! Format: `RCDL`, a version, the length of the rest (2 bytes), then fields:
 //! `number (1) length (1) value`. Unknown fields are skipped, so later versions can add some. A
@@ -15,7 +15,7 @@ pub(super) const HEAD: usize = 7;
 /// The maximum total size of the fields, in bytes. It is far above what they need.
 pub(super) const MAX_FIELDS_BYTES: usize = 4096;
 
-// The numbers of the fields.
+// The numbers that identify the fields of a greeting.
 const ID: u8 = 1;
 const GROUP: u8 = 2;
 const ADDRESS: u8 = 3;
@@ -39,8 +39,8 @@ pub struct RaftHandshakeMemberInfo {
     pub sync_flush: bool,
 }
 
-/// What a connection is for. Entries can take long to transmit, so small messages have a connection
-/// of their own and do not queue after them.
+/// What a connection is for. Log entries can take a long time to transmit, so small messages have a
+/// connection of their own and do not queue behind the entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RaftChannelKind {
     /// Messages without frames: heartbeats, votes and responses.

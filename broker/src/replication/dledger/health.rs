@@ -1,4 +1,5 @@
-//! Detects that the thread of a dledger member (the group's thread) hangs.
+//! Detects that the Raft thread of a dledger member hangs. This module calls that thread the
+//! group's thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The CommitLog as the Raft log of the group, and the member's state file.
+//! Uses the CommitLog as the Raft log of a dledger group, and stores the member's Raft state in a
+//! file.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -25,11 +26,13 @@ use tokio::time::Instant;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a slow disk before the leader's entries are rejected.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
-/// After a wait for the disk has failed, entries are rejected without another wait for this long.
-/// The member cannot handle heartbeats and votes while it waits, so it must not wait all the time.
+/// The back-off after a wait for the disk has timed out. During the back-off, the leader's entries
+/// are rejected without waiting again. The member must not wait all the time, because it cannot
+/// handle heartbeats and votes while it waits.
 const CAPACITY_BACKOFF: Duration = Duration::from_millis(200);
 
-// The store rewrites these entry kinds when it restores a log, so its numbers must match ours.
+// The store rewrites entries of these kinds when it restores a log. So the store's numbers for the
+// kinds must match those of `RaftEntryKind`.
 const _: () = assert!(
     RaftEntryKind::Empty as u32 == RaftFrameHeader::EMPTY
         && RaftEntryKind::Change as u32 == RaftFrameHeader::CHANGE
@@ -39,11 +42,13 @@ fn io_error(error: impl std::error::Error + Send + Sync + 'static) -> io::Error 
     io::Error::other(error)
 }
 
-/// The store as the Raft log of a group. The send path appends frames before Raft has adopted them
-/// as entries, so the store's log may continue past the last entry.
+/// Adapts the message store to serve as the Raft log of a group. The send path appends frames to
+/// the store before Raft adopts them as entries, so the store's log may continue past the last Raft
+/// entry.
 pub struct RaftCommitLog {
     store: Arc<MessageStore>,
-    /// Whether an entry is persisted only when it is flushed, rather than when it is written.
+    /// Whether an entry counts as persisted only once it is flushed to disk. If false, an entry
+    /// counts as persisted once it is written.
     sync_flush: bool,
     last_index: u64,
     /// The index and the end position of each entry that was not persisted at the last check, in
@@ -72,8 +77,8 @@ impl RaftCommitLog {
         })
     }
 
-    /// Converts a failed read of an entry to `None`. The Raft member does not learn the cause, so
-    /// it is logged here.
+    /// Converts a failed read of an entry to `None`, and logs the error. The error is logged here
+    /// because the Raft member sees only the `None`.
     fn ok_or_log<T>(&self, index: u64, result: Result<Option<T>, StoreError>) -> Option<T> {
         result.unwrap_or_else(|store_error| {
             let error = store::error_chain(&store_error);
@@ -108,7 +113,8 @@ impl RaftCommitLog {
         self.unpersisted_ends_by_index.push_back((index, end));
     }
 
-    /// The header of an entry's frame. Fails if the log does not contain exactly this entry.
+    /// Returns the header of an entry's frame. Fails if the frame in the log does not exactly match
+    /// `entry`.
     fn frame(&self, entry: &RaftEntryDescriptor) -> io::Result<RaftFrameHeader> {
         self.store
             .frame(entry.index)
@@ -310,7 +316,7 @@ impl RaftEntryLog for RaftCommitLog {
     }
 }
 
-/// Assigns each frame of the send path its index in the group's log.
+/// Assigns a Raft index to each frame that the send path appends.
 pub(super) struct RaftEntryIndexAssigner {
     pub(super) gate: Arc<RaftProposalGate>,
     pub(super) wake_raft_driver: Box<dyn Fn() + Send + Sync>,
@@ -350,19 +356,20 @@ pub struct PersistedRaftState {
     pub hard_state: HardState,
     /// A position up to which the log was committed when the file was written.
     pub committed_phy_offset: u64,
-    /// Identifies the boot of the machine in which the file was written.
+    /// The id of the operating system boot during which the file was written. It changes when the
+    /// machine reboots.
     os_boot_id: [u8; 16],
     /// Whether the member acknowledged only entries that were on disk.
     sync_flush: bool,
 }
 
 impl PersistedRaftState {
-    /// Whether the log, which ended at `end` when it was opened, may lack entries that this member
-    /// acknowledged. That is the case if such entries were only in memory when the machine went
-    /// down, or if entries known to be committed are missing.
+    /// Whether the log may lack entries that this member has acknowledged. `end` is where the log
+    /// ended when it was opened. A loss is possible if acknowledged entries were only in memory
+    /// when the machine went down, or if entries that are known to be committed are missing.
     ///
-    /// The store's own files cannot tell this: they may not have been synced yet when the member
-    /// voted, and they do not record the flush mode.
+    /// The store's own files cannot answer this question. They may not have been synced yet when
+    /// the member voted, and they do not record the flush mode.
     pub fn may_have_lost(&self, last_shutdown: LastShutdown, end: u64) -> bool {
         let is_memory_lost = match last_shutdown {
             LastShutdown::Clean => false,
@@ -373,9 +380,10 @@ impl PersistedRaftState {
     }
 }
 
-/// The file `state` in the directory of the log. It contains the hard state, which is synced before
-/// any message that depends on it is sent. It also contains a position up to which the log was
-/// committed, so that a restart need not rebuild the queues before that position.
+/// The member's state file, which is named `state` and lies in the directory of the log. The file
+/// contains Raft's hard state, which is synced before any message that depends on it is sent. The
+/// file also contains a position up to which the log was committed. After a restart, the queues
+/// need not be rebuilt before that position.
 ///
 /// Layout: the committed position (8 bytes), the boot id (16 bytes), whether the flush mode is
 /// SYNC_FLUSH (1 byte), and the hard state.
@@ -393,9 +401,9 @@ fn state_path(directory: &Path) -> PathBuf {
 }
 
 impl RaftStateFile {
-    /// Creates a writer for the state file in `directory`. Each save reads the committed position
-    /// of `store` from `committed`. `is_sync_flush` says whether this member acknowledges only
-    /// entries that are on disk.
+    /// Creates a writer for the state file in `directory`. `committed` provides the position up to
+    /// which the log of `store` is committed, and is read on each save. `is_sync_flush` says
+    /// whether this member acknowledges only entries that are on disk.
     pub fn new(
         directory: &Path,
         committed: Arc<AtomicU64>,
@@ -508,8 +516,9 @@ mod tests {
         saved
     }
 
-    /// The other members may have committed more than this member has on disk. Losing that in a
-    /// power cut must not make the member suspect a loss of acknowledged entries.
+    /// The other members may have committed entries that this member does not have on disk yet. If
+    /// a power cut destroys these entries, the member must not suspect that it has lost entries
+    /// that it acknowledged.
     #[test]
     fn the_saved_commit_position_is_limited_to_the_persisted_log() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The group's rows in `/metrics` and in the runtime information.
+//! The rows that describe the dledger group in `/metrics` and in the broker's runtime information.
 
 use protocol::body::{DLedgerMember, DLedgerState};
 use remoting::metrics::MetricsPage;

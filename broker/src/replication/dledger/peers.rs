@@ -1,5 +1,5 @@
-//! The identities that the other members have announced in their greetings, and the check that
-//! their settings match this member's.
+//! The identities that the other Raft members have announced in their greetings. This module also
+//! checks that their settings match those of this member.
 
 use std::collections::BTreeMap;
 
@@ -78,8 +78,8 @@ impl RaftPeerIdentities {
         })
     }
 
-    /// A segment size mismatch with any member that has sent a greeting. The connections of such a
-    /// member are rejected.
+    /// Returns a mismatch if any member has announced a segment size that differs from this
+    /// member's. Connections from such a member are rejected.
     pub(super) fn config_mismatch(&self) -> Option<RaftPeerSegmentSizeMismatch> {
         let announced = self.announced_by_peer_id.lock();
         announced

@@ -56,15 +56,16 @@ const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// How long an admin request waits for the response of the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a leader that stops waits for a member that could take over.
+/// How long a stopping leader waits for a member that could take over the leadership.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval of the check whether the group's thread hangs.
+/// The interval at which the watchdog checks whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay between the return of a member and the leader's next registration. The returning
-/// member may still have registered as master, which a 4.x name server accepts, so the leader must
-/// overwrite that registration.
+/// How long the leader waits before it registers with the name servers again, after an inactive
+/// member has returned. The returning member may still have registered as master, and a 4.x name
+/// server accepts that. The leader must overwrite that registration.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
-/// How often a leader that no name server lists tries to register before it hands over.
+/// How many times a leader tries to register if no name server lists it. After these attempts, it
+/// hands the leadership to another member.
 const REGISTRATION_ATTEMPTS: u32 = 3;
 /// The interval in which a leader checks that a name server lists it.
 const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,7 +78,8 @@ enum RaftDriverEvent {
     /// A connection to or from the member with this id was lost.
     PeerLost(u64),
     TransportFailed,
-    /// The broker is about to stop: hand over the leadership, and do not seek it again.
+    /// The broker is about to stop. The member must hand over the leadership, and must not seek it
+    /// again.
     Retire,
     /// Transfer the leadership to this member, or to the best successor if `None`.
     Transfer(Option<u64>, ReplySender<Result<(), RaftAdminRequestError>>),
@@ -179,8 +181,8 @@ impl RaftTransportEventHandler for TransportEventForwarder {
         caller: &RaftHandshakeMemberInfo,
     ) -> Result<(), RaftPeerSegmentSizeMismatch> {
         self.peers.record_handshake(caller)?;
-        // The greeting may contain the leader's main address, which the group's thread may be
-        // waiting for.
+        // The handshake may contain the leader's main address. Wake the group's thread, because it
+        // may be waiting for that address.
         self.inbox.wake();
         Ok(())
     }
@@ -239,7 +241,7 @@ pub struct DLedgerHandle {
 pub struct DLedgerStartupState {
     /// The directory of the log and of the state file.
     pub directory: PathBuf,
-    /// A position up to which the log is committed.
+    /// A log position up to which the log is known to be committed.
     pub committed_phy_offset: u64,
     raft_state: Option<PersistedRaftState>,
     /// Whether the log was restored from a backup, and no member has started with it yet.
@@ -247,7 +249,8 @@ pub struct DLedgerStartupState {
     listener: runtime::net::UnregisteredTcpListener,
 }
 
-/// Reads the state file and binds the port, before the store is opened.
+/// Reads the member's Raft state file and binds its Raft port. Call this before the store is
+/// opened.
 pub fn prepare(
     config: &DLedgerConfig,
     directory: PathBuf,
@@ -369,8 +372,8 @@ impl DLedgerHandle {
         reply_receiver.recv_timeout(DRIVER_REQUEST_TIMEOUT).ok()
     }
 
-    /// Asks for a transfer of the leadership, to the member with the most complete log if `to` is
-    /// `None`.
+    /// Asks for a transfer of the leadership to the member `to`. If `to` is `None`, the member with
+    /// the most complete log is chosen.
     pub fn transfer(&self, to: Option<u64>) -> Result<(), RaftAdminRequestError> {
         self.call_driver(|response| RaftDriverEvent::Transfer(to, response))
             .unwrap_or(Err(RaftAdminRequestError::Busy))
@@ -502,8 +505,9 @@ impl DLedgerHandle {
         }
     }
 
-    /// Runs forever. If no name server lists this leader, but one lists another member, it hands
-    /// the leadership to that member.
+    /// Checks periodically that a name server lists this broker while it is the leader. If the name
+    /// servers list only other members, the leadership is handed to one of those members. Never
+    /// returns.
     pub(crate) async fn watch_registration(&self, broker: &BrokerState) {
         let mut attempts = 0;
         loop {
@@ -513,8 +517,8 @@ impl DLedgerHandle {
                 continue;
             };
 
-            // Try to register a few more times before handing over: a name server that has just
-            // come back may simply have heard from the other member sooner.
+            // Try to register a few more times before handing over the leadership. A name server
+            // may have just restarted, and the other member may simply have registered there first.
             broker.node.registrar.register_all();
             attempts += 1;
             if attempts > REGISTRATION_ATTEMPTS {
@@ -528,8 +532,8 @@ impl DLedgerHandle {
         }
     }
 
-    /// A registered member that could take over, if this broker is a master that no name server
-    /// lists.
+    /// If this broker is a master that no name server lists, returns the id of a registered member
+    /// that could take over.
     async fn registered_successor(&self, broker: &BrokerState) -> Option<u64> {
         if !broker.node.is_master() || broker.node.registrar.state().registered_servers() > 0 {
             return None;
@@ -547,9 +551,9 @@ impl DLedgerHandle {
         None
     }
 
-    /// Prepares for shutdown: this member no longer seeks the leadership, and if it is the leader,
-    /// it transfers the leadership so that the others need no election. Blocks until that is done
-    /// or `limit` has passed.
+    /// Prepares for shutdown. This member stops seeking the leadership. If it is the leader, it
+    /// transfers the leadership, so that the other members need no election. Blocks until the
+    /// transfer is done or `limit` has passed.
     pub fn retire(&self, limit: Duration) {
         self.inbox.push(RaftDriverEvent::Retire);
 
@@ -587,8 +591,8 @@ fn saturating_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// Makes the store assign Raft indexes to new frames, and wake the group's thread when the log
-/// advances. Returns the gate that assigns the indexes.
+/// Installs two hooks in the store. One assigns Raft indexes to new frames, and the other wakes the
+/// group's thread when the log advances. Returns the gate that assigns the indexes.
 fn install_store_hooks(
     store: &MessageStore,
     inbox: &Arc<RaftDriverInbox>,
@@ -687,8 +691,8 @@ fn restored_state(store: &MessageStore, membership: &Membership) -> Option<HardS
     })
 }
 
-/// Starts the thread that checks whether the group's thread hangs. It needs a thread of its own,
-/// because a disk that hangs may block any other thread.
+/// Starts the watchdog thread, which checks whether the group's thread hangs. The check needs a
+/// thread of its own, because a hanging disk may block any other thread.
 fn spawn_watchdog_thread(
     watchdog: Arc<RaftDriverWatchdog>,
     weak_broker: Weak<BrokerState>,
@@ -739,7 +743,8 @@ struct RaftDriver {
     /// The position up to which clients see the log.
     client_visible_phy_offset: Arc<AtomicU64>,
     peers: Arc<RaftPeerIdentities>,
-    /// The addresses in `dLegerPeers`. They are used for members whose address is not in the log.
+    /// The members' addresses from `dLegerPeers`. They are used for members whose address is not in
+    /// the log.
     configured_peers: BTreeMap<u64, String>,
     transport: RaftPeerTransport,
     id: u64,
@@ -754,7 +759,7 @@ struct RaftDriver {
     active_peers: BTreeSet<u64>,
     namesrv_registration_due_at: Option<Instant>,
     log_base_index: u64,
-    /// The first entry that retention must keep, as last reported to the store.
+    /// The index of the first log entry that retention must keep, as last reported to the store.
     first_retained_index: u64,
     /// Whether the role, the membership or the eligibility has changed since the status was last
     /// published.
@@ -890,7 +895,7 @@ impl RaftDriver {
         Ok(tick_count > 0)
     }
 
-    /// Writes the log and carries out decisions until there are none left.
+    /// Writes the log and carries out the Raft member's decisions, until no decisions are left.
     async fn process_output(&mut self) -> Result<(), RaftMemberError> {
         loop {
             self.store.drive();
@@ -963,7 +968,7 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Adapts the broker to a new role of its member, and logs that role.
+    /// Adapts the broker to a new role of its Raft member, and logs the new role.
     fn change_role(&mut self, state: RaftRoleState) -> Result<(), RaftMemberError> {
         let term = state.term;
         if state.role != RaftRole::Leading {
@@ -989,8 +994,8 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Queues a message with the frames of its entries. If entries cannot be queued, the member
-    /// treats the peer as lost.
+    /// Queues a Raft message for a peer, together with the log frames of the message's entries. If
+    /// the entries cannot be queued, the member treats the peer as lost.
     #[inline]
     fn send_message(&mut self, message: &RaftPeerMessage) {
         let log = self.member.log();
@@ -1056,8 +1061,8 @@ impl RaftDriver {
         }
         self.set_non_leader_role(role, term, leader);
 
-        // Switch the store to the follower's mode last, because that waits for the thread that is
-        // writing, which may itself wait for a disk that hangs.
+        // Switch the store to follower mode last. The switch waits for the thread that is writing
+        // the log, and that thread may be blocked on a hanging disk.
         if role != RaftRole::Elected {
             self.store.follow_log().map_err(io::Error::other)?;
         }
@@ -1074,8 +1079,8 @@ impl RaftDriver {
         let term = term.max(1);
         let is_undecided = broker.node.role.role() == role::ReplicaRole::Undecided;
 
-        // A removed member has no role. Neither has a broker that has not learned of any leader
-        // yet.
+        // The broker gets no role if its member was removed from the group, or if it has not
+        // learned of any leader yet.
         if role == RaftRole::Removed || (is_undecided && leader.is_none()) {
             return leadership.withdraw(term);
         }
@@ -1099,8 +1104,8 @@ impl RaftDriver {
         }
     }
 
-    /// If the watchdog took the broker's role away while this thread hung, gives the broker the
-    /// role that its member has now.
+    /// Gives the broker the current role of its Raft member, if the watchdog took the broker's role
+    /// away while the group's thread hung.
     fn restore_role(&mut self) -> Result<(), RaftMemberError> {
         let has_stepped_down = std::mem::take(&mut *self.watchdog.lock_step_down_flag());
         if !has_stepped_down {
@@ -1109,8 +1114,9 @@ impl RaftDriver {
 
         if let Some(leader_term) = &mut self.leader_term {
             leader_term.is_master = false;
-            // This member still leads. Close the gate, so that the broker becomes master again only
-            // when all appended entries are committed, and thus part of its state.
+            // This member still leads. Close the gate to new messages. The broker then becomes
+            // master again only after all appended entries are committed and have become part of
+            // the broker's state.
             self.store.close_gate();
             self.try_become_master();
             return Ok(());
@@ -1119,8 +1125,8 @@ impl RaftDriver {
         self.follow(state.role, state.term, state.leader)
     }
 
-    /// Tells the member whether the store accepts appends, and logs when its eligibility to lead
-    /// changes.
+    /// Tells the Raft member whether the store accepts appends. Logs any change in the member's
+    /// eligibility to lead.
     fn check_disk(&mut self) {
         let has_space = self
             .commit_log_health
@@ -1164,8 +1170,9 @@ impl RaftDriver {
         leadership.lead(leadership.prepare(), term);
     }
 
-    /// Gives a follower the leader's main address, once the leader's greeting has announced it. The
-    /// follower forwards the offsets that consumers commit to that address.
+    /// On a follower, sets the master address to the leader's main address, once the leader has
+    /// announced that address in its handshake. The follower needs the address to forward offset
+    /// commits from consumers.
     fn update_master_address(&self) {
         let Some(broker) = self.broker.upgrade() else {
             return;
@@ -1183,8 +1190,9 @@ impl RaftDriver {
         }
     }
 
-    /// Lets retention delete the entries that are applied. If retention has deleted entries since
-    /// the last call, tells the member, which then drops the memberships that it no longer needs.
+    /// Allows retention to delete the log entries that have been applied. If retention has deleted
+    /// entries since the last call, the Raft member is notified, so that it can drop the
+    /// memberships that it no longer needs.
     fn compact(&mut self) -> Result<(), RaftMemberError> {
         let first_needed_index = self.member.compactable();
         if first_needed_index != self.first_retained_index {
@@ -1222,8 +1230,9 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Makes this leader register with the name servers [`REGISTER_AFTER`] after an inactive member
-    /// has become active, because that member may have registered as master.
+    /// When an inactive member becomes active again, schedules a new registration of this leader
+    /// with the name servers, [`REGISTER_AFTER`] later. The returning member may have registered as
+    /// master, and the leader must overwrite that.
     fn register_after_peer_returns(&mut self, status: &RaftStatus) {
         let active_peers: BTreeSet<u64> = status
             .peers

@@ -1,16 +1,18 @@
-//! TCP connections between the members, on the ports of `dLegerPeers`. There are two in each
-//! direction: entries have a connection of their own, so that heartbeats, votes and responses never
-//! queue after them.
+//! TCP connections between the members of a dledger group, on the ports of `dLegerPeers`. Each
+//! member opens two connections to every other member. One carries log entries, and the other
+//! carries heartbeats, votes and responses, so that these never queue behind entries.
 //!
 //! A connection begins with a greeting (`handshake`). Each message that follows consists of its
 //! length (4 bytes), the length of its frames (4 bytes), the message ([`RaftPeerMessage::encode`])
 //! and its frames. An invalid or oversized message closes the connection. Messages may get lost,
 //! which Raft tolerates.
 //!
-//! The transport's tasks run on the group's thread whenever that thread waits, so a message is
-//! read, handled and answered without waking another thread. Each member has a receive budget,
-//! which limits its bytes that were received but not yet handled. While that budget is used up,
-//! nothing more is read from the member's connection.
+//! The transport's tasks run on the group's thread whenever that thread waits. A message is
+//! therefore read, handled and answered without waking another thread.
+//!
+//! Each member has a receive budget, which limits the bytes that were received from the member but
+//! are not handled yet. While that budget is used up, nothing more is read from the member's
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -39,31 +41,32 @@ pub use super::handshake::{RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch}
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection that sends no greeting within this time is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection is closed if the rest of a message makes no progress for this long.
+/// A connection is closed if a message has arrived in part, and no more of it arrives for this
+/// long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// If a member accepts no data for this long, the connection is opened again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A member that cannot be reached for this long is logged.
+/// If a member has been unreachable for this long, that fact is logged.
 const ABSENT_AFTER: Duration = Duration::from_secs(5);
 /// Pause between two attempts to connect.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The maximum number of bytes that wait to be sent on a member's connection for entries. Further
-/// messages are dropped.
+/// The maximum number of bytes that may wait to be sent on the connection that carries log entries
+/// to a member. Further messages are dropped.
 const ENTRY_OUTBOX_BYTES: usize = 64 * 1024 * 1024;
 /// The maximum number of bytes that wait to be sent on a member's control connection.
 const CONTROL_OUTBOX_BYTES: usize = 1024 * 1024;
-/// The receive budget of a member's connection for entries, in bytes. A larger message uses all of
-/// it.
+/// The receive budget, in bytes, of the connection that carries a member's log entries. A message
+/// that is larger than the budget takes the whole budget.
 const ENTRY_RECEIVE_BYTES: usize = 8 * 1024 * 1024;
 /// The receive budget of a member's control connection, in bytes.
 const CONTROL_RECEIVE_BYTES: usize = 1024 * 1024;
-/// The bytes that each message is charged against the receive budget in addition to its size.
+/// Each message counts against the receive budget with its size plus this many bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
-/// The maximum number of connections that have not sent a greeting yet. At this limit, a new
-/// connection closes the oldest of them.
+/// The maximum number of connections that have not sent a greeting yet. At this limit, the oldest
+/// of them is closed to make room for a new connection.
 const MAX_PENDING_HANDSHAKES: usize = 16;
-/// The maximum number of connections from ids that this member does not know (yet). At this limit,
-/// a new connection closes the oldest of them.
+/// The maximum number of connections from peers whose ids this member does not know (yet). At this
+/// limit, the oldest of them is closed to make room for a new connection.
 const MAX_UNKNOWN_PEERS: usize = 8;
 /// Size of the read buffer of each connection.
 const READ_BUFFER: usize = 256 * 1024;
@@ -77,9 +80,11 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Receives the messages and events of the transport. Its methods run in the transport's tasks, so
 /// they must not block.
 pub trait RaftTransportEventHandler: Send + Sync + 'static {
-    /// A message arrived. It is charged to its sender's receive budget until it is dropped.
+    /// Called when a message has arrived. The message counts against its sender's receive budget
+    /// until `delivery` is dropped.
     fn on_message(&self, delivery: InboundRaftMessage);
-    /// A connection to or from a member was lost, and there is no newer one.
+    /// Called when a connection to or from the member `id` was lost, and no newer connection has
+    /// replaced it.
     fn on_peer_lost(&self, id: u64);
     /// A member sent its greeting. An error says why its connection is refused.
     fn on_handshake(
@@ -460,8 +465,8 @@ struct InboundRaftConnection {
     stop: CancellationToken,
 }
 
-/// The accepted connections: the newest one of each member for each channel, and a few from unknown
-/// ids.
+/// The accepted connections. These are the newest connection of each member on each channel, and a
+/// few connections from peers with unknown ids.
 #[derive(Default)]
 struct InboundRaftConnections {
     last_accept_sequence: u64,
@@ -469,14 +474,15 @@ struct InboundRaftConnections {
     /// Connections without a greeting, oldest first.
     awaiting_handshake: VecDeque<InboundRaftConnection>,
     established: BTreeMap<(u64, RaftChannelKind), InboundRaftConnection>,
-    /// The receive budgets of the members. They outlive the connections, because messages of an old
-    /// connection may not be handled yet.
+    /// The receive budget of each member and channel. A budget outlives its connection, because
+    /// messages from a closed connection may still be waiting to be handled.
     receive_budgets: BTreeMap<(u64, RaftChannelKind), RaftPeerReceiveBudget>,
 }
 
-/// The number of bytes that may still be received from a member before its messages are handled.
+/// The number of further bytes that may be received from a member. A message takes its bytes from
+/// this budget until it has been handled.
 type RaftPeerReceiveBudget = Arc<Semaphore>;
-/// The id under which all unknown ids share one receive budget.
+/// The placeholder id of the one receive budget that all peers with unknown ids share.
 const UNKNOWN_PEER_ID: u64 = 0;
 
 impl InboundRaftConnections {
@@ -487,8 +493,8 @@ impl InboundRaftConnections {
         self.peer_ids = ids;
     }
 
-    /// Adds a connection that was just accepted. If too many have not sent a greeting, the oldest
-    /// of them is closed.
+    /// Adds a connection that was just accepted. If too many connections have not sent a greeting
+    /// yet, the oldest of them is closed.
     fn register_connection(&mut self) -> InboundRaftConnection {
         self.last_accept_sequence += 1;
         if self.awaiting_handshake.len() >= MAX_PENDING_HANDSHAKES
@@ -556,7 +562,8 @@ impl InboundRaftConnections {
         Some(Arc::clone(budget))
     }
 
-    /// Closes the oldest connection from an unknown id, if there are [`MAX_UNKNOWN_PEERS`] of them.
+    /// If there are [`MAX_UNKNOWN_PEERS`] connections from peers with unknown ids, closes the
+    /// oldest of them.
     fn make_room_for_unknown_peer(&mut self) {
         let unknown_connections = self
             .established
@@ -786,7 +793,7 @@ async fn with_read_timeout<T>(read: impl Future<Output = io::Result<T>>) -> io::
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// Reads this many bytes, with progress at least every [`READ_TIMEOUT`].
+/// Reads exactly `length` bytes. Fails if no data arrives for [`READ_TIMEOUT`].
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
     while bytes.len() < length {
@@ -871,11 +878,11 @@ mod tests {
         Failed,
     }
 
-    /// The greeting of the member with this id makes the receiver panic.
+    /// A member id that makes the receiver panic when it arrives in a greeting.
     const UNBEARABLE: u64 = 1313;
 
-    /// A handler that reports what it receives. It can be told never to release the entries of one
-    /// member.
+    /// A handler that reports what it receives. It can be told to keep the entries of one member
+    /// forever, so that they use up that member's receive budget.
     struct RecordingHandler {
         events: mpsc::Sender<RecordedEvent>,
         never_done_with: Option<u64>,
@@ -1023,7 +1030,7 @@ mod tests {
         from.transport.send(m, frames).unwrap()
     }
 
-    /// Opens a connection like a member, by hand.
+    /// Opens a raw connection to `to`, on which the test can act as a member.
     fn open(to: &TestPeer) -> StdStream {
         let stream = StdStream::connect(&to.port).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
@@ -1089,7 +1096,7 @@ mod tests {
         reaches(&three, &word(3, 1), &one);
         reaches(&two, &word(2, 1), &one);
 
-        // Messages of the first member, entries too, still reach the others.
+        // The first member can still send to the others, even messages with entries.
         reaches(&one, &entries(1, 3, 100), &three);
         reaches(&one, &word(1, 2), &two);
         let kept: usize = one
@@ -1101,7 +1108,7 @@ mod tests {
             .sum();
         assert!(kept <= ENTRY_RECEIVE_BYTES, "{kept}");
 
-        // Messages arrive again once there is room.
+        // Messages arrive again once the kept messages are dropped, which frees the receive budget.
         while one.events.try_recv().is_ok() {}
         one.handler.kept.lock().clear();
         one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Append));
@@ -1183,7 +1190,8 @@ mod tests {
             greet(&mut stream, 2, RaftChannelKind::Control);
             say(&mut stream, &word(2, 1));
             one.hears(&RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat));
-            // This machine lost its power, so its connection is not closed.
+            // Keep the connection open, as if the sender's machine had lost power without closing
+            // it.
             held.push(stream);
         }
         let newest = held.pop().unwrap();

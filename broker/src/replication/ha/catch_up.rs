@@ -1,9 +1,10 @@
 //! Lets a master catch up with its slaves before it serves.
 //!
-//! A starting master copies back the end of the log that it lost in a power cut. It also copies the
-//! consumer offsets and the progress of delayed messages that a slave has recorded meanwhile. Until
-//! then it is neither master nor registered. A master does the same after it was frozen for so long
-//! that a slave may have acted for it.
+//! A master may have lost the end of its log in a power cut. When it starts, it copies that part
+//! back from a slave. It also copies the consumer offsets and the progress of delayed messages that
+//! a slave has recorded meanwhile. Until the copying is done, the broker neither takes the master
+//! role nor registers with the name servers. A master catches up in the same way after it was
+//! frozen for so long that a slave may have acted as master in its place.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -33,36 +34,40 @@ use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, sl
 
 /// The content of the [marker file](marker_path) if the volume was empty.
 const VOLUME_LOST: &[u8] = b"volume lost";
-/// The shortest lease of a master. A busy machine may pause a process for less time than this.
+/// The minimum duration of a master's lease. A busy machine may pause a process for a shorter time,
+/// which should not end the lease.
 const MIN_LEASE: Duration = Duration::from_secs(3);
 /// The pause between two polls of the slaves.
 const PAUSE: Duration = Duration::from_millis(300);
-/// How long a master waits for its slaves if it has lost nothing, or is not a synchronous master.
+/// How long a master waits for its slaves if it has lost no messages, or if it is not a synchronous
+/// master.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two checks whether a slave has connected.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
-/// Limit for the request to a name server for the members of the group.
+/// The timeout of the request that asks a name server for the members of the broker group.
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a master must poll its slaves before it serves. It does so even after a clean shutdown:
-/// it then has all messages that it acknowledged, but not the offsets that consumers have committed
-/// to its slaves since. Somebody may also have restored an older copy of the volume.
+/// Whether a master must poll its slaves before it serves. Polling is needed even after a clean
+/// shutdown. The master then has all messages that it acknowledged, but lacks the offsets that
+/// consumers have committed to the slaves since. Somebody may also have restored an older copy of
+/// the volume.
 pub(super) fn is_needed(config: &BrokerConfig, role: &RoleState) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
         && !config.namesrv_addr.is_empty()
 }
 
-/// Whether acknowledged messages may be missing here. An empty store may be a lost volume.
+/// Whether acknowledged messages may be missing from this broker's store. That includes an empty
+/// store, because its volume may have been lost.
 pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
     store.last_shutdown() == LastShutdown::PowerLost
         || is_empty(store)
         || marker_path(config).try_exists().unwrap_or(true)
 }
 
-/// The path of the marker file, which exists from the first suspicion of lost messages until the
-/// master serves. Without it, the log would look complete at the next start if the broker were
-/// stopped in between.
+/// The path of the marker file that records a possible loss of messages. The file exists from the
+/// moment a loss is suspected until the master serves. If the broker were stopped during that time
+/// and had no marker file, its log would look complete at the next start.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
@@ -118,8 +123,8 @@ struct SlavePoll {
     /// The main addresses of the slaves that are Apache RocketMQ brokers.
     apache_slaves: Vec<String>,
     /// The RocketCluster slaves whose logs differ from this broker's log, or could not be compared
-    /// with it. Their progress is not copied, because it may refer to other records, and would then
-    /// skip records here.
+    /// with it. The progress that these slaves have recorded is not copied. It may refer to
+    /// different records, so adopting it could skip records in this broker's log.
     diverged_slaves: Vec<String>,
     /// The main address and the response of the RocketCluster slave with the longest matching log.
     longest_log_slave: Option<(String, PeerReplicationInfo)>,
@@ -128,7 +133,8 @@ struct SlavePoll {
 }
 
 impl SlavePoll {
-    /// Describes which responses this poll lacks, for the log and the readiness message.
+    /// Describes which responses this poll lacks. The text is used in log output and in the
+    /// readiness message.
     fn summary(&self) -> String {
         let mut summary = match (self.name_server_answered, self.registered_slaves) {
             (false, _) => "no name server answered which slaves there are".to_owned(),
@@ -204,7 +210,7 @@ fn may_serve(poll: &SlavePoll, may_lack_messages: bool, may_be_new: bool, is_syn
     }
 }
 
-/// Makes this broker master at its start, and again after it was frozen.
+/// Makes this broker the master when it starts, and again each time it resumes after being frozen.
 pub(super) async fn run(node: &HaContext) {
     let broker = &node.broker;
     let config = &broker.node.settings.raw_config;
@@ -216,8 +222,8 @@ pub(super) async fn run(node: &HaContext) {
     let is_sync = config.broker_role == BrokerRole::SyncMaster;
     become_master(node, is_sync, may_have_lost(config, &broker.store)).await;
 
-    // Keep renewing the lease. It expires only if this process was frozen, and then a slave may
-    // have acted for this master, so step down and catch up again.
+    // Keep renewing the lease. The lease expires only if this process was frozen. A slave may then
+    // have acted as master in the meantime, so step down and catch up again.
     loop {
         while broker
             .state_log
@@ -232,8 +238,8 @@ pub(super) async fn run(node: &HaContext) {
     }
 }
 
-/// How long a master may be frozen before a slave may act for it, or `None` if slaves never act for
-/// their master.
+/// How long a master may be frozen before a slave may act as master in its place. Returns `None` if
+/// the configuration never lets a slave do that.
 fn lease_duration(config: &BrokerConfig) -> Option<Duration> {
     let timeout = u64::try_from(config.broker_not_active_timeout_millis).unwrap_or(0);
     (config.enable_slave_acting_master && config.enable_remote_escape)
@@ -242,8 +248,8 @@ fn lease_duration(config: &BrokerConfig) -> Option<Duration> {
 
 /// Catches up with the slaves, and then makes this broker master.
 ///
-/// `is_sync` says whether it is a synchronous master, and `may_lack_messages` whether acknowledged
-/// messages may be missing from its log.
+/// `is_sync` says whether this broker is a synchronous master. `may_lack_messages` says whether
+/// acknowledged messages may be missing from its log.
 pub(super) async fn become_master(node: &HaContext, is_sync: bool, may_lack_messages: bool) {
     let broker = &node.broker;
     let SlavePoll {
@@ -385,8 +391,8 @@ impl<'a> CatchUp<'a> {
     fn has_enough_responses(&self, poll: &SlavePoll) -> bool {
         let total_replicas = self.node.broker.node.config().total_replicas.unsigned_abs() as usize;
 
-        // Until the timeout, wait for every slave that has not responded or could not be compared,
-        // because it may have more messages than the others.
+        // Until the timeout, wait for every slave that has not responded, or whose log could not be
+        // compared with this broker's. Such a slave may have more messages than the others.
         let expected_slaves = poll.registered_slaves.max(total_replicas - 1);
         let lacks_responses =
             self.may_lack_sync_messages() && poll.responding_slaves < expected_slaves;
@@ -413,19 +419,19 @@ impl<'a> CatchUp<'a> {
 
         let result = recover_log_tail(node, address, info).await;
 
-        // A partial copy restarts the timeout. If the master served now, the slave would truncate
-        // the rest of its log.
+        // If the copy failed after making progress, restart the timeout. If the master began to
+        // serve now, the slave would truncate the part of its log that has not been copied yet.
         if result.is_err() && node.broker.store.written_offset() > previous_end {
             self.waiting_since = Instant::now();
         }
         result
     }
 
-    /// Copies the metadata back from a slave, unless nothing was lost or it has been copied
-    /// already.
+    /// Copies the metadata back from a slave. Does nothing if no metadata was lost, or if the
+    /// metadata has been copied already.
     ///
-    /// The master must not serve without its metadata, because its slaves would copy its empty
-    /// state.
+    /// The master must not serve without its metadata, because the slaves would then replace their
+    /// metadata with the master's empty state.
     async fn recover_metadata(
         &mut self,
         address: &str,
@@ -450,8 +456,9 @@ impl<'a> CatchUp<'a> {
         Ok(())
     }
 
-    /// Whether this broker still lacks its log. A broker whose log was missing is allowed to start
-    /// only because it can copy one, so it must have the whole log of a slave before it serves.
+    /// Whether this broker still lacks its log. A broker whose log is missing may start only
+    /// because it can copy the log from a slave. It must therefore have that slave's whole log
+    /// before it serves.
     fn is_log_missing(&self, poll: &SlavePoll) -> bool {
         let broker = &self.node.broker;
         let has_whole_copy = poll.longest_log_slave.as_ref().is_some_and(|(_, slave)| {
@@ -482,8 +489,8 @@ impl<'a> CatchUp<'a> {
     }
 }
 
-/// Asks these slaves to follow this master, and waits briefly until one of them does. The slaves
-/// are known to be up, so this short wait saves the first messages from being answered with
+/// Asks `slaves` to follow this master, and waits briefly until one of them does. The slaves are
+/// known to be up, so the wait is short. Without it, the first messages would be answered with
 /// SLAVE_NOT_AVAILABLE.
 async fn wait_for_replica(node: &HaContext, slaves: &[String]) {
     let broker = &node.broker;
@@ -510,7 +517,8 @@ fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
     let config = &broker.node.settings.raw_config;
     broker.node.set_catch_up_reason(None);
     if may_lack_messages && !is_empty(&broker.store) {
-        // Consumers may have read more from the lost log than any slave had received.
+        // Record that the end of the log may still be missing: before the loss, consumers may have
+        // read messages that no slave had received.
         broker.store.mark_lost_tail();
     }
     let _ = fs::remove_file(marker_path(config));
@@ -525,8 +533,8 @@ fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
     leadership.lead(prepared, 0);
 }
 
-/// The broker ids, by client address, of the slaves that any name server lists. Returns `None` if
-/// no name server responds.
+/// Returns the broker id of each slave that any name server lists, keyed by the address that
+/// clients use for the slave. Returns `None` if no name server responds.
 pub(super) async fn registered_slaves(
     broker: &BrokerState,
     client: RemotingClient,
@@ -537,9 +545,9 @@ pub(super) async fn registered_slaves(
     Some(members)
 }
 
-/// The broker ids, by client address, of all members of the group that any name server lists. If
-/// name servers disagree about a member, it is treated as a slave. Returns `None` if no name server
-/// responds.
+/// Returns the broker id of each group member that any name server lists, keyed by the address that
+/// clients use for the member. If name servers disagree about a member, that member is treated as a
+/// slave. Returns `None` if no name server responds.
 pub(super) async fn registered_members(
     config: &BrokerConfig,
     client: RemotingClient,

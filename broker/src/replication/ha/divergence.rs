@@ -1,9 +1,9 @@
 //! Finds the position at which the logs of two brokers of a group begin to differ.
 //!
-//! Each message in the log contains its own position, its time and its producer's key. So if two
-//! logs are equal in the last bytes before a position, they are equal in everything before it. This
-//! allows a binary search for the end of the last common message: first over the beginnings of the
-//! files, then over the messages of one file.
+//! Each message in the log contains its own position, its timestamp and a key from its producer. So
+//! if the last bytes before a position are equal in two logs, then everything before that position
+//! is equal too. The end of the last common message can therefore be found by binary search: first
+//! over the beginnings of the files, then over the messages of one file.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use store::MessageStore;
 use super::error::ReplicationError;
 use super::peer::{self, MAX_RANGE_BYTES, PeerReplicationInfo};
 
-/// The number of bytes that are compared at the end of the range that both logs have. It also
-/// limits the bytes that are compared at the beginning of a message.
+/// How many bytes of two logs are compared at the end of the range that both logs contain. It is
+/// also the maximum number of bytes that are compared at the beginning of a message.
 const WINDOW_BYTES: u64 = 64 << 10;
 /// The number of bytes that are compared at the beginning of each file.
 const FILE_HEAD_BYTES: u64 = 4 << 10;
@@ -24,7 +24,7 @@ const FILE_HEAD_BYTES: u64 = 4 << 10;
 /// Result of comparing this broker's log with another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommitLogComparison {
-    /// The logs are equal as far as both go.
+    /// The two logs are equal up to the end of the shorter one.
     Same,
     /// The logs are equal up to this position, the end of a message, and differ after it.
     SameUntil(u64),
@@ -32,7 +32,8 @@ pub(super) enum CommitLogComparison {
     NothingInCommon,
 }
 
-/// The broker whose log is compared with this broker's log, by asking it for checksums.
+/// A client that requests checksums of another broker's log, so that the two brokers' logs can be
+/// compared.
 pub(super) struct PeerLogClient<'a> {
     pub(super) client: &'a RemotingClient,
     pub(super) address: &'a str,
@@ -69,8 +70,8 @@ pub(super) async fn compare(
 
 /// Whether the last bytes of `low..high` prove that both logs are equal up to `high`.
 ///
-/// The end of a file may be filled with zeros, which are equal in any two logs. So the compared
-/// range grows until it contains part of a message.
+/// The end of a file may be padded with zeros, and equal padding proves nothing. So the compared
+/// range is extended backwards until it contains part of a message.
 async fn has_same_tail(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,
@@ -90,8 +91,8 @@ async fn has_same_tail(
     }
 }
 
-/// The range in which the logs begin to differ: the last file in `low..high` whose first bytes are
-/// equal in both logs.
+/// Returns the range in which the two logs begin to differ. This is the range of the last file in
+/// `low..high` whose first bytes are equal in both logs.
 async fn last_common_file(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,
@@ -108,8 +109,8 @@ async fn last_common_file(
             let (file_start, _) = file_heads[index];
             (file_start, (file_start + file_size).min(high))
         }
-        // Even the first file differs within its first bytes. Search these bytes, because a few
-        // messages before the difference may be equal.
+        // Even the first file differs within its first bytes. Return the range of these bytes for
+        // the search, because it may begin with a few messages that are equal in both logs.
         None => file_heads[0],
     })
 }
@@ -125,8 +126,8 @@ async fn last_common_record_end(
     let reader = Arc::clone(store);
     let records = spawn_blocking(move || reader.record_ranges(from, to)).await??;
 
-    // It is enough to compare the first bytes of each message, because they contain the checksum of
-    // its body.
+    // It is enough to compare the first bytes of each message, because these bytes include the
+    // checksum of the message body.
     let record_heads: Vec<(u64, u64)> = records
         .iter()
         .map(|&(begin, end)| (begin, end.min(begin + WINDOW_BYTES)))
@@ -147,8 +148,9 @@ async fn last_common_record_end(
 /// The size of the header of a blank record, in bytes.
 const BLANK_HEADER_BYTES: u64 = 8;
 
-/// The start of the first file that is missing in the middle of this broker's log, if the other
-/// broker has data there. The log must be copied again from that position.
+/// Looks for the first file that is missing in the middle of this broker's log. Returns the start
+/// position of that file if the other broker has data there. The log must be copied again from that
+/// position.
 pub(super) async fn missing_here(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,
@@ -164,8 +166,8 @@ pub(super) async fn missing_here(
     Ok(Some(from))
 }
 
-/// The index of the last of these ranges that is equal in both logs. The search relies on all
-/// ranges before an equal range being equal too.
+/// Returns the index of the last range that is equal in both logs. The binary search assumes that
+/// if a range is equal, all earlier ranges are equal too.
 async fn last_same_range(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,
@@ -196,7 +198,8 @@ async fn is_same_range(
     let own_checksum = spawn_blocking(move || peer::checksum(&reader, from, to)).await?;
     match (own_checksum, &peer_checksums[..]) {
         (Some(own_checksum), [Some(peer_checksum)]) => Ok(own_checksum == *peer_checksum),
-        // Retention may have deleted a file meanwhile, which says nothing about its content.
+        // A checksum is missing. Retention may have deleted a file in the meantime, so it is
+        // unknown whether the ranges are equal.
         _ => Err(ReplicationError::LogChanged),
     }
 }
@@ -226,8 +229,9 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
     store.written_offset() == store.min_phy_offset()
 }
 
-/// How the log of a slave relates to this broker's log. It decides whether the slave's progress,
-/// such as consumer offsets, may be copied: progress in a different log would skip messages here.
+/// How the log of a slave relates to this broker's log. The result decides whether this broker may
+/// copy the slave's progress, such as consumer offsets. Offsets that refer to a different log would
+/// make consumers skip messages on this broker.
 pub(super) enum SlaveLogComparison {
     /// The slave is an Apache RocketMQ broker, whose log cannot be compared.
     Apache,
@@ -235,7 +239,8 @@ pub(super) enum SlaveLogComparison {
     Matching(Box<PeerReplicationInfo>),
     /// Both logs have records, and neither is known to continue the other.
     Diverged,
-    /// The slave has described its log, but the comparison has failed.
+    /// The slave returned information about its log, but comparing the two logs failed with this
+    /// error.
     Unknown(ReplicationError),
 }
 
@@ -249,7 +254,8 @@ pub(super) async fn compare_with_slave(
     let Some(info) = peer::fetch_peer_info(client, address).await? else {
         return Ok(SlaveLogComparison::Apache);
     };
-    // The address of a slave that is gone may belong to another broker by now.
+    // If the slave is gone, another broker may have taken over its address, so check the broker
+    // group.
     info.check_group(broker, address)?;
 
     let divergence = has_diverged(&broker.store, client, address, &info).await;

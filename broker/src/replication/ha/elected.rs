@@ -62,7 +62,8 @@ pub(super) async fn run(node: &HaContext, failover: &FailoverService) {
 enum BeginMasterEpochOutcome {
     /// The epoch is on disk, so the member may append to it.
     Saved,
-    /// Slaves may copy the log, but the epoch is not on disk and must stay without records.
+    /// The epoch could not be written to disk. Slaves may copy the log, but the member must not
+    /// append records in this epoch.
     Unsaved(io::Error),
     /// The member has got another assignment meanwhile.
     Reassigned,
@@ -153,11 +154,11 @@ impl AssignmentRunner<'_> {
         self.hand_over(epoch).await
     }
 
-    /// Waits while slaves copy the log of a member that could not save its epoch, until there is a
-    /// successor or this member may lead again.
+    /// Gives slaves time to copy the log after this member has failed to save its epoch. Waits
+    /// until there is a successor, or until this member may lead again.
     ///
-    /// If no slave connects, the wait ends after the election timeout. The resignation that follows
-    /// tells the controller that the group is stuck.
+    /// If no slave connects, the wait ends after the election timeout. This member then resigns,
+    /// which tells the controller that the group is stuck.
     async fn let_slaves_copy(&mut self) -> Option<()> {
         let node = self.ha_context;
         let broker = &node.broker;
@@ -173,8 +174,9 @@ impl AssignmentRunner<'_> {
     /// Waits until the existing log is confirmed and the store accepts messages, or until there is
     /// a successor.
     ///
-    /// This is like the first entry of a Raft leader: the existing messages must be confirmed
-    /// before they become visible, and be in their queues before the next message gets an offset.
+    /// A new Raft leader waits for its first entry in the same way. The existing messages must be
+    /// confirmed before they become visible. They must also be in their queues before a new message
+    /// gets a queue offset.
     async fn wait_log_confirmed(&mut self, epoch: u64) -> Option<()> {
         let node = self.ha_context;
         let failover = self.failover;

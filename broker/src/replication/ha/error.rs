@@ -65,14 +65,15 @@ pub(crate) struct BrokerGroupMismatch {
     pub(super) own_cluster_name: Box<str>,
 }
 
-/// Why this broker's log cannot be prepared, compared with another one, or copied from it.
+/// Why this broker cannot prepare its log, compare its log with another broker's, or copy the other
+/// broker's log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplicationError {
     // Errors of the other broker.
     #[error(transparent)]
     Request(#[from] PeerBrokerRequestError),
     /// Nothing listens on the main port of the elected master. So the master is certainly down, and
-    /// the controller need not wait for its timeout.
+    /// the controller need not wait for the election timeout.
     #[error(transparent)]
     MasterRefused(InvokeError),
     #[error(transparent)]

@@ -1,8 +1,8 @@
 //! The master's side of replication: one task for each slave, on the replication thread.
 //!
-//! The newest part of the log is copied from memory. Older parts are read by a thread that may
-//! block, no faster than `haCatchUpBytesPerSecond`, so that a slave that catches up leaves enough
-//! of the disk to clients.
+//! The newest part of the log is copied from memory. Older parts are read from disk by a thread
+//! that may block. These reads are limited to `haCatchUpBytesPerSecond`, so that a slave that is
+//! catching up leaves enough disk bandwidth for clients.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,14 +33,15 @@ use super::protocol::{
 use super::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use super::{HaContext, HaService, TICK};
 
-/// Maximum number of connections. At the limit, a new connection replaces the oldest one whose peer
-/// has not begun to replicate. If all peers replicate, the new connection is closed.
+/// Maximum number of replication connections. At the limit, a new connection replaces the oldest
+/// connection whose peer has not begun to replicate. If all peers are replicating, the new
+/// connection is closed.
 const MAX_SLAVES: usize = 64;
 /// Approximate limit of the bytes per socket write, for data that is read from memory.
 const WRITE_FROM_MEMORY: usize = 256 << 10;
 /// Approximate limit of the bytes per socket write, for data that is read from disk.
 const WRITE_FROM_DISK: usize = 1 << 20;
-/// How much time's worth of the rate limit may be read from disk at once, before reads pause.
+/// How far disk reads may run ahead of the rate limit before they pause.
 const BURST: Duration = Duration::from_millis(50);
 /// Interval at which a master without slaves checks whether a slave has connected.
 const IDLE_TICK: Duration = Duration::from_secs(1);
@@ -101,9 +102,11 @@ impl HaDiskReadLimiter {
     }
 }
 
-/// Limit in bytes per second for a slave that is `lag` bytes behind, while the log grows by
-/// `growth` bytes per second; 0 means no limit. A slave that is in sync has no limit. The limit is
-/// at least twice the growth, so that every slave catches up.
+/// Returns the catch-up rate limit for a slave, in bytes per second; 0 means no limit. The slave is
+/// `lag` bytes behind, and the log grows by `growth` bytes per second.
+///
+/// A slave that is in sync has no limit. Any other limit is at least twice the growth, so that
+/// every slave catches up.
 fn catch_up_rate(config: &BrokerConfig, lag: u64, growth: u64) -> u64 {
     let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
     match bytes(config.ha_catch_up_bytes_per_second) {
@@ -269,8 +272,8 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
     }
 }
 
-/// Sends new log data to the slaves that wait for it, without waking their tasks. If a send cannot
-/// complete immediately, the tasks are woken to finish it.
+/// Sends new log data to the slaves that are waiting for it, without waking the tasks of their
+/// connections. If a send cannot complete immediately, the tasks are woken to finish it.
 pub(super) fn send_new_data(ha: &HaService) {
     let connections: SmallVec<[_; 4]> = ha
         .slave_connections
@@ -433,10 +436,10 @@ pub(super) struct HaConnection {
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
     send_buffer: Vec<u8>,
-    /// Number of bytes of `send_buffer` that are sent.
+    /// The number of bytes of `send_buffer` that have already been sent.
     send_buffer_sent_bytes: usize,
     disk_reads_paused_until: Option<Instant>,
-    /// The task has sent everything, and waits for the log to grow.
+    /// Whether the connection's task has sent everything, and is waiting for the log to grow.
     is_waiting_for_data: bool,
     last_read_at: Instant,
     last_write_at: Instant,
@@ -468,8 +471,8 @@ impl HaConnection {
         }
     }
 
-    /// Reads reports, or else writes unsent data. Reports are rare, so they cannot starve the
-    /// writes.
+    /// Reads the slave's reports if there are any, and otherwise writes unsent data. Reports are
+    /// rare, so they cannot starve the writes.
     fn poll_transfer(
         &mut self,
         cx: &mut Context<'_>,
@@ -779,7 +782,8 @@ impl HaConnection {
         })
     }
 
-    /// Fills the send buffer with chunks. Returns false if they are not in memory.
+    /// Fills the send buffer with chunks of the log. Returns false if that part of the log is not
+    /// in memory.
     fn fill_from_memory(&mut self) -> Result<bool, HaSlaveDisconnectReason> {
         if self.next_phy_offset < self.ha_context.broker.store.oldest_in_memory() {
             return Ok(false);
@@ -807,7 +811,7 @@ impl HaConnection {
         self.queue_heartbeat_if_due();
     }
 
-    /// Makes `buffer`, which holds the log up to `next_offset`, the send buffer.
+    /// Installs `buffer` as the send buffer. `buffer` holds log data up to `next_offset`.
     fn set_send_buffer(
         &mut self,
         buffer: Vec<u8>,

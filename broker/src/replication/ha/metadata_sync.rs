@@ -1,12 +1,14 @@
 //! Copies the master's metadata to a slave, and tracks whether the master is reachable.
 //!
-//! A RocketCluster master logs its state ([`broker_core::state_log`]), so the slave asks it only
-//! for its users. Other masters are polled, as upstream's `SlaveSynchronize` does: for topics (21),
-//! groups (201), consumer offsets (43), delay offsets (45), timers (60) and request modes (402).
-//! They are asked for topics immediately when the log contains a message of an unknown topic.
+//! A RocketCluster master writes its state to the log ([`broker_core::state_log`]), so the slave
+//! only has to request the users. Any other master is polled, as upstream's `SlaveSynchronize`
+//! does: for topics (21), groups (201), consumer offsets (43), delay offsets (45), timers (60) and
+//! request modes (402). If the slave's log contains a message of an unknown topic, the slave
+//! requests the topics from such a master immediately.
 //!
 //! The copying runs on its own thread, separate from replication. All requests use one connection
-//! to the master's main port; when it closes, the slave knows immediately that its master is gone.
+//! to the master's main port. When that connection closes, the slave knows immediately that its
+//! master is gone.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -40,9 +42,9 @@ use crate::replication::ha::error::{BrokerGroupMismatch, PeerBrokerRequestError}
 use crate::replication::ha::peer::{self, EscapedMessageOffsets, PeerReplicationInfo};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
-/// The ext field with the [`broker_core::state_log::StateLog::read_phy_offset`] of a slave that
-/// hands consumer offsets back to its master. It occurs in request 15 and in the response to 43,
-/// and upstream does not know it.
+/// The ext field in which a slave reports its [`broker_core::state_log::StateLog::read_phy_offset`]
+/// when it hands consumer offsets back to its master. The field occurs in request 15 and in the
+/// response to request 43. Upstream does not know the field.
 pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
 /// The ext field with [`SlaveOffsetCommit::replaced_master_offset`].
 pub(crate) const BASE_OFFSET: &str = "baseOffset";
@@ -55,34 +57,38 @@ pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
 pub(crate) const ALL_USERS: i32 = 21_004;
 /// A field of the [`ALL_USERS`] request: the version of the user table that the slave has.
 pub(crate) const KNOWN_VERSION: &str = "knownVersion";
-/// A field of the [`ALL_USERS`] request: the user name after which the response begins.
+/// A field of the [`ALL_USERS`] request, for paging. The response begins with the first user after
+/// this name.
 pub(crate) const USERS_AFTER: &str = "usersAfter";
 
 /// Timeout for one request to the master.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Topics and groups rarely change and their metadata is large, so only every third round asks for
-/// them.
+/// A slave requests topics and consumer groups only once in this many rounds, because they rarely
+/// change and their metadata is large.
 const METADATA_SYNC_ROUNDS: u32 = 3;
 /// Pause before the master is asked for unknown topics, so that many new topics cause only one
 /// request.
 const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
-/// A slave with messages waits this long for the comparison of its log with the master's before it
-/// copies metadata.
+/// A slave that has messages compares its log with the master's log before it copies metadata. This
+/// is how long the slave waits for the result of that comparison.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a starting master waits for the offsets of its slaves.
+/// How long a starting master waits for its slaves to send their consumer offsets.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
-/// How long a round waits for this log to reach the position that the master's log had when the
-/// round began.
+/// How long a sync round waits for the slave's log to catch up. The target is the position that the
+/// master's log had when the round began.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval at which a slave asks its master to release the slave's oldest log file.
+/// The interval between a slave's requests to release its oldest log file. The master releases a
+/// file by copying the messages that still wait in it to the end of the log.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many failed rounds the slave asks the name servers again for its master.
+/// After this many failed sync rounds, the slave looks up its master at the name servers again.
 const FAILURES_BEFORE_LOOKUP: u32 = 3;
-/// Maximum number of offsets that are sent to the master in one round; the rest follow in the next.
+/// Maximum number of consumer offsets that a slave sends to its master in one round. The remaining
+/// offsets follow in the next round.
 const MAX_OWN_COMMITS: usize = 500;
-/// The responses of a broker without timers or request modes. 4.9 does not know their requests, and
-/// 5.x answers SYSTEM_ERROR if it has nothing to return.
+/// The response codes with which a broker says that it has no timers or no request modes. RocketMQ
+/// 4.9 does not know the requests for them, and 5.x answers SYSTEM_ERROR if it has nothing to
+/// return.
 const FEATURE_ABSENT_CODES: &[i32] = &[
     response_code::REQUEST_CODE_NOT_SUPPORTED,
     response_code::SYSTEM_ERROR,
@@ -131,9 +137,9 @@ pub(crate) fn start(
     })
 }
 
-/// On a slave: schedules a request that asks the master to release `file`, the range of the oldest
-/// log file. The master does so by copying the messages that still wait in it to the end of the
-/// log.
+/// On a slave, schedules a request that asks the master to release the slave's oldest log file.
+/// `file` is the range of that file in the log. To release the file, the master copies the messages
+/// that still wait in it to the end of the log.
 ///
 /// Normally the file is kept until these copies have been replicated, and the result is false.
 /// Returns true if the file may be deleted now: the master has made the copies, but the local disk
@@ -160,8 +166,8 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     false
 }
 
-/// Sends the master the requests that [`request_release`] schedules. This also runs on a member
-/// that has no role yet because it cannot copy anything.
+/// Sends the requests that [`request_release`] has scheduled to the master. This also runs on a
+/// group member that cannot copy anything from the master, and therefore has no role yet.
 async fn send_release_requests(broker: &BrokerState) {
     let state = &broker.metadata_sync;
     let client = broker.node.client();
@@ -193,17 +199,20 @@ async fn send_release_requests(broker: &BrokerState) {
 
 /// Copies the master's metadata to this slave, in rounds.
 struct SlaveSynchronizer {
-    /// The log position at which the initial copy counts as complete.
+    /// The position that this slave's log must reach before its initial copy of the master's log
+    /// counts as complete.
     initial_sync_end_phy_offset: Option<u64>,
     broker: Arc<BrokerState>,
     client: RemotingClient,
     master_address: String,
     /// The consumer offsets of the master's last response; `None` after the master was unreachable.
     last_master_consumer_offsets: Option<ConsumerOffsetTable>,
-    /// Delay offsets that cannot be applied yet, with the position that the log must reach first.
+    /// The master's delay offsets that cannot be applied yet, with the position that this slave's
+    /// log must reach first.
     pending_delay_offsets: Option<(u64, DelayOffsetSerializeWrapper)>,
-    /// Topics that the master does not know either. They are not requested again until the master's
-    /// table changes or the next round begins.
+    /// Topics that occur in this slave's log, but that neither the slave nor its master knows. The
+    /// slave does not request them again until the master's topic table changes or the next round
+    /// begins.
     topics_unknown_to_master: HashSet<Box<str>>,
     is_acl_user_sync_refused: bool,
 }
@@ -350,8 +359,9 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Removes from the set of unknown topics those that are known by now, or that the master does
-    /// not know either. Returns whether any remain.
+    /// Returns whether the log has unknown topics that the master should be asked for. First
+    /// removes two kinds of topics from the set of unknown topics: those that this slave knows by
+    /// now, and those that the master does not know either.
     fn has_unknown_topics(&self) -> bool {
         let table = self.broker.metadata.topics.table();
         let mut unknown = self.broker.metadata_sync.unknown_topics.lock();
@@ -511,8 +521,9 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Ends the initial copy once this log has reached the master's confirm offset. Under load this
-    /// log always lags slightly, so the first offset that the master reported remains the target.
+    /// Ends the initial copy once this slave's log has reached the master's confirm offset. Under
+    /// load, the slave always lags slightly and would never reach the latest offset. So the target
+    /// is the first confirm offset that the master reported.
     async fn end_initial_copy(&mut self, master_confirmed: u64) {
         if !self.broker.metadata_sync.is_initial_copy() {
             return;
@@ -527,8 +538,8 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Waits up to [`CATCH_UP_TIMEOUT`] for this log to be visible up to `position`. Returns
-    /// whether it is.
+    /// Waits up to [`CATCH_UP_TIMEOUT`] until this slave's log is visible up to `position`. Returns
+    /// false on timeout.
     async fn wait_to_catch_up(&self, position: u64) -> bool {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self.broker.store.confirm_offset() < position {
@@ -540,7 +551,8 @@ impl SlaveSynchronizer {
         true
     }
 
-    /// The master's topics, if their version differs from that of this slave.
+    /// Fetches the master's topics. Returns `None` if this slave already has the same version of
+    /// the topic table.
     async fn fetch_topics(
         &self,
         master: &str,
@@ -557,7 +569,8 @@ impl SlaveSynchronizer {
         Ok(table)
     }
 
-    /// The master's subscription groups, if their version differs from that of this slave.
+    /// Fetches the master's subscription groups. Returns `None` if this slave already has the same
+    /// version of the group table.
     async fn fetch_groups(
         &self,
         master: &str,
@@ -722,10 +735,12 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Applies the master's delay offsets, but only once this slave's log contains the delivered
-    /// messages. Otherwise those messages would be lost together with the master.
+    /// Applies the master's delay offsets, but only once this slave's log contains the messages
+    /// that the offsets mark as delivered. Otherwise those messages would be lost if the master
+    /// failed.
     ///
-    /// `remote` holds the position that the log must reach, and the offsets.
+    /// `remote` holds the position that this slave's log must reach, and the master's delay
+    /// offsets.
     fn copy_delays(&mut self, remote: Option<(u64, DelayOffsetSerializeWrapper)>) {
         let confirmed = self.broker.store.confirm_offset();
         let is_replicated = |delays: &(u64, _)| delays.0 <= confirmed;
@@ -741,8 +756,9 @@ impl SlaveSynchronizer {
                 self.pending_delay_offsets = None;
                 self.broker.schedule.sync_from_master(remote.1);
             }
-            // Keep the older response if there is one. Under load this log always lags slightly, so
-            // the newest response might never become applicable.
+            // The offsets cannot be applied yet. If older offsets are already pending, keep those.
+            // Under load this slave's log always lags slightly, so the newest offsets might never
+            // become applicable.
             remote => self.pending_delay_offsets = self.pending_delay_offsets.take().or(remote),
         }
     }
@@ -960,12 +976,13 @@ pub(crate) async fn recover_offsets(
 
 /// Merges the consumer offsets of slaves into this master's.
 ///
-/// The offset of the transaction check in the half message queue is special. A slave advances it
-/// only after forwarding the open half messages to another master, so the range that it has
-/// advanced over is recorded as escaped.
+/// One offset is special: the offset up to which the transaction check has processed the half
+/// message queue. A slave advances it only after forwarding the open half messages to another
+/// master. So if a slave's value is higher than the master's, the range between the two is recorded
+/// as escaped.
 ///
-/// If a slave has missed a deletion or a reset, only that special offset is used. The slave sends
-/// its consumers' offsets once it has caught up.
+/// If a slave has missed a deletion or an offset reset, only its transaction check offset is used.
+/// That slave sends its other consumer offsets once it has caught up.
 fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
     let usable_offsets = |mut slave: PeerConsumerOffsets| {
@@ -1029,8 +1046,9 @@ pub(crate) async fn merge_slave_progress(
     }
 }
 
-/// Applies the offsets that consumers committed to another slave, where they are ahead of the local
-/// ones. No other offset of that slave can be newer than this slave's.
+/// Applies the offsets that consumers have committed directly to another slave, if they are ahead
+/// of this slave's offsets. The other slave's remaining offsets are ignored, because they cannot be
+/// newer than this slave's.
 fn merge_slave_commits(broker: &BrokerState, peer_offsets: ConsumerOffsetSerializeWrapper) {
     let local_offsets = &broker.metadata.offsets;
     for (key, queues) in peer_offsets.slave_commit_table.unwrap_or_default() {
@@ -1211,7 +1229,8 @@ async fn fetch_delay_offsets(
     if response.body.is_empty() {
         return Ok(None);
     }
-    // A stock broker does not send this field. Position 0 lets its offsets be applied at once.
+    // An Apache broker does not send this field. Use position 0 then, so that its offsets are
+    // applied at once.
     let delivered_below = peer::parse_number(DELIVERED_BELOW, response.ext(DELIVERED_BELOW))?;
     Ok(Some((
         delivered_below.unwrap_or(0),
@@ -1219,8 +1238,9 @@ async fn fetch_delay_offsets(
     )))
 }
 
-/// Asks a broker for the progress of timer messages (60). `is_master` says whether that broker is
-/// the master. Returns `None` if it has no timers: it runs 4.9, or has them switched off.
+/// Asks a broker for the progress of timer messages (request 60). `is_master` says whether that
+/// broker is the master. Returns `None` if the broker has no timers, because it runs RocketMQ 4.9
+/// or has timers switched off.
 async fn fetch_timer_progress(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -1239,8 +1259,8 @@ async fn fetch_timer_progress(
 
 /// What a broker answers when it is asked for its users.
 enum UserSyncResponse {
-    /// The users have not changed, this broker has no credentials to ask with, or the other broker
-    /// is a stock broker.
+    /// There are no users to copy. Either the users have not changed, or this broker has no
+    /// credentials for the request, or the other broker is an Apache broker.
     NothingToCopy,
     Table(AclUserTableSnapshot),
     /// The other broker refuses to share its users, for this reason.

@@ -1,5 +1,5 @@
-//! Decides whether a broker whose whole log is missing may start: only if another member of its
-//! group has a log to copy.
+//! Decides whether a broker may start although its whole log is missing. The broker may start only
+//! if it can copy the log from another member of its group.
 
 use std::fs::{self, File};
 use std::io;
@@ -65,15 +65,17 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
     has_source
 }
 
-/// The path of a marker file that exists from the decision to copy a missing log until the master
-/// serves. The consume queues are removed in that period, so without the marker a restart would
-/// mistake the store for a new one.
+/// Returns the path of the marker file for a missing log. The marker exists from the moment a
+/// master decides to copy its missing log until the master starts serving. The consume queues are
+/// removed during that period. Without the marker, a restarted broker would therefore mistake the
+/// store for a new one.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("log-missing")
 }
 
-/// Keeps a master with a fixed role from serving before it has copied its log. Slaves and members
-/// of an elected group wait anyway. Call it before the store is opened.
+/// Creates the marker that keeps a master with a fixed role from serving until it has copied its
+/// log. Slaves and members of a group with elections need no marker, because they wait for the log
+/// anyway. Call this function before the store is opened.
 pub(crate) fn require_log_copy(config: &BrokerConfig) -> io::Result<()> {
     if has_elections(config) || config.broker_role == BrokerRole::Slave {
         return Ok(());

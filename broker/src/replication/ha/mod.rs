@@ -1,21 +1,23 @@
 //! Replication of the log between a master and its slaves.
 //!
 //! * [`protocol`]: Apache's HA stream, without I/O.
-//! * `master`: sends the log to slaves. [`broker_core::replication::replicas`] tracks what each
-//!   slave has and decides what is replicated.
-//! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] is the state that
-//!   other parts may read.
+//! * `master`: sends the log to slaves. [`broker_core::replication::replicas`] tracks how much of
+//!   the log each slave has, and decides which part counts as replicated.
+//! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] holds the slave's
+//!   state, which other parts of the broker may read.
 //! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search
 //!   for the position at which two logs differ.
-//! * `metrics`: both sides in `/metrics`.
-//! * `catch_up`: a master that starts first gets back from its slaves what it may have lost.
-//! * `missing_log`: a broker without its log starts only if it can copy one.
-//! * `shutdown`: a master that stops first waits for its slaves.
+//! * `metrics`: the metrics of masters and slaves in `/metrics`.
+//! * `catch_up`: before a starting master serves, it copies any data that it has lost back from its
+//!   slaves.
+//! * `missing_log`: a broker whose log is missing starts only if it can copy the log from another
+//!   member.
+//! * `shutdown`: a master waits for its slaves before it stops.
 //! * `failover`, `elected`, `member_status`: controller mode, in which the roles change.
 //!
-//! All of it runs on one thread with its own runtime, so that slow disks and busy connections never
-//! delay it. The exception is new data for a slave that has all the rest: the event loop that has
-//! written it also sends it, which saves waking this thread.
+//! Replication runs on one thread with its own runtime, so that slow disks and busy connections
+//! never delay it. There is one exception. If a slave has caught up, the event loop that writes new
+//! data also sends that data to the slave. This saves waking the replication thread.
 
 mod catch_up;
 mod divergence;
@@ -70,22 +72,22 @@ const TICK: Duration = Duration::from_millis(100);
 /// State that the replication tasks share with the broker that started them.
 #[derive(Default)]
 pub struct HaService {
-    /// Wakes the tasks of a slave that wait for its own log to advance.
+    /// On a slave, wakes the tasks that wait for the local log to advance.
     growth_notifier: CommitLogGrowthNotifier,
     /// Wakes the tasks of `slave_connections` when there is new log data for them to send.
     send_notifier: CommitLogGrowthNotifier,
     slave_connections: Mutex<Vec<Weak<Mutex<master::HaConnection>>>>,
-    /// Limit of reads from disk for slaves that are far behind.
+    /// Limits how much the master reads from disk for slaves that are far behind.
     disk_read_limiter: Mutex<master::HaDiskReadLimiter>,
     /// Growth of the log in the last second, in bytes.
     log_growth_bytes_per_second: AtomicU64,
-    /// Set in controller mode.
+    /// The failover service. It is `Some` only in controller mode.
     failover: Option<FailoverService>,
     stop: CancellationToken,
     thread: Mutex<Option<runtime::thread::JoinHandle>>,
 }
 
-/// Wakes replication when the log has grown, if a task waits for that.
+/// Wakes the replication tasks that are waiting for the log to grow.
 #[derive(Default)]
 struct CommitLogGrowthNotifier {
     waiting_task_count: AtomicUsize,
@@ -140,8 +142,8 @@ impl HaService {
     /// Wakes the tasks that wait for the log to grow. Called when a watermark of the store has
     /// moved.
     ///
-    /// On an event loop, new data is sent to the slaves from there, which saves waking the
-    /// replication thread.
+    /// If the caller runs on an event loop, that event loop sends the new data to the slaves. This
+    /// saves waking the replication thread.
     pub(crate) fn log_moved(self: Arc<Self>, event_loop: &EventLoop) {
         self.growth_notifier.raise();
         if !EventLoop::is_current() {
@@ -152,8 +154,8 @@ impl HaService {
         }
     }
 
-    /// Ends the thread and waits for it. After that, no more data of a master reaches the store.
-    /// Blocks.
+    /// Stops the replication thread, and blocks until it has ended. After that, no more data from a
+    /// master reaches the store.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
         if let Some(thread) = self.thread.lock().take() {
@@ -168,13 +170,16 @@ impl HaService {
 /// Why this broker is not ready, as far as replication is concerned.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicaNotReadyReason {
-    /// A slave with a fixed role is not close to its master.
+    /// The broker is a slave with a fixed role, and has not caught up closely enough with its
+    /// master.
     #[error(transparent)]
     Slave(#[from] SlaveNotReadyReason),
-    /// A master with a fixed role waits for its slaves, for this reason.
+    /// The broker is a master with a fixed role, and waits for its slaves before it serves. Holds
+    /// the reason for the wait.
     #[error("{0}")]
     CatchingUp(String),
-    /// In controller mode: the broker neither leads nor follows. Holds the `problem` of its status.
+    /// In controller mode: the broker is neither a master nor a slave. Holds the `problem` field of
+    /// the broker's status.
     #[error("{0}")]
     NoRole(String),
     /// In controller mode: the broker follows a master, but is not electable.
@@ -202,7 +207,8 @@ pub fn ready(broker: &BrokerState) -> Result<(), ReplicaNotReadyReason> {
     }
 }
 
-/// Whether a slave is in the in-sync set or, with fixed roles, close enough to its master.
+/// Whether a slave is in sync. In controller mode, the slave must be in the in-sync set. With fixed
+/// roles, its log must be close enough to the master's.
 pub(crate) fn is_in_sync(broker: &BrokerState, replica: &replicas::SlaveReplica) -> bool {
     if let (Some(election), Some(id)) = (broker.controller_mode_state.get(), replica.replica_id) {
         return election
@@ -277,8 +283,9 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleS
     let mut role = RoleState::configured(config);
     let has_elections = config.enable_controller_mode || config.enable_dleger_commit_log;
     if role.role == ReplicaRole::Slave && !has_elections {
-        // An administrator may later promote this slave, which may lack the end of its master's
-        // log. The mark then makes it rewind the consumers that have read past the end of this log.
+        // This slave may lack the end of its master's log, and an administrator may promote it
+        // later. The lost-tail mark makes the promoted broker rewind the consumers that have read
+        // past the end of its log.
         store.mark_lost_tail();
     }
     if catch_up::is_needed(config, &role) {
@@ -296,8 +303,8 @@ pub(crate) struct HaListener {
 }
 
 impl HaListener {
-    /// Binds `haListenPort`. If that is 0, binds the port above the main port, as upstream does, or
-    /// any free port if `listenPort` is 0 too. With DLedger, nothing is bound.
+    /// Binds `haListenPort`. If `haListenPort` is 0, binds the main port plus one, as upstream
+    /// does. If `listenPort` is 0 too, binds any free port. With DLedger, nothing is bound.
     pub(crate) fn bind(
         settings: &BrokerSettings,
         main_port: u16,

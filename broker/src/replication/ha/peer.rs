@@ -1,7 +1,8 @@
 //! Requests between the RocketCluster brokers of one group. They use the main port, and request
 //! codes that upstream does not use.
 //!
-//! A stock broker is recognized by responding with REQUEST_CODE_NOT_SUPPORTED.
+//! A stock Apache broker can be recognized because it responds to these requests with
+//! REQUEST_CODE_NOT_SUPPORTED.
 
 use std::collections::HashSet;
 use std::io;
@@ -28,14 +29,15 @@ use super::error::{BrokerGroupMismatch, PeerBrokerRequestError, ReplicationError
 pub(crate) const HA_PEER_INFO: i32 = 21_001;
 /// Asks a broker for the checksums of ranges of its log.
 pub(crate) const HA_CHECKSUMS: i32 = 21_002;
-/// Tells a slave that the sender is its master. The slave cannot learn it from a name server,
+/// Tells a slave that the sender is its master. The slave cannot learn this from a name server,
 /// because the master is not registered yet.
 pub(crate) const HA_FOLLOW: i32 = 21_003;
-/// Asks a master to copy the messages that still wait in one of its log files to the end of the
-/// log, so that a slave can delete that file.
+/// Asks a master to release one of its log files, so that a slave can delete that file. The master
+/// copies the file's messages that still wait for delivery to the end of the log.
 pub(crate) const HA_RELEASE_FILE: i32 = 21_005;
 
-/// Feature bit: the broker begins the stream exactly where it is asked to, and compares logs.
+/// Feature bit: the broker starts the replication stream exactly at the requested offset, and
+/// supports the comparison of logs.
 const FEATURE_EXACT_START: u64 = 1;
 /// Feature bit: the broker's offsets and delivery progress are currently derived from its log.
 const FEATURE_STATE_LOG: u64 = 2;
@@ -44,10 +46,11 @@ pub(super) const MAX_RANGES: usize = 64;
 /// Maximum size of one range in a request for checksums.
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for an acting slave to stop. One attempt to send a message takes at most 3 s.
+/// How long to wait for a slave to stop acting for its master. The slave may be sending a message
+/// to another master, and one attempt to send takes at most 3 s.
 const END_ACTING_WAIT: Duration = Duration::from_secs(4);
 const END_ACTING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The ext fields of EXCHANGE_BROKER_HA_INFO: this one and the next two.
+/// An ext field of EXCHANGE_BROKER_HA_INFO, like `MASTER_FLUSH_OFFSET` and `MASTER_ADDRESS`.
 const MASTER_HA_ADDRESS: &str = "masterHaAddress";
 const MASTER_FLUSH_OFFSET: &str = "masterFlushOffset";
 const MASTER_ADDRESS: &str = "masterAddress";
@@ -72,7 +75,7 @@ pub(super) struct PeerReplicationInfo {
     /// The end of the bytes in the broker's log, which may be in the middle of a message.
     #[serde(rename = "written")]
     pub(super) written_offset: u64,
-    /// The end of the whole, visible messages in the broker's log.
+    /// The end of the last message in the broker's log that is complete and visible to consumers.
     #[serde(rename = "confirmed")]
     pub(super) confirm_offset: u64,
     /// The epochs of the broker's log, if it is an elected master that accepts slaves.
@@ -83,8 +86,8 @@ pub(super) struct PeerReplicationInfo {
     pub(super) escaped: EscapedMessageOffsets,
 }
 
-/// The messages that an acting slave has sent to other masters, which its offsets may not reflect
-/// yet.
+/// The *escaped* messages of a slave: those that it has sent to other masters while acting for its
+/// own master. The slave's offsets may not reflect these messages yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct EscapedMessageOffsets {
@@ -99,8 +102,8 @@ impl EscapedMessageOffsets {
         self.phy_offsets.is_empty() && self.half_offsets.is_empty()
     }
 
-    /// Clears this slave's lists of escaped messages, because its master has them or because its
-    /// log is truncated.
+    /// Clears this slave's lists of escaped messages. Call this when the master has received the
+    /// lists, or when the slave's log is truncated.
     pub(super) fn forget(broker: &BrokerState) {
         broker.state_log.escaped().take();
         broker.half_messages.forget_escaped();
@@ -231,13 +234,15 @@ struct CommitLogChecksumRequest {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct CommitLogChecksumResponse {
-    /// `null` for a range that is not in the log.
+    /// The checksum of each requested range; `null` for a range that is not in the log.
     checksums: Vec<Option<u32>>,
 }
 
-/// The field in which a slave that looks for its master sends its address for clients.
+/// The request field that holds a slave's address for clients. The slave sends it while looking for
+/// its master.
 const CALLER: &str = "caller";
-/// The field in which a slave that looks for its master sends its address for brokers.
+/// The request field that holds a slave's address for other brokers. The slave sends it while
+/// looking for its master.
 const CALLER_FOR_BROKERS: &str = "callerForBrokers";
 
 /// Serves HA_PEER_INFO.
@@ -254,8 +259,8 @@ pub(crate) fn get_peer_info(
 }
 
 /// Serves HA_FOLLOW: makes the sender this slave's master. The request is ignored if the sender
-/// belongs to another group, if the master is elected, or if this slave is already connected to a
-/// master.
+/// belongs to another group, if this group elects its master, or if this slave is already connected
+/// to a master.
 pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
     let master: PeerReplicationInfo = match serde_json::from_slice(&request.body) {
         Ok(master) => master,
@@ -283,8 +288,9 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
     let _ = client.invoke_or_disconnect(slave, request, TIMEOUT).await;
 }
 
-/// Asks a slave to stop acting for this master, which is back (EXCHANGE_BROKER_HA_INFO). Once the
-/// slave has responded, its delivery progress no longer changes.
+/// Tells a slave that this master is back, so the slave must stop acting for it
+/// (EXCHANGE_BROKER_HA_INFO). Once the slave has responded, the slave's delivery progress no longer
+/// changes.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
     let end = broker.store.confirm_offset().to_string();
     let request = RemotingCommand::request(request_code::EXCHANGE_BROKER_HA_INFO)
@@ -421,9 +427,9 @@ pub(crate) async fn check_group(
 ) -> Result<(), ReplicationError> {
     match fetch_peer_info(&broker.other_masters_client, address).await {
         Ok(Some(info)) => Ok(info.check_group(broker, address)?),
-        // The group is unknown in these cases, so let the check pass. A stock broker does not
-        // report its group. Nor does a broker that rejects this broker's credentials, and the
-        // request that the caller wants to forward may be the one that repairs them.
+        // In these cases the other broker's group is unknown, and the check passes. A stock broker
+        // does not report its group. Neither does a broker that rejects our credentials. Failing
+        // the check could then block the very request that repairs the credentials.
         Ok(None)
         | Err(PeerBrokerRequestError::Refused {
             code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
@@ -440,8 +446,8 @@ pub(crate) async fn is_registered(broker: &BrokerState, address: &str) -> bool {
     info.ok().flatten().is_some_and(|info| info.is_registered)
 }
 
-/// Serves HA_RELEASE_FILE, whose body is the range of the file. It succeeds once the copies of the
-/// waiting messages are confirmed. May block.
+/// Serves HA_RELEASE_FILE. The request body is the file's range in the log. The request succeeds
+/// once the file's waiting messages have been copied and the copies are confirmed. May block.
 pub(crate) fn release_file(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -519,8 +525,8 @@ pub(super) async fn call(
     ))
 }
 
-/// Like [`call`], for a feature that a broker may lack: returns `None` if it responds with one of
-/// `absent_codes`.
+/// Like [`call`], but for a feature that a broker may lack. Returns `None` if the broker responds
+/// with one of `absent_codes`.
 pub(super) async fn call_optional(
     client: &RemotingClient,
     address: &str,
@@ -564,8 +570,8 @@ async fn call_peer_info(
     address: &str,
     request: RemotingCommand,
 ) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
-    // Only this code identifies a stock broker. A RocketCluster broker may reject the request with
-    // other codes, for example while it is busy.
+    // Only REQUEST_CODE_NOT_SUPPORTED identifies a stock broker. A RocketCluster broker may reject
+    // the request with other codes, for example while it is busy.
     let absent = [response_code::REQUEST_CODE_NOT_SUPPORTED];
     let Some(response) = call_optional(client, address, request, TIMEOUT, &absent).await? else {
         return Ok(None);
@@ -618,7 +624,8 @@ pub(crate) async fn main_address(
     }
 }
 
-/// Combines the host of the address `host` with the port of the address `port`.
+/// Takes two `host:port` addresses, and returns an address with the host of the first and the port
+/// of the second.
 pub(super) fn at_host_of(host: &str, port: &str) -> Option<String> {
     let (host, _) = host.rsplit_once(':')?;
     let (_, port) = port.rsplit_once(':')?;
@@ -657,7 +664,8 @@ pub(super) async fn fetch_upstream_segment_size(
     parse_number(KEY, size.as_deref())
 }
 
-/// One key of a stock broker's configuration (request 26), if it reports it.
+/// Fetches the value of one config key from a stock broker (request 26). Returns `None` if the
+/// broker does not report the key.
 pub(super) async fn fetch_upstream_config(
     client: &RemotingClient,
     address: &str,

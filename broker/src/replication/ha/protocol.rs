@@ -4,32 +4,34 @@
 //! Slave to master: 8 bytes, the end of the slave's log. Master to slave: 8 bytes position, 4 bytes
 //! size, then that many bytes of the log; size 0 is a heartbeat. All numbers are big-endian.
 //!
-//! A RocketCluster slave may send the complement of a position as its first report, which no stock
-//! slave does. It means "begin exactly there". A plain 0 means "begin at the start of your last
-//! file".
+//! A RocketCluster slave may send the bitwise complement of a position as its first report, which
+//! no stock slave does. Such a report asks the master to begin exactly at that position. A plain 0
+//! asks the master to begin at the start of its last file.
 //!
 //! In controller mode the slave begins with a [`ReplicaHandshake`]. The master then also sends
-//! headers without data whose size is negative: its confirm mark, and heartbeats with its time. The
-//! slave confirms a heartbeat with the complement of this time.
+//! headers that have a negative size and no data. Such a header carries either the master's confirm
+//! offset, or a heartbeat with the master's time. The slave answers a heartbeat with the bitwise
+//! complement of that time.
 
-/// Bytes of a report.
+/// The size in bytes of a report from the slave to the master.
 pub const REPORT_BYTES: usize = 8;
 /// Bytes of the header of a chunk.
 pub const HEADER_BYTES: usize = 12;
 /// Limit of the bytes in one chunk, sent or received.
 pub const MAX_CHUNK: u32 = config::broker::MAX_HA_CHUNK;
 
-/// The first report of a member in controller mode. Its complement is not a possible position.
+/// The first report of a slave in controller mode, which announces a handshake. It cannot be
+/// mistaken for a complemented position, because its complement is not a possible position.
 const MEMBER_MAGIC: i64 = i64::MIN;
 /// The size fields that mark a header as a confirm offset or a ping, in controller mode.
 const CONFIRM_SIZE: i32 = i32::MIN;
 const PING_SIZE: i32 = i32::MIN + 1;
 
-/// The handshake with which a slave in controller mode identifies itself, its master's epoch and
-/// the position at which the stream begins.
+/// The handshake that a slave in controller mode sends to its master. It contains the slave's id,
+/// the master's epoch, and the position at which the stream should begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaHandshake {
-    /// The epoch with whose master the slave has compared its log.
+    /// The master's epoch at the time when the slave compared its log with the master's log.
     pub master_epoch: u64,
     /// The id of the slave.
     pub replica_id: u64,
@@ -41,7 +43,8 @@ impl ReplicaHandshake {
     /// The number of reports that make up a handshake.
     pub const REPORTS: usize = 4;
 
-    /// Decodes the first reports of a connection; `None` if they are not a member's.
+    /// Decodes the handshake from the first reports of a connection. Returns `None` if these
+    /// reports are not the handshake of a slave in controller mode.
     pub fn from_reports(reports: &[i64]) -> Option<Self> {
         let &[MEMBER_MAGIC, epoch, member, position] = reports else {
             return None;
@@ -57,7 +60,7 @@ impl ReplicaHandshake {
 /// Where a slave wants the stream to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HaStreamStartPosition {
-    /// At the beginning of the master's last file: a stock slave with an empty log.
+    /// At the beginning of the master's last file. A stock slave with an empty log asks for this.
     LastFile,
     /// At the end of the slave's log.
     At(u64),

@@ -68,8 +68,8 @@ impl HaService {
     }
 }
 
-/// Waits until the connected slaves of a master have the rest of its log, such as the last offsets.
-/// Gives up at `deadline`.
+/// Waits until the connected slaves have copied the rest of this master's log, for example the last
+/// consumer offsets. Gives up at `deadline`.
 pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
     let end = broker.store.written_offset();
     while broker.node.is_master() && is_slave_behind(broker, end) {
@@ -107,8 +107,8 @@ impl<'a> SlaveDrainProgress<'a> {
         }
     }
 
-    /// Whether, at this or an earlier call, all running slaves were connected and had the log up to
-    /// `target_phy_offset`.
+    /// Returns true once all running slaves are connected and have the log up to
+    /// `target_phy_offset`. After it has returned true once, it always does.
     async fn has_finished(&mut self) -> bool {
         let broker = self.broker;
         // Count the connected slaves first. A slave that has caught up may disconnect while the
@@ -132,8 +132,9 @@ impl<'a> SlaveDrainProgress<'a> {
 
 /// Whether the slave with this address and id can follow this master.
 ///
-/// An elected master serves only the members of its group. While failover is being turned off, its
-/// slaves already have fixed roles, and different ids.
+/// An elected master serves only the slaves that the controller lists as members of its group.
+/// While failover is being turned off, the slaves already have fixed roles and different ids, so
+/// they cannot follow this master.
 fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
     broker.controller_mode_state.get().is_none_or(|election| {
         let member = election.replica();

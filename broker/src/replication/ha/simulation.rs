@@ -10,10 +10,12 @@ use super::error::ReplicationError;
 use super::peer::{self, PeerReplicationInfo};
 use super::{HaContext, catch_up, metadata_sync, slave};
 
-/// A placeholder address: the client of a simulated broker reaches its peer under any address.
+/// A placeholder address. The client of a simulated broker reaches the peer no matter which address
+/// it is given.
 const PEER: &str = "peer";
 
-/// A broker, and its client for requests to the name server and the other broker of its group.
+/// A broker together with its client, which sends requests to the name server and to the other
+/// broker of the group.
 pub(crate) struct HaSteps(HaContext);
 
 impl HaSteps {
@@ -68,7 +70,8 @@ impl HaSteps {
     /// On a master whose log is complete: takes the remaining state from the slave and begins to
     /// serve.
     pub(crate) async fn become_master(&self, lost: bool) {
-        // A synchronous master would wait for its slave to connect, which is a step of its own.
+        // Pass `false` so that a synchronous master does not wait for its slave to connect. In the
+        // simulation, connecting is a separate step.
         catch_up::become_master(&self.0, false, lost).await;
     }
 }

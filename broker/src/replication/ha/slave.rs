@@ -1,5 +1,5 @@
-//! The slave's side of replication: it finds its master, compares the two logs, and copies the
-//! master's log.
+//! The slave's side of replication. The slave finds its master, compares its own log with the
+//! master's log, and then copies the master's log.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,19 +23,21 @@ use super::peer::{self, PeerReplicationInfo};
 use super::protocol::{HaStreamEvent, HaStreamStartPosition, HaTransferStreamDecoder};
 use super::{HaContext, TICK};
 
-/// First pause before a new attempt to reach the master; each further pause is twice as long.
-/// Upstream waits 5 s. We begin earlier, because a synchronous master answers SLAVE_NOT_AVAILABLE
+/// The first pause before a new attempt to reach the master; each further pause is twice as long.
+/// Upstream waits 5 s. We retry sooner, because a synchronous master answers SLAVE_NOT_AVAILABLE
 /// until its slave is back.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which a slave asks for the end of its master's log, to know its lag.
+/// The interval at which a slave asks its master for the end of the log. The slave calculates its
+/// lag from the answer.
 const MASTER_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the read buffer.
 pub(super) const READ_BUFFER_BYTES: usize = 256 << 10;
-/// How long to wait for a pending write or flush before a connection is opened.
+/// How long a slave waits for its store to finish a pending write or flush, before it opens a
+/// connection to the master.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before the next attempt when the store accepts nothing.
+/// The longest pause before the slave tries a busy store again.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Addresses of the master.
@@ -65,8 +67,8 @@ impl MasterEndpoints {
         })
     }
 
-    /// Whether a stream that began with the endpoints `other` may continue. An address that the
-    /// name servers currently do not know is not a mismatch.
+    /// Whether these endpoints match `other`, so that a stream that began with `other` may
+    /// continue. An address that the name servers currently do not know matches any address.
     fn agrees_with(&self, other: &Self) -> bool {
         let agree = |a: &Option<String>, b: &Option<String>| match (a, b) {
             (Some(a), Some(b)) => a == b,
@@ -159,7 +161,8 @@ pub(super) async fn run(context: &HaContext) {
 enum MasterSoftwareKind {
     RocketCluster(Box<PeerReplicationInfo>),
     Apache,
-    /// Nothing listens at the default port, and there is no name server to report another port.
+    /// The software is unknown: nothing listens at the default main port, and there is no name
+    /// server to report another port.
     Unknown,
 }
 
@@ -209,7 +212,8 @@ async fn follow(
     }
 }
 
-/// The master's main address as a name server or the master has reported it, or else the default.
+/// Returns the master's main address, as reported by a name server or by the master itself. If
+/// neither has reported it, the address is derived from the replication address.
 async fn find_main_address(
     context: &HaContext,
     target: &MasterEndpoints,
@@ -289,8 +293,9 @@ async fn prepare_stream(
     Ok(kind_and_start)
 }
 
-/// Fails if `haMasterAddress` is known to point to a broker other than this master, as it does
-/// after a manual promotion. The stream would come from a log that was not compared.
+/// Fails if `haMasterAddress` is known to point to a broker other than `master`, as happens after a
+/// manual promotion. The slave would otherwise compare its log with that of `master`, but copy the
+/// log of the other broker.
 async fn check_ha_master_address(
     context: &HaContext,
     main_address: &str,
@@ -298,8 +303,9 @@ async fn check_ha_master_address(
 ) -> Result<(), ReplicationError> {
     let configured = &context.broker.node.settings.raw_config.ha_master_address;
 
-    // Ask the broker at the default main port for `haMasterAddress`. The setting is outdated if
-    // that broker really owns the configured replication port, and is not the master.
+    // Derive the default main address from `haMasterAddress`, and query the broker at that address.
+    // `haMasterAddress` is outdated if that broker really owns the configured replication port but
+    // is not the master.
     if let Some(address) =
         default_main_address(configured).filter(|address| address != main_address)
         && let Ok(Some(other)) = peer::fetch_peer_info(&context.client, &address).await
@@ -314,8 +320,8 @@ async fn check_ha_master_address(
     Ok(())
 }
 
-/// Checks that a RocketCluster broker is the master of this group, and makes this log a prefix of
-/// its log.
+/// Checks that the given RocketCluster broker is the master of this group, and makes the local log
+/// a prefix of the master's log.
 async fn align_with_master(
     context: &HaContext,
     main_address: &str,
@@ -334,8 +340,8 @@ async fn align_with_master(
 
     align(context, main_address, info).await?;
 
-    // Overwrite the known end even with a lower one: the master may have lost the end of its log,
-    // or may be another broker.
+    // Overwrite the recorded end of the master's log, even if the new end is lower. The master may
+    // have lost the end of its log, or another broker may have become the master.
     context
         .broker
         .ha_client
@@ -403,8 +409,8 @@ pub(super) fn record_connection(context: &HaContext, address: &str, is_rocketclu
     );
 }
 
-/// Lets an empty slave begin with a stock master's oldest message, whereas a stock slave would
-/// begin with the master's last file.
+/// Lets an empty slave begin with the oldest message of a stock master. In contrast, a stock slave
+/// would begin with the master's last file.
 ///
 /// If the master's log begins at 0, the slave cannot ask for that position, because 0 means "the
 /// last file". So it asks for position 1 and writes the first byte itself. That byte is always 0:
@@ -614,11 +620,11 @@ pub(super) async fn align(
     Ok(())
 }
 
-/// Returns the position up to which to keep a log that equals the master's up to `common`. That is
-/// normally `common` itself.
+/// Returns the position up to which this slave keeps its log, given that the log equals the
+/// master's log up to `common`. Normally, the result is `common` itself.
 ///
-/// If the truncation would remove the deletion of a topic, nothing is kept, because only a full
-/// copy rebuilds that topic's queues.
+/// If the part after `common` records the deletion of a topic, nothing is kept. The master still
+/// has that topic, and only a full copy of the master's log rebuilds the topic's queues.
 pub(super) fn kept_end(context: &HaContext, common: u64) -> u64 {
     if !context.broker.state_log.has_deleted_queues_from(common) {
         return common;
@@ -674,7 +680,7 @@ async fn discard_log_from(context: &HaContext, position: u64) -> Result<(), Repl
     Ok(())
 }
 
-/// Lets an empty store begin at this position.
+/// Makes the log of an empty store begin at the given position.
 pub(super) async fn begin_at(
     store: &Arc<MessageStore>,
     position: u64,
@@ -686,8 +692,8 @@ pub(super) async fn begin_at(
     Ok(spawn_blocking(move || store.start_at(position)).await??)
 }
 
-/// Periodically asks for the end of the master's log, to know this slave's lag; never returns.
-/// Without `main_address`, it does nothing.
+/// Periodically asks the master for the end of its log, so that this slave can calculate its lag.
+/// Never returns. Sends no requests if `main_address` is `None`.
 pub(super) async fn poll_master_end(
     context: &HaContext,
     main_address: Option<&str>,
@@ -968,9 +974,9 @@ impl<'a> HaStreamAppender<'a> {
     }
 }
 
-/// Whether a message, or the blank record at the end of a file, can begin with these bytes at this
-/// position. A stock master sends data from any position, so this is the only check that its log
-/// continues this one.
+/// Whether `bytes` can be the start of a record at `position`. The record may be a message, or the
+/// blank record at the end of a file. A stock master sends data from any requested position, so
+/// this is the only check that the master's log continues the local log.
 fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     const MAGIC_AT: usize = 4;
     const POSITION_AT: usize = 28;

@@ -1,9 +1,11 @@
-//! Handles the half messages of a group without a master.
+//! Handles the half messages of a broker group whose master is down.
 //!
-//! A slave sends every open half message to another master, where it becomes a new half message and
-//! its producer is asked. The slave's log stays unchanged. A returning master takes over the list
-//! of sent messages and the committed offset of the half queue; only that offset survives a restart
-//! of the slave.
+//! A slave sends every open half message to the master of another group. That master stores it as a
+//! new half message, and asks the producer for the transaction's outcome. The slave's log stays
+//! unchanged.
+//!
+//! When the slave's own master returns, it takes over the list of sent messages and the committed
+//! offset of the half queue. If the slave restarts before that, only the committed offset survives.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
 use crate::append::half_message::HalfMessage;
 use crate::transaction::half_queue::is_of_deleted_topic;
 
-/// Interval at which half messages that no other master has accepted are sent again.
+/// How often a half message is sent again while no other master has accepted it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Properties that refer to queues and offsets in the log of this group.
@@ -29,8 +31,9 @@ const POSITION_PROPERTIES: &[&str] = &[
     property::TRAN_PREPARED_QUEUE_OFFSET,
 ];
 
-/// The message as its producer sent it, with the number of checks so far. An upstream master
-/// continues this count; a RocketCluster master restarts it.
+/// Returns the half message as its producer sent it, plus the number of transaction checks so far.
+/// An upstream master that receives the message continues this count. A RocketCluster master
+/// restarts the count.
 fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
     let mut properties = half.record.properties.to_vec();
     for name in POSITION_PROPERTIES {
@@ -46,8 +49,9 @@ fn outgoing<'a>(half: &HalfMessage<'a>) -> EscapeMessage<'a> {
 }
 
 impl TransactionCheckService {
-    /// One step on an acting master. `is_failing` says whether the previous step has failed, so
-    /// that a failure is logged only once.
+    /// Runs one step of sending the open half messages to other masters, on a slave that acts as
+    /// master. `is_failing` says whether the previous step has failed, so that a failure is logged
+    /// only once.
     pub(super) fn escape_step(&self, others: &dyn EscapeBridge, is_failing: &mut bool) -> NextStep {
         if !self.state.half_messages.is_loaded() && !self.load_table() {
             return NextStep::Retry(RETRY_AFTER);
@@ -126,14 +130,14 @@ impl TransactionCheckService {
         result
     }
 
-    /// Reads the open half messages at these offsets, and finishes those that are gone from the
-    /// log.
+    /// Reads the open half messages at `offsets`. A message that is no longer in the log is marked
+    /// as finished.
     fn read_open_records(&self, offsets: Vec<i64>, end: i64) -> Vec<Bytes> {
         let mut records = Vec::with_capacity(offsets.len());
         for offset in offsets {
             match self.half_message_at(offset) {
                 Ok(Some(record)) => records.push(record),
-                // The message stays open for the next step.
+                // If the read fails, the half message stays open, and the next step tries again.
                 Err(_) => {}
                 Ok(None) => {
                     tracing::warn!(offset, "an open half message is gone from the log");
@@ -148,7 +152,8 @@ impl TransactionCheckService {
         records
     }
 
-    /// Commits the offset of the first half message that is still open here.
+    /// Advances the committed offset of the half queue to the first half message that is still open
+    /// on this broker, or to `end` if none is open.
     fn commit_sent(&self, end: i64) {
         let metadata = &self.state.metadata;
         let open = self.state.half_messages.open(0, end, 1);
@@ -208,7 +213,8 @@ mod tests {
         for gone in ["REAL_TOPIC", "REAL_QID", "TRAN_PREPARED_QUEUE_OFFSET"] {
             assert_eq!(property(gone), None, "{gone}");
         }
-        // The delay begins with the commit.
+        // The message keeps its `DELAY` property, because the delay begins only when the
+        // transaction is committed.
         assert_eq!(property("DELAY"), Some(b"3".as_slice()));
         assert_eq!(property("TRANSACTION_CHECK_TIMES"), Some(b"2".as_slice()));
         assert_eq!(property("TRAN_MSG"), Some(b"true".as_slice()));

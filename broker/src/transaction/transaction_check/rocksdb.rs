@@ -1,7 +1,7 @@
-//! Takes over the open transactions of an Apache broker with `transRocksDBEnable` (5.4 and newer,
-//! `TransMessageRocksDBStore`). Its half messages and op messages are in two separate topics, and
-//! RocksDB holds only an index of them. The open half messages are moved to the ordinary half
-//! queue, where they are checked as usual.
+//! Takes over the open transactions of an Apache broker that ran with `transRocksDBEnable` (5.4 and
+//! newer, `TransMessageRocksDBStore`). Such a broker keeps its half messages and op messages in two
+//! separate topics, and RocksDB holds only an index of these messages. This module moves the open
+//! half messages to the ordinary half queue, where they are checked as usual.
 
 use std::collections::BTreeSet;
 
@@ -22,10 +22,11 @@ use crate::transaction::op_queue::positions;
 
 /// Property of an op message: the position of its half message in the log.
 const TRANS_OFFSET: &str = "TRANS_OFFSET";
-/// Upstream finds a half message in RocksDB by this property, its topic and its position.
+/// A property of a half message. Upstream looks up a half message in RocksDB by this property, the
+/// message's topic and the message's log position.
 const TRANSACTION_ID: &str = "__transactionId__";
 
-/// The log position of the half message that this op record finishes.
+/// Returns the log position of the half message whose transaction the op message `op` finishes.
 fn finished_position(op: &[u8]) -> Option<u64> {
     let record = MessageRecordView::parse(op).ok()?;
     let position = std::str::from_utf8(record.property(TRANS_OFFSET)?).ok()?;
@@ -74,10 +75,12 @@ impl TransactionCheckService {
         true
     }
 
-    /// The positions of the open half messages from this offset on; `None` if the service stops.
+    /// Returns the log positions of the open half messages, starting at the queue offset `from`.
+    /// Returns `None` if the service is stopped during the scan.
     fn open_in_rocksdb(&self, from: i64) -> Result<Option<BTreeSet<u64>>, ReadError> {
         let store = &self.state.store;
-        // Both queues are read in the order of the log, so only the open messages need memory.
+        // The half queue and the op queue are read together in log order, so only the open half
+        // messages have to be kept in memory.
         let mut halves = positions(store, ROCKSDB_TRANS_HALF_TOPIC, from).peekable();
         let mut open_positions = BTreeSet::new();
         for op in positions(store, ROCKSDB_TRANS_OP_HALF_TOPIC, 0) {
@@ -85,7 +88,8 @@ impl TransactionCheckService {
                 return Ok(None);
             }
 
-            // Add the half messages before this op message, then remove the one that it finishes.
+            // Add the half messages that precede this op message in the log. Then remove the half
+            // message that the op message finishes.
             let op_position = op?;
             while let Some(half) =
                 halves.next_if(|half| !matches!(half, Ok(position) if *position >= op_position))

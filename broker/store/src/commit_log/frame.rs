@@ -10,13 +10,14 @@
 //! | | | | size of the body | 4 |
 //!
 //! The layout is that of upstream's DLedger, whose entries contain one record each. The magic is
-//! different, so that neither broker reads the other's log by mistake. Each index is one higher
-//! than the last, terms never decrease, and a frame never crosses a file border, so each file
-//! starts with a frame.
+//! different, so that neither this broker nor Apache's reads the other's log by mistake. Each
+//! entry's index is one higher than that of the previous entry, and terms never decrease. A frame
+//! never crosses a file border, so each file starts with a frame.
 //!
 //! [`RaftFramePositionIndex`] keeps a table of frame positions for each segment, and saves it in
-//! the sidecar file `<segment>.frames`. Both can be rebuilt from the log. Only the file `compacted`
-//! cannot: it contains the index and term of the last entry that retention deleted.
+//! the sidecar file `<segment>.frames`. The tables and the sidecar files can be rebuilt from the
+//! log. The file `compacted` cannot be rebuilt, because it contains the index and term of the last
+//! entry that retention deleted.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -34,15 +35,16 @@ use crate::fs::slot_file::DoubleBufferedFile;
 
 /// Size of a frame's header in bytes.
 pub const FRAME_HEADER: usize = 48;
-/// The first four bytes of a frame. As a signed number they are negative. A record starts with its
-/// size, so no record can be mistaken for a frame.
+/// The first four bytes of a frame. Read as a signed number, they are negative. A record starts
+/// with its size, which is never negative, so no record can be mistaken for a frame.
 const FRAME_MAGIC: i32 = i32::from_be_bytes([0xD1, b'R', b'C', 0x01]);
 const HEADER_CRC_AT: usize = 36;
 /// Number of newest frames whose headers are kept in memory.
 const RECENT_FRAMES: usize = 16 << 10;
-/// Number of segments, besides the last, whose table is kept in memory.
+/// Number of segments whose frame tables are kept in memory, in addition to the table of the last
+/// segment.
 const LOADED_SEGMENTS: usize = 2;
-/// Read size when headers are read one after the other.
+/// Size of the read buffer for scanning the frame headers of the log one after the other.
 const WALK_BUFFER: usize = 1 << 20;
 
 /// One entry of the Raft log, without its body.
@@ -140,7 +142,7 @@ fn header_crc(header: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// Whether a frame starts here, and not a record.
+/// Whether `bytes` start with a frame rather than with a record.
 pub(crate) fn begins_frame(bytes: &[u8]) -> bool {
     i32_at(bytes, 0) == Some(FRAME_MAGIC)
 }
@@ -157,8 +159,8 @@ pub struct RaftEntryId {
 /// Called under the append lock before a batch becomes a frame, so that the Raft leader can
 /// register the entry or reject it.
 pub trait RaftFrameAppendHook: Send + Sync {
-    /// The frame of `entry` will start at `position` and have `len` bytes. After `Ok`, the append
-    /// cannot fail any more.
+    /// Announces that the frame of `entry` will start at `position` and have `len` bytes. Once this
+    /// method has returned `Ok`, the append cannot fail any more.
     ///
     /// # Errors
     ///
@@ -166,19 +168,20 @@ pub trait RaftFrameAppendHook: Send + Sync {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError>;
 }
 
-/// The position of each entry of the Raft log. Everything except the file `compacted` is a cache of
-/// the log's content.
+/// An index with the position of each entry of the Raft log. All of its data can be rebuilt from
+/// the log, except for the file `compacted`.
 pub(crate) struct RaftFramePositionIndex {
     commit_log: Arc<CommitLogSegments>,
-    /// Locked while the sidecar files or the file `compacted` are written or removed, so that the
-    /// files match the tables at that moment. Lock it before [`Self::inner`].
+    /// The file `compacted`. This mutex is held while that file or a sidecar file is written or
+    /// removed, so that the files match the frame tables in memory at that moment. Lock it before
+    /// [`Self::inner`].
     compaction_point_file: Mutex<RaftCompactionPointFile>,
     inner: Mutex<FrameIndexState>,
 }
 
 #[derive(Default)]
 struct FrameIndexState {
-    /// The last entry that is no longer in the log.
+    /// The newest of the entries that have been removed from the start of the log.
     last_compacted: RaftEntryId,
     /// Position of the entry after [`Self::last_compacted`].
     first_entry_phy_offset: u64,
@@ -261,9 +264,11 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
     Ok(compaction_point_file)
 }
 
-/// Returns the end of the last entry, for a log that was scanned up to `end`. Padding after the
-/// last entry is not part of the log unless another entry follows. The position of the next entry
-/// must depend only on the last entry, or the members' logs would differ.
+/// Returns the end of the last entry, for a log that was scanned up to `end`.
+///
+/// Padding after the last entry does not count as part of the log until another entry follows. The
+/// reason is that the position of the next entry must depend only on the last entry. Otherwise the
+/// logs of the members would differ.
 pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, StoreError> {
     // Padding fills the rest of a file, so it can only end at a file border.
     if !end.is_multiple_of(log.segment_size()) || end <= log.min_offset() {
@@ -339,9 +344,10 @@ impl RaftFramePositionIndex {
         self.inner.lock().last_entry
     }
 
-    /// Index and term of the last entry that was deleted by retention or replaced by a snapshot,
-    /// and the position of the next one. The log itself may still begin at an earlier position,
-    /// because [`RaftFramePositionIndex::compact`] runs before the file is deleted.
+    /// Returns the index and term of the last entry that was deleted by retention or replaced by a
+    /// snapshot, and the position of the entry after it. The log's files may still begin at an
+    /// earlier position, because [`RaftFramePositionIndex::compact`] runs before a segment is
+    /// deleted.
     pub(crate) fn start(&self) -> (RaftEntryId, u64) {
         let inner = self.inner.lock();
         (inner.last_compacted, inner.first_entry_phy_offset)
@@ -455,8 +461,9 @@ impl RaftFramePositionIndex {
         Ok(())
     }
 
-    /// Saves that the log continues after `entry`, at `position`, and empties the index. Call it
-    /// before the log is truncated, so that entries are marked as compacted before they disappear.
+    /// Empties the index, and records in the file `compacted` that the entry after `entry` will
+    /// start at `position`. Call this before the log is truncated, so that entries are marked as
+    /// compacted before they disappear.
     pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let mut files = self.compaction_point_file.lock();
         files.save(entry, position)?;
@@ -526,8 +533,9 @@ impl RaftFramePositionIndex {
                 return Ok(Some(frame));
             }
 
-            // The entry is not where the table says, so the table is damaged. Discard the tables,
-            // so that the second attempt rebuilds this one from the log.
+            // The entry is not at the position in the segment's frame table, so that table is
+            // damaged. Discard the frame tables, so that the second attempt rebuilds the damaged
+            // table from the log.
             self.remove_sidecars()?;
         }
 
@@ -687,8 +695,9 @@ impl RaftFramePositionIndex {
         Ok(())
     }
 
-    /// Drops completely saved tables from memory, oldest first, until only [`LOADED_SEGMENTS`]
-    /// remain besides that of the last segment.
+    /// Drops frame tables from memory, oldest first, until only [`LOADED_SEGMENTS`] tables and the
+    /// table of the last segment remain. A table is dropped only if it is completely saved in its
+    /// sidecar file.
     fn unload_saved_tables(&self) {
         let mut inner = self.inner.lock();
         let last = inner.segments.len().saturating_sub(1);
@@ -943,8 +952,8 @@ pub(crate) fn write_compacted_mark(
     saved.map_err(|e| StoreError::io("write", path, e))
 }
 
-/// The file `compacted`, which says which entries were deleted. It must be written before files are
-/// deleted, so it is a [`DoubleBufferedFile`], which can be written on a full disk.
+/// The file `compacted`, which says which Raft entries were deleted. It must be written before log
+/// segments can be deleted, even on a full disk. That is why it is a [`DoubleBufferedFile`].
 pub(crate) struct RaftCompactionPointFile {
     path: PathBuf,
     file: DoubleBufferedFile,
@@ -971,7 +980,7 @@ impl RaftCompactionPointFile {
             last_compacted,
             first_retained_phy_offset: next_phy_offset,
         };
-        // Save it again, because the last process may have failed to sync it.
+        // Write the file again, because the previous process may have failed to sync it.
         compacted.save(last_compacted, next_phy_offset)?;
         Ok(compacted)
     }

@@ -2,9 +2,9 @@
 //! can also be in any number of light queues.
 //!
 //! A record names its light queues in the property INNER_MULTI_DISPATCH. The store adds the
-//! record's offsets in them, in the same order, as INNER_MULTI_QUEUE_OFFSET. So light queues can be
-//! rebuilt from the log like all other queues. A record of the broker's state can remove light
-//! queues in the same way.
+//! property INNER_MULTI_QUEUE_OFFSET, which lists the record's offset in each of these queues, in
+//! the same order. So light queues can be rebuilt from the log like all other queues. Removals are
+//! in the log too: a record of the broker's state lists the light queues that it removes.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;
@@ -14,26 +14,30 @@ use memchr::memmem::Finder;
 use crate::commit_log::record;
 use crate::commit_log::record::{MAX_TOPIC, SCHEDULE_TOPIC, StoredRecord};
 
-/// Prefix of the names of light queues. Each light queue is queue 0 of the topic with its name.
+/// The prefix of the names of light queues. A light queue is stored as queue 0 of a topic with the
+/// same name.
 pub const LIGHT_QUEUE_PREFIX: &str = "%LMQ%";
-/// Prefix of the light queues that belong to lite topics. No configuration key is needed to enable
-/// them.
+/// The name prefix of the light queues that belong to lite topics. These queues work without being
+/// enabled in the configuration.
 pub(crate) const LITE_QUEUE_PREFIX: &str = "%LMQ%$";
-/// How the properties of a message for a lite topic start. Comparing this prefix avoids searching
-/// the properties of all other messages.
+/// The bytes with which the encoded properties of a lite topic's message begin. Checking for this
+/// prefix avoids a search through the properties of all other messages.
 pub(crate) const LITE_PROPERTIES_PREFIX: &[u8] = b"INNER_MULTI_DISPATCH\x01%LMQ%$";
 pub(crate) const NAMES: &str = "INNER_MULTI_DISPATCH";
 pub(crate) const OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
-/// The topic of the records with the broker's state. No client can send to it.
+/// The topic of the records that hold the broker's state. Clients cannot send to this topic.
 pub const STATE_TOPIC: &str = "rmq_sys_state";
-/// The property of a [`STATE_TOPIC`] record that lists the light queues that the record removes.
+/// The name of a property of [`STATE_TOPIC`] records. The property lists the light queues that the
+/// record removes.
 pub(crate) const REMOVED_NAMES: &str = "REMOVED_LIGHT_QUEUES";
-/// Stands in for a record's offset in a light queue, and means that the record removes that queue.
+/// A special value for a record's offset in a light queue. It means that the record removes that
+/// queue.
 pub(crate) const REMOVED: i64 = -1;
 /// Separates the names in [`NAMES`], and the offsets in [`OFFSETS`].
 pub(crate) const SEPARATOR: char = ',';
-/// Prefixes of the topics whose records enter no light queue, although they may name some: these
-/// records are not delivered yet, or are redelivered to one group.
+/// Prefixes of the topics whose records are never added to light queues, even if the records name
+/// some. Such records are either not due for delivery yet, or are being redelivered to a single
+/// group.
 const EXCLUDED_TOPIC_PREFIXES: &[&str] = &[
     "%RETRY%",
     "rmq_sys_",
@@ -46,8 +50,8 @@ const EXCLUDED_TOPIC_PREFIXES: &[&str] = &[
 pub(crate) static NAMED: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new(b"INNER_MULTI_DISPATCH\x01"));
 
-/// Whether `topic` is a valid name for a light queue. As in upstream, it may contain anything but a
-/// slash. NUL bytes are rejected too.
+/// Whether `topic` is a valid name for a light queue. As in upstream, the name may not contain a
+/// slash. It may not contain NUL bytes either.
 pub fn is_light_queue(topic: &str) -> bool {
     topic.len() > LIGHT_QUEUE_PREFIX.len()
         && topic.len() <= MAX_TOPIC
@@ -55,8 +59,9 @@ pub fn is_light_queue(topic: &str) -> bool {
         && memchr::memchr2(b'/', 0, topic.as_bytes()).is_none()
 }
 
-/// Parent topic and lite topic of a light queue named `%LMQ%$parent$name`. Other crates use
-/// `protocol::lite::parse_queue_name`; a test in `broker-core` checks that both agree.
+/// Splits the name of a light queue, `%LMQ%$parent$name`, into the parent topic and the lite topic.
+/// Other crates use `protocol::lite::parse_queue_name`. A test in `broker-core` checks that the two
+/// functions agree.
 pub(crate) fn split_lite_queue(queue: &str) -> Option<(&str, &str)> {
     let (parent, name) = queue.strip_prefix(LITE_QUEUE_PREFIX)?.split_once('$')?;
     (!parent.is_empty() && !name.is_empty()).then_some((parent, name))

@@ -40,7 +40,8 @@ pub(crate) const MAX_PROPERTIES: usize = 32_767;
 pub(crate) const MAX_HEAD: usize = 88 + 24;
 /// Size of the shortest possible record, with empty body, topic and properties.
 const MIN_RECORD: usize = 88 + 1 + 2;
-/// A record may exceed the limit of the body by this much (upstream 5.x `MessageExtEncoder`).
+/// A whole record may be this many bytes larger than the maximum body size (upstream 5.x
+/// `MessageExtEncoder`).
 pub(crate) const RECORD_OVERHEAD: usize = 64 << 10;
 
 pub(crate) const QUEUE_OFFSET_AT: usize = 20;
@@ -96,7 +97,7 @@ pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
     head
 }
 
-/// Identifies what starts at `bytes` from their first 8 bytes.
+/// Identifies what `bytes` starts with, by looking at the first 8 bytes.
 pub(crate) fn peek(bytes: &[u8]) -> PeekResult {
     let (Some(size), Some(magic)) = (i32_at(bytes, 0), i32_at(bytes, 4)) else {
         return PeekResult::Invalid;
@@ -185,7 +186,7 @@ pub(crate) fn properties(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(CommitLogRecordLayout::of(bytes)?.properties_pos..)
 }
 
-/// A record read back, borrowed from its bytes.
+/// A record that was read from the log and parsed. It borrows from the record's bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoredRecord<'a> {
     pub(crate) size: usize,
@@ -291,7 +292,7 @@ pub(crate) fn property<'a>(properties: &'a [u8], name: &str) -> Option<Cow<'a, s
     })
 }
 
-/// Whether this entry of the properties has this name.
+/// Whether `entry`, one name-value pair of a record's properties, has the name `name`.
 pub(crate) fn is_property(entry: &[u8], name: &str) -> bool {
     let value = entry.strip_prefix(name.as_bytes());
     value.is_some_and(|value| value.first() == Some(&1))

@@ -1,10 +1,11 @@
-//! The ring: the newest part of the log in memory. It contains everything that is not written to
-//! disk yet, and the newest messages for consumers.
+//! The ring, an in-memory cache of the newest part of the log. It holds all data that is not
+//! written to disk yet, and serves the newest messages to consumers.
 //!
-//! The ring consists of chunks of fixed size. The thread that holds the append lock copies bytes
-//! past the published length of a chunk and then raises this length. Readers use only bytes below
-//! it, so no byte is read and written at the same time. A chunk leaves the ring only after it is
-//! written to disk. Readers keep their chunks alive through an `Arc`.
+//! The ring consists of chunks of fixed size. The thread that holds the append lock copies new
+//! bytes to the space after a chunk's published length, and then raises that length. Readers use
+//! only bytes below the published length, so no byte is read and written at the same time. A chunk
+//! leaves the ring only after it is written to disk. Readers keep their chunks alive through an
+//! `Arc`.
 
 use std::collections::VecDeque;
 
@@ -13,12 +14,13 @@ use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, UnsafeSharedBuf
 
 pub(crate) struct TailCacheChunk {
     base_offset: u64,
-    /// First position in this chunk. It differs from [`Self::base_offset`] if the log started or
-    /// was truncated inside the chunk.
+    /// The first log position that this chunk holds. It differs from [`Self::base_offset`] if the
+    /// log started or was truncated inside the chunk.
     first_valid_offset: u64,
-    /// The content of the chunk. Bytes below [`Self::readable_len`] never change. Only the thread
-    /// that holds the append lock writes the others. It raises [`Self::readable_len`] with Release
-    /// after copying, and readers load it with Acquire.
+    /// The content of the chunk. Bytes below [`Self::readable_len`] never change. The remaining
+    /// bytes are written only by the thread that holds the append lock. After copying, that thread
+    /// raises [`Self::readable_len`] with Release ordering. Readers load the length with Acquire
+    /// ordering.
     bytes: UnsafeSharedBuffer,
     /// Number of bytes from [`Self::base_offset`] that may be read.
     readable_len: AtomicUsize,
@@ -144,8 +146,8 @@ impl CommitLogTailCache {
         }
     }
 
-    /// The maximum number of bytes that can wait to be written. It is one chunk less than the ring
-    /// has, because the first and the last chunk may be partly used.
+    /// The maximum number of bytes that can wait to be written to disk. This is one chunk less than
+    /// the size of the ring, because the first and the last chunk may be only partly used.
     pub(crate) fn capacity(&self) -> u64 {
         ((self.max_chunks - 1) * CHUNK) as u64
     }
@@ -159,8 +161,8 @@ impl CommitLogTailCache {
         self.min_offset.load(Ordering::Acquire)
     }
 
-    /// Appends bytes. Call it only under the append lock, and only if the bytes end at most
-    /// [`Self::capacity`] past the position that is written to disk.
+    /// Appends `bytes` to the ring. The caller must hold the append lock. It must also ensure that,
+    /// after this append, no more than [`Self::capacity`] bytes are waiting to be written to disk.
     pub(crate) fn push(&self, tail: &mut TailCacheWriter, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if tail.next_phy_offset == tail.chunk.end() {
@@ -220,8 +222,8 @@ pub(crate) struct TailCacheReader<'a> {
 }
 
 impl TailCacheReader<'_> {
-    /// Passes the bytes of `from..to` to `take` in pieces. Returns false if some of them are not in
-    /// memory; some pieces may have been passed already.
+    /// Passes the bytes of `from..to` to `take` in pieces. Returns false if part of the range is
+    /// not in memory. In that case, `take` may already have received some pieces.
     pub(crate) fn read(&mut self, mut from: u64, to: u64, mut take: impl FnMut(&[u8])) -> bool {
         while from < to {
             let has_chunk = self

@@ -6,7 +6,7 @@ use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekResult, StoredRecord};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::error::StoreError;
 
-/// Read size of the scan. Longer records enlarge the buffer.
+/// How many bytes the scan reads at a time. The buffer grows if a record is longer than this.
 const SCAN_BUFFER: usize = 4 << 20;
 
 /// Calls `visit` with the position, the fields and the bytes of each valid record that starts in
@@ -110,8 +110,8 @@ pub(crate) fn scan(
     })
 }
 
-/// Whether the log seems to end at `position`: only zeros follow, and the log is not known to reach
-/// that far. The record that ends there may then be torn.
+/// Whether the log seems to end at `position`: only zeros follow, and `position` is past the known
+/// minimum end of the log. In that case, the record that ends at `position` may be torn.
 ///
 /// A record's CRC covers only its body. So a record looks valid even if its last sector was lost in
 /// a power cut, or if a slave stopped before it had received the last bytes.
@@ -192,8 +192,8 @@ impl CommitLogScanBuffer<'_> {
         Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
     }
 
-    /// Returns the record of `size` bytes at `position` with its bytes, unless it is damaged or
-    /// torn.
+    /// Returns the parsed record of `size` bytes at `position`, together with its raw bytes.
+    /// Returns `None` if the record is damaged or torn.
     #[inline]
     fn record(
         &mut self,
@@ -217,7 +217,8 @@ impl CommitLogScanBuffer<'_> {
         Ok((!is_torn).then_some((record, bytes)))
     }
 
-    /// Returns `len` bytes at `position`, or `None` if the segment ends before their end.
+    /// Returns `len` bytes at `position`, or `None` if that range extends past the end of the
+    /// segment.
     fn get(&mut self, position: u64, len: usize) -> Result<Option<&[u8]>, StoreError> {
         let is_buffered = self.base_offset <= position
             && position + len as u64 <= self.base_offset + self.filled_len as u64;

@@ -1,9 +1,9 @@
 //! The files of the CommitLog. They all have the same length, and each is named by the 20-digit
 //! position of its first byte.
 //!
-//! If a file in the middle is missing, a placeholder replaces it: a [`CommitLogSegment`] without a
-//! name on disk that contains one blank record. All readers of the log skip it. The missing file
-//! can be put back while the broker is stopped.
+//! If a file in the middle of the log is missing, a placeholder replaces it. A placeholder is a
+//! [`CommitLogSegment`] that has no name on disk and contains one blank record, which all readers
+//! of the log skip. The missing file can be put back while the broker is stopped.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,8 +23,8 @@ use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
 const PAGE: u64 = 4096;
 const LARGEST_PAGE: u64 = 2 << 20;
 
-/// The maximum number of consecutive missing files. A larger gap is more likely caused by a file
-/// with a wrong name.
+/// The maximum number of consecutive log files that may be missing. If a gap seems larger, the
+/// likely cause is a file with a wrong name.
 const MAX_MISSING: u64 = 1024;
 
 pub(crate) struct CommitLogSegment {
@@ -33,7 +33,7 @@ pub(crate) struct CommitLogSegment {
     pub(crate) path: PathBuf,
     pub(crate) file: LongLivedFile,
     pub(crate) dir_entry_synced: AtomicBool,
-    /// The file is missing, and this is a placeholder.
+    /// Whether this segment is only a placeholder for a missing file.
     pub(crate) is_missing: bool,
 }
 
@@ -56,8 +56,8 @@ pub(crate) fn file_name(base: u64) -> String {
     format!("{base:020}")
 }
 
-/// Start positions of the files that are named by their position, sorted. Other files and
-/// directories are ignored.
+/// Returns the sorted start positions of the files in `dir` whose name is a 20-digit position.
+/// Other files and directories are ignored.
 pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
     let mut bases = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -72,7 +72,8 @@ pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
         let base = name
             .to_str()
             .filter(|n| n.len() == 20 && n.bytes().all(|b| b.is_ascii_digit()))
-            // Positions are signed in upstream's format, so adding a length cannot overflow.
+            // Parse the position as `i64`, because positions are signed in upstream's format.
+            // Adding a file length to the resulting `u64` then cannot overflow.
             .and_then(|n| n.parse::<i64>().ok().map(i64::unsigned_abs));
         if let Some(base) = base
             && !entry.file_type()?.is_dir()
@@ -85,15 +86,15 @@ pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(bases)
 }
 
-/// Infers the file size that a log was created with from the start position and length of each
-/// file. Returns the most frequent length, or `None` if no file has any content.
+/// Infers the file size that a log was created with. `files` holds the start position and the
+/// length of each file. Returns the most frequent length, or `None` if all files are empty.
 pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
     let lengths = files.iter().map(|(_, length)| *length);
     lengths.filter(|length| *length > 0).max_by_key(|size| {
         let aligned_count = files.iter().filter(|(base, _)| base % size == 0).count();
         let equal_count = files.iter().filter(|(_, length)| length == size).count();
-        // Among equally frequent lengths, prefer a round number, then the one that divides the most
-        // start positions, then the larger one.
+        // If several lengths are equally frequent, prefer a multiple of 1024. Break further ties by
+        // how many start positions the length divides, and finally by taking the larger length.
         (equal_count, size.is_multiple_of(1024), aligned_count, *size)
     })
 }
@@ -110,7 +111,7 @@ pub(crate) struct CommitLogSegments {
     /// The log is known to reach this position. Invalid data below it is damage, not the end of the
     /// log.
     known_end_offset: AtomicU64,
-    /// Whether the system reads ahead in these files.
+    /// Whether the operating system's read-ahead is enabled for the segment files.
     is_read_ahead_enabled: AtomicBool,
     pub(crate) read_error_logger: ReadErrorLogger,
 }
@@ -198,8 +199,8 @@ impl CommitLogSegments {
 
     /// Checks for missing or truncated files before recovery. If this broker is a member of a
     /// dledger group (`is_member`), such a file is an error, because the member would claim to have
-    /// entries that it has lost. Any other broker logs the loss and restores the file's length, so
-    /// that readers skip the lost messages.
+    /// entries that it has lost. Any other broker logs the loss and extends a truncated file to its
+    /// full length, so that readers skip the lost messages.
     pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
             let io = |e| StoreError::io("extend", &segment.path, e);
@@ -311,7 +312,7 @@ impl CommitLogSegments {
         })
     }
 
-    /// Sets whether the system reads ahead in these files and in new ones.
+    /// Enables or disables the operating system's read-ahead for existing and future segment files.
     pub(crate) fn set_read_ahead(&self, enabled: bool) {
         if self.is_read_ahead_enabled.swap(enabled, Ordering::Relaxed) == enabled {
             return;
@@ -339,10 +340,11 @@ impl CommitLogSegments {
     /// Writes the bytes `from..to` of the segment again with the same content, so that a later sync
     /// really writes them to disk. [`crate::recovery::flush_mark`] explains why this is needed.
     ///
-    /// The pages are removed from the page cache first. If writing a page has failed, ext4
-    /// remembers the page's place on disk but has not marked the blocks as written. If the page is
-    /// only written again, a sync succeeds, but the page reads as zeros after the next restart of
-    /// the machine (seen with Linux 6.18). A new page does not have this problem.
+    /// The pages are first removed from the page cache, to work around a problem of ext4 (seen with
+    /// Linux 6.18). After a failed write of a page, ext4 remembers the page's place on disk, but
+    /// has not marked those blocks as written. If the same cached page is written again, the sync
+    /// succeeds, but the page reads as zeros after the next reboot. A newly cached page does not
+    /// have this problem.
     ///
     /// Dirty pages are synced first, so that removing them loses no data. Between removing and
     /// rewriting a page, readers may see the content that is on disk.
@@ -353,7 +355,8 @@ impl CommitLogSegments {
         let mut file_offset = (from - segment.base_offset) / PAGE * PAGE;
         let mut buffer = vec![0; LARGEST_PAGE as usize];
 
-        // Work in aligned pieces of the largest page size, so that each removal covers whole pages.
+        // Work in aligned pieces of the largest page size, so that each removal from the page cache
+        // covers whole pages.
         while file_offset < end {
             let piece_start = file_offset / LARGEST_PAGE * LARGEST_PAGE;
             let piece = &mut buffer[..(end.min(piece_start + LARGEST_PAGE) - file_offset) as usize];
@@ -369,7 +372,8 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Calls [`CommitLogSegments::rewrite`] and syncs, for all segments of the range.
+    /// Calls [`CommitLogSegments::rewrite`] for each segment in the range `from..to`, and syncs
+    /// each of these segments.
     pub(crate) fn rewrite_and_sync(&self, mut from: u64, to: u64) -> Result<(), StoreError> {
         while from < to
             && let Some(segment) = self.at(from)
@@ -383,7 +387,7 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Syncs the segment's data and its name.
+    /// Syncs the segment's data and its directory entry.
     pub(crate) fn sync(&self, segment: &CommitLogSegment) -> io::Result<()> {
         self.disk.sync_data(&segment.file)?;
         self.sync_entry(segment)
@@ -405,7 +409,7 @@ impl CommitLogSegments {
         Ok(true)
     }
 
-    /// Deletes all segments. The log continues at `position` with other content.
+    /// Deletes all segments, and makes `position` the new start of the empty log.
     pub(crate) fn clear(&self, position: u64) -> Result<(), StoreError> {
         let _creating = self.create_lock.lock();
         let old = std::mem::take(&mut *self.segments.write());
@@ -416,11 +420,12 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Truncates the log at `position`: deletes later files, and fills the rest of the file with
-    /// zeros. Without the zeros, old records could become valid again when a scan after a crash
-    /// reads past the new end.
+    /// Truncates the log at `position`. Later files are deleted, and the file that contains
+    /// `position` is filled with zeros from there on. Without the zeros, a scan after a crash could
+    /// read past the new end and accept the old records as valid.
     pub(crate) fn truncate(&self, position: u64) -> Result<(), StoreError> {
-        // Prevents another thread from creating a new segment after one that is deleted here.
+        // Hold the creation lock, so that no other thread creates the successor of a segment that
+        // is being deleted here.
         let _creating = self.create_lock.lock();
 
         while let Some(last) = self.pop_segment_from(position) {
@@ -445,8 +450,9 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Removes the last segment from the list if it starts at or after `position`. The only segment
-    /// stays if it starts exactly there, unless it is a placeholder.
+    /// Removes the last segment from the list if it starts at or after `position`. As an exception,
+    /// the segment is kept if it is the only one, starts exactly at `position`, and is not a
+    /// placeholder.
     fn pop_segment_from(&self, position: u64) -> Option<Arc<CommitLogSegment>> {
         let mut segments = self.segments.write();
         let last = segments.last()?;
@@ -483,7 +489,7 @@ fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
         files.push((base, length));
     }
 
-    // An empty last file was created just before a crash. It contains nothing.
+    // An empty file at the end was created just before a crash, and can safely be deleted.
     while let Some((base, _)) = files.pop_if(|(_, length)| *length == 0) {
         let path = dir.join(file_name(base));
         fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
@@ -632,7 +638,8 @@ mod tests {
         fs::write(log.join(file_name(0)), [1; 100]).unwrap();
         assert_eq!(open(dir.path()).unwrap().segment_size(), 4096);
         fs::write(log.join(file_name(0)), [1; 100]).unwrap();
-        // There is only one file, so only the configuration gives the right length.
+        // Leave only one file, which is too short. The right segment size can then only come from
+        // the configuration.
         fs::remove_file(log.join(file_name(4096))).unwrap();
         let segments = open(dir.path()).unwrap();
         assert_eq!((segments.segment_size(), segments.last_end()), (4096, 4096));
@@ -693,7 +700,7 @@ mod tests {
         assert_eq!(segments.read(4096, &mut bytes).unwrap(), 16);
         assert_eq!(bytes[..8], blank(4096));
 
-        // Retention and truncation must work although the file does not exist.
+        // Retention and truncation must work even though one segment's file is missing.
         fs::remove_dir(log.join(file_name(4096))).unwrap();
         for _ in 0..3 {
             assert!(segments.remove_first().unwrap());

@@ -1,4 +1,5 @@
-//! Writes and syncs the files of the queues in the background, and truncates and deletes them.
+//! Manages the files of the consume queues: writes and syncs them in the background, truncates
+//! them, and deletes them.
 
 use super::*;
 
@@ -25,7 +26,8 @@ impl OpenFileCache {
 
     pub(super) fn put(&mut self, key: (u64, u64), file: Arc<File>) {
         if self.files_by_queue_and_position.len() >= self.max_open_files {
-            // Closing half of the files at once makes the search for the oldest rare.
+            // Close half of the files at once, so that the search for the least recently used files
+            // runs rarely.
             let mut use_times: Vec<u64> = self
                 .files_by_queue_and_position
                 .values()
@@ -47,17 +49,19 @@ impl OpenFileCache {
 pub(super) struct QueueFlushState {
     /// If true, any file may contain data that an earlier process wrote and did not sync.
     pub(super) must_sync_all_files: bool,
-    /// The files that were written since the last sync, each as the queue's
-    /// [`instance_id`](ConsumeQueue::instance_id), the file's start position and its path.
+    /// The files that were written since the last sync. Each tuple has the queue's
+    /// [`instance_id`](ConsumeQueue::instance_id), the file's start position, and the file's path.
     pub(super) unsynced_files: HashSet<(u64, u64, PathBuf)>,
-    /// Queues whose written units are still in memory.
+    /// The queues that still cache units in memory although those units have been written to a
+    /// file.
     pub(super) queues_with_cached_units: Vec<Arc<ConsumeQueue>>,
     pub(super) encode_buffer: Vec<u8>,
 }
 
 impl QueueFlushState {
-    /// Drops the written units from memory whose records have left the ring, which starts at
-    /// `ring_oldest`. Queues without cached units are then no longer tracked.
+    /// Evicts cached units from memory. A unit is evicted once it has been written to its file and
+    /// its record has left the tail ring. `ring_oldest` is the log position at which the ring
+    /// starts. A queue that has no cached units left is removed from `queues_with_cached_units`.
     fn evict_written_units(&mut self, ring_oldest: u64) {
         // A queue is added to the list each time it is written, so remove the duplicates.
         if self.queues_with_cached_units.len() > 1 {
@@ -306,8 +310,9 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Removes all files of a queue, unless the new file at `base` directly follows them. After a
-    /// gap that was too large for fillers, the earlier files are no longer used.
+    /// Removes all existing files of a queue if there is a gap between them and the new file at
+    /// `base`. Such a gap arises when the queue skips too many offsets to pad them with filler
+    /// units. The files before the gap are then no longer used.
     fn remove_files_before_gap(
         &self,
         queue: &ConsumeQueue,
@@ -416,8 +421,8 @@ impl ConsumeQueueStore {
         while position < end {
             let base = position - position % self.file_size;
             let len = (end.min(base + self.file_size) - position) as usize;
-            // Wait out a shortage of descriptors instead of failing. The caller has already removed
-            // the units from memory, so it would never repeat the truncation.
+            // If file descriptors are short, wait and retry instead of failing. The caller has
+            // already removed the units from memory, so it would never repeat the truncation.
             match retry_on_shortage(|| self.file(queue, base, false)) {
                 Ok(file) => write_all_at(&*self.disk, &file, &vec![0; len], position - base)
                     .map_err(|e| StoreError::io("cut", &queue.dir, e))?,
@@ -429,9 +434,9 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Prepares for an empty log that restarts at an earlier `position`: removes the units of
-    /// expired records that will arrive again. Otherwise these records would be treated as
-    /// duplicates, and stay below the minimum offset.
+    /// Prepares the queues for an empty log that restarts at an earlier `position`. Some expired
+    /// records will then arrive again, so this removes their old units. Otherwise these records
+    /// would be treated as duplicates, and would stay below their queue's minimum offset.
     pub(crate) fn rewind_to(&self, position: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
             self.correct_min_offset(&queue, position)?;

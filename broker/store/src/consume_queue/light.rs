@@ -5,8 +5,8 @@
 //! memory. From time to time the heads are saved in a [table], so that startup need not read the
 //! whole journal. Each entry contains what is needed to undo it when the log is truncated.
 //!
-//! A [`ConsumeQueue`] of a light queue is only a *handle*: it has a copy of the offsets, and exists
-//! while it is in use.
+//! The [`ConsumeQueue`] of a light queue is only a *handle*. A handle has a copy of the queue's
+//! offsets, and exists only while the queue is in use.
 
 mod entry;
 mod journal;
@@ -34,13 +34,13 @@ use crate::light_queue_map::{LightQueueMap, split};
 
 /// Name of the index's directory.
 pub(crate) const DIRECTORY: &str = "lightqueues";
-/// Number of handles that are kept although they are unused. It is small, so that a handle's row is
-/// still in the CPU cache when the handle is closed.
+/// Number of unused queue handles that are kept open. The number is small, so that a queue's
+/// `LightQueueRow` is still in the CPU cache when its handle is closed.
 const CACHED_HANDLES: usize = 64;
 /// Maximum number of units that one call reads. Each unit may need a read from disk.
 const MAX_UNITS_PER_READ: usize = 32;
-/// Largest gap in the offsets that is filled, so that the units before it stay readable. Such gaps
-/// come from damaged or missing parts of the log.
+/// The largest gap in a queue's offsets that is closed with filler units. Filling a gap keeps the
+/// units before it readable. Such gaps come from damaged or missing parts of the log.
 const MAX_FILLER_GAP: i64 = 4096;
 /// Maximum number of queues that are visited per acquisition of [`LightQueueIndex::queue_states`].
 pub(crate) const PAGE_QUEUES: usize = 1024;
@@ -55,7 +55,7 @@ pub struct LightQueueOffsetSummary {
     /// The offset that the next appended record will get; at least [`Self::max_offset`].
     pub next_append_offset: i64,
     /// When the queue's last message was stored, in milliseconds since the epoch. If this store
-    /// never had that message, the time at which it learned of the queue.
+    /// never had that message, this is the time at which the store learned of the queue.
     pub last_store_timestamp: i64,
 }
 
@@ -65,8 +65,9 @@ pub(crate) struct LightQueueIndex {
     /// ordinary topics.
     indexes_non_lite_lmq: bool,
     journal: LightQueueJournal,
-    /// Locked while the table is saved, and while the journal is truncated or its entries expire.
-    /// Lock it before [`Self::queue_states`].
+    /// The progress of saving the table of queue heads. This mutex is held while the table is
+    /// saved, and while the journal is truncated or its entries expire. Lock it before
+    /// [`Self::queue_states`].
     snapshot_progress: Mutex<SnapshotProgress>,
     queue_states: Mutex<LightQueueStateTable>,
 }
@@ -74,8 +75,8 @@ pub(crate) struct LightQueueIndex {
 #[derive(Default)]
 struct LightQueueStateTable {
     queues_by_name: LightQueueMap<LightQueueRow>,
-    /// The number of existing queues of each parent topic. A row that only has a handle is not
-    /// counted.
+    /// The number of existing light queues of each parent topic. A queue that has a handle but does
+    /// not exist yet is not counted.
     queue_count_by_parent_topic: BTreeMap<Box<str>, usize>,
     /// The sum of [`Self::queue_count_by_parent_topic`].
     queue_count: usize,
@@ -147,7 +148,8 @@ impl LightQueueStateTable {
         }
     }
 
-    /// Applies an entry that is at this position of the journal.
+    /// Applies a journal entry to the queue heads. `position` is the entry's position in the
+    /// journal.
     fn apply(&mut self, position: u64, entry: JournalEntry<'_>) {
         self.dispatched_until = entry.commit_log_point;
         match entry.payload {
@@ -198,8 +200,9 @@ impl LightQueueStateTable {
 }
 
 impl LightQueueState {
-    /// Updates this head for a new unit that is at `position` of the journal. The new values do not
-    /// depend on the old ones, so entries can be replayed on a table that already contains them.
+    /// Updates this queue head for a new unit, which is at `position` in the journal. The head's
+    /// new values do not depend on its old ones. So it is safe to replay a journal entry whose
+    /// effect is already in the saved table.
     fn link(&mut self, position: u64, log_point: CommitLogPoint, unit: &LightQueueUnit) {
         if unit.is_first_in_queue {
             self.min_offset = unit.queue_offset;
@@ -212,8 +215,9 @@ impl LightQueueState {
 }
 
 impl LightQueueIndex {
-    /// Reads the table and replays the journal after it. If they are damaged, the index is empty,
-    /// and [`Self::covered`] returns 0.
+    /// Opens the index: reads the saved table of queue heads, and replays the newer journal
+    /// entries. If the table or the journal is damaged, the index starts empty, and
+    /// [`Self::covered`] returns 0.
     pub(crate) fn open(
         dir: PathBuf,
         file_size: u64,
@@ -229,13 +233,15 @@ impl LightQueueIndex {
         };
         index.load()?;
 
-        // Keep indexing existing non-lite queues even if the setting is off now. Otherwise they
-        // would look empty, and their consumers would be reset.
+        // If the index already has light queues that are not lite topics, keep indexing such queues
+        // even if the setting for them is off now. Otherwise they would look empty, and the offsets
+        // of their consumers would be reset.
         index.indexes_non_lite_lmq |= index.count_of("") > 0;
         Ok(index)
     }
 
-    /// Whether this name belongs to the index, and not to a topic with files of its own.
+    /// Whether `topic` is a light queue of this index, rather than an ordinary topic with files of
+    /// its own.
     #[inline]
     pub(crate) fn owns(&self, topic: &str) -> bool {
         topic.starts_with('%')
@@ -318,14 +324,16 @@ impl LightQueueIndex {
         heads.handles_oldest_first.push_back(Arc::clone(&handle));
 
         if heads.handles_oldest_first.len() > CACHED_HANDLES {
-            // Close two, so that the list shrinks again after many handles were in use at once.
+            // Close two handles for the one that was opened, so that the list shrinks again after
+            // many handles were in use at once.
             heads.close_oldest_handle();
             heads.close_oldest_handle();
         }
         handle
     }
 
-    /// Lets appends continue at each queue's maximum offset. Nothing may be appended meanwhile.
+    /// Resets the next append offset of each queue to the queue's maximum offset. Nothing may be
+    /// appended during this call.
     pub(crate) fn sync_next_offsets(&self) {
         for handle in &self.queue_states.lock().handles_oldest_first {
             handle
@@ -393,8 +401,8 @@ impl LightQueueIndex {
         });
     }
 
-    /// Replaces the head of a queue, and records both heads in the journal so that the change can
-    /// be undone.
+    /// Replaces the head of a queue. The old and the new head are both recorded in the journal, so
+    /// that the change can be undone.
     fn replace(
         &self,
         log_point: CommitLogPoint,
@@ -413,13 +421,14 @@ impl LightQueueIndex {
     }
 
     /// Empties a queue, so that its next record gets the offset `end`. If `end` is 0, the queue no
-    /// longer exists. Records that are waiting to become visible never enter it. Nothing may be
-    /// appended or pushed meanwhile.
+    /// longer exists. Records that were appended earlier but are not visible yet are never added to
+    /// the queue. Nothing may be appended or pushed during this call.
     pub(crate) fn restart(&self, queue: &str, end: i64, now: i64) {
         let mut heads = self.queue_states.lock();
         if let Some(row) = heads.queues_by_name.get_mut(queue) {
-            // Units that are waiting to become visible refer to the handle. If there are any,
-            // detach the handle and mark it as deleted, so that they are discarded.
+            // Units that are not visible yet hold a reference to the queue's handle. If there are
+            // such units, detach the handle and mark it as deleted, so that the units are
+            // discarded.
             if let Some(busy_handle) = row.handle.take_if(|h| h.end_offset() > h.max_offset()) {
                 busy_handle.deleted.store(true, Ordering::Release);
             } else if let Some(handle) = &row.handle {
@@ -433,8 +442,8 @@ impl LightQueueIndex {
         });
     }
 
-    /// Records that all records below this position have been pushed. This creates no file in a
-    /// store that never had a light queue.
+    /// Notes that all records below this log position have been pushed to the index. If the store
+    /// never had a light queue, this creates no file.
     pub(crate) fn cover(&self, position: u64) {
         let mut heads = self.queue_states.lock();
         if heads.dispatched_until < CommitLogPoint::before(position) {
@@ -467,8 +476,8 @@ impl LightQueueIndex {
         self.journal.write()
     }
 
-    /// Like [`Self::write`], but only if many entries are in memory. For callers that add entries
-    /// faster than producers can.
+    /// Like [`Self::write`], but writes only if many journal entries are waiting in memory. This is
+    /// for callers that add entries faster than producers could.
     pub(crate) fn write_if_large(&self) -> Result<(), StoreError> {
         self.journal.write_if_large()
     }
@@ -478,8 +487,9 @@ impl LightQueueIndex {
         self.journal.sync()
     }
 
-    /// Reads up to `count` units from `offset` on, from memory only. Returns false and reads no
-    /// unit if one of the entries on the path to them is not in memory.
+    /// Reads up to `count` units from `offset` on, from memory only. Finding the units means
+    /// following the queue's skip list through the journal. If a journal entry on that path is not
+    /// in memory, returns false and reads nothing.
     pub(crate) fn units_in_memory(
         &self,
         queue: &str,

@@ -1,4 +1,5 @@
-//! Converts light queues from and to Apache's format, in which each has files of its own.
+//! Imports and exports light queues in Apache's format, in which each light queue has files of its
+//! own.
 
 use super::light::PAGE_QUEUES;
 use super::*;
@@ -9,9 +10,11 @@ impl ConsumeQueueStore {
         self.topics_except(|topic| !self.light_queue_index.owns(topic))
     }
 
-    /// Moves light queues that have files of their own into the index, and deletes those files. The
-    /// index must already have all records of the log. Only what the log cannot tell is taken from
-    /// the files: the end offsets of queues whose messages have all expired.
+    /// Moves light queues that have files of their own into the shared index, and deletes those
+    /// files.
+    ///
+    /// The index must already contain all records of the log. The files supply only what is not in
+    /// the log: the end offsets of queues whose messages have all expired.
     pub(crate) fn import_light_queues(&self, now: i64) -> Result<(), StoreError> {
         let names = self.light_queues_with_files();
         if names.is_empty() {
@@ -27,7 +30,8 @@ impl ConsumeQueueStore {
         self.light_queue_index.write()?;
         self.light_queue_index.sync()?;
 
-        // Close the cached files first, because each deletion scans all of them.
+        // Close the cached open files first. Otherwise the deletion of each queue would scan the
+        // whole cache.
         self.open_files.lock().files_by_queue_and_position.clear();
         tracing::info!(
             queues = names.len(),

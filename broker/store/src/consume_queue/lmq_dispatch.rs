@@ -13,7 +13,7 @@ use crate::commit_log::record::MAX_PROPERTIES;
 use crate::consume_queue::{ConsumeQueue, ConsumeQueueStore};
 use crate::error::PutError;
 
-/// How many records of one append name a light queue, by the queue's name.
+/// Maps the name of a light queue to the number of records in one append that go to that queue.
 pub(crate) type BatchRecordCounts = HashMap<Box<str>, i64>;
 
 /// The light queues of a record that is being appended.
@@ -22,17 +22,18 @@ pub(crate) struct RecordLmqDispatchPlan {
     pub(crate) properties: Vec<u8>,
     /// Length of [`Self::properties`] without the offsets.
     properties_len_without_offsets: usize,
-    /// Number of names in the property [`NAMES`], including those that name no light queue.
+    /// The number of names in the property [`NAMES`], including names that do not belong to a light
+    /// queue.
     listed_queue_name_count: usize,
     pub(crate) queues: SmallVec<[LmqDispatchTarget; 1]>,
-    /// Whether the record removes [`Self::queues`] instead of entering them.
+    /// Whether the record removes the queues in [`Self::queues`], instead of being added to them.
     pub(crate) is_queue_removal: bool,
 }
 
 pub(crate) struct LmqDispatchTarget {
     index_in_dispatch_property: usize,
     pub(crate) queue: Arc<ConsumeQueue>,
-    /// Number of earlier records of the same append that are in this queue, too.
+    /// The number of earlier records in the same append that also go to this queue.
     earlier_records_in_batch: i64,
 }
 
@@ -102,7 +103,8 @@ impl RecordLmqDispatchPlan {
         })))
     }
 
-    /// The plan for a record with these properties that removes these queues.
+    /// Returns the plan for a record that removes the given light queues. `properties` are the
+    /// record's properties.
     pub(crate) fn removal(
         properties: &[u8],
         queues: impl Iterator<Item = Arc<ConsumeQueue>>,
@@ -121,7 +123,8 @@ impl RecordLmqDispatchPlan {
         })
     }
 
-    /// Takes the record's offset in one of the queues. Call it under the append lock.
+    /// Allocates the record's offset in `queue`, which is one of its light queues. The caller must
+    /// hold the append lock.
     pub(crate) fn take_offset(&self, queue: &ConsumeQueue) -> i64 {
         if self.is_queue_removal {
             REMOVED
@@ -173,8 +176,8 @@ impl RecordLmqDispatchPlan {
     }
 }
 
-/// Copies properties without the property [`OFFSETS`]. A message that was stored before may have
-/// it, and gets new offsets now.
+/// Copies `properties`, leaving out the property [`OFFSETS`]. A message that is stored a second
+/// time may still carry its old offsets, which must be replaced.
 #[inline]
 fn without_offsets(properties: &[u8]) -> Vec<u8> {
     let mut copy = Vec::with_capacity(properties.len() + 64);

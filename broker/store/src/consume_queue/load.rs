@@ -1,4 +1,5 @@
-//! Reads the files of a queue when it is first used, and repairs what a crash left.
+//! Reads the files of a consume queue when the queue is first used, and repairs any damage from a
+//! crash.
 
 use super::*;
 
@@ -55,10 +56,11 @@ impl ConsumeQueueStore {
         Ok(queue)
     }
 
-    /// Makes a queue without readable units continue at the offset `end`.
+    /// Makes `end` the next offset of a queue that has no readable units.
     fn continue_empty_queue_at(&self, queue: &ConsumeQueue, end: i64) -> Result<(), StoreError> {
         if queue.has_files() {
-            // The files are left over from a former log.
+            // The queue's files are left over from an earlier commit log, so start the queue
+            // afresh.
             self.restart_queue(queue, end)?;
         }
 
@@ -154,8 +156,8 @@ impl ConsumeQueueStore {
         Ok(file_starts)
     }
 
-    /// Returns the offset after the last written unit in the files that start at `bases`, or `None`
-    /// if they have no unit.
+    /// Returns the queue offset after the last written unit in the queue's files, or `None` if the
+    /// files contain no unit. `bases` are the start positions of the files.
     fn find_written_end(&self, queue: &ConsumeQueue, bases: &[u64]) -> io::Result<Option<i64>> {
         let units_per_file = (self.file_size / UNIT as u64) as i64;
         for &base in bases.iter().rev() {
@@ -185,8 +187,9 @@ impl ConsumeQueueStore {
                 .map(|unit| unit.is_some_and(|u| u.end() <= log_end))
         })?;
 
-        // A power cut can lose pages in the middle, which then read as zeros and can mislead the
-        // binary search above. So check the last unit and go back until it is valid.
+        // A power cut can lose pages in the middle of a file. Those pages read as zeros, which can
+        // mislead the binary search above. So check the unit before `end`, and move `end` back
+        // until that unit is valid.
         while end > first {
             if let Some(unit) = self.read_unit_from_file(queue, end - 1)? {
                 let is_in_log = unit.is_written() && !unit.is_filler() && unit.end() <= log_end;
@@ -199,11 +202,12 @@ impl ConsumeQueueStore {
         Ok(end)
     }
 
-    /// Writes zeros over anything that follows the offset `end` in the files that start at `files`.
+    /// Writes zeros over the queue's files, from the queue offset `end` onwards. `files` are
+    /// the start positions of the files.
     ///
-    /// A power cut can lose a page and keep later ones. The old units in the later pages would
-    /// become visible again once new units fill the gap, and could no longer be checked after
-    /// retention has deleted their records.
+    /// A power cut can lose one page and keep later pages. The stale units in the later pages would
+    /// become visible again once new units fill the gap. By then, retention may have deleted the
+    /// records that the stale units point to, so the units could no longer be checked.
     pub(super) fn zero_after_end(
         &self,
         queue: &ConsumeQueue,
@@ -277,10 +281,10 @@ impl ConsumeQueueStore {
 
     /// Whether the queue's first files are missing.
     ///
-    /// Retention deletes a queue file only when all its records have expired. So if the first file
-    /// does not start at offset 0, and its first unit points past the start of the log, an earlier
-    /// file may be missing. It is not missing if the checkpointed range `expected` shows that the
-    /// queue already started with this file.
+    /// Retention deletes a queue file only when all its records have expired. So an earlier file
+    /// may be missing if the first existing file does not start at offset 0, and its first unit
+    /// points past the start of the log. The exception is when the checkpointed range `expected`
+    /// shows that the queue already started with the first existing file.
     pub(super) fn are_first_files_missing(
         &self,
         queue: &ConsumeQueue,
@@ -414,8 +418,8 @@ impl ConsumeQueueStore {
         !self.checkpointed_ranges.lock().is_empty()
     }
 
-    /// The end offset of each loaded queue that has ever had a message, by its
-    /// [`instance_id`](ConsumeQueue::instance_id).
+    /// Returns the end offset of each loaded queue that has ever had a message, keyed by the
+    /// queue's [`instance_id`](ConsumeQueue::instance_id).
     pub(crate) fn ends(&self) -> HashMap<u64, i64> {
         let mut ends = HashMap::new();
         for queues in self.queues_by_topic.read().values() {
@@ -430,12 +434,14 @@ impl ConsumeQueueStore {
         ends
     }
 
-    /// Returns the range of offsets that each queue is certain to have in its files after a sync,
-    /// for the table of queues. A queue that is not loaded keeps its checkpointed range.
+    /// Returns, for each queue, the range of offsets that are certain to be in its files after a
+    /// sync. These ranges are saved in the table of queues. A queue that is not loaded keeps its
+    /// checkpointed range.
     ///
-    /// The range of a loaded queue stops at its entry in `ends`, which the caller got from
-    /// [`Self::ends`] before it chose the log positions for the checkpoint file `offsets`. Recovery
-    /// rebuilds later units from those positions, so losing them is not damage.
+    /// The range of a loaded queue stops at the queue's end offset in `ends`. The caller got `ends`
+    /// from [`Self::ends`] before it chose the log positions for the checkpoint file `offsets`.
+    /// Recovery rebuilds all later units from those log positions, so the loss of later units does
+    /// not count as damage.
     pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedRanges {
         let mut ranges = self.checkpointed_ranges.lock().clone();
         for (topic, queues) in self.queues_by_topic.read().iter() {

@@ -9,8 +9,8 @@ pub struct ConsumeQueue {
     /// Java hash of `topic#`, the common prefix of the topic's index keys.
     pub(super) index_key_prefix_hash: i32,
     pub(super) instance_id: u64,
-    /// If true, this is only a handle, and the units are in the [index of the light
-    /// queues](super::light).
+    /// Whether this is a light queue. If so, this object is only a handle, and the units are in the
+    /// [index of the light queues](super::light).
     pub(crate) is_light_queue: bool,
     pub(super) dir: PathBuf,
     /// Next offset to assign. Changed only under the append lock, or by recovery.
@@ -32,10 +32,10 @@ pub(super) struct ConsumeQueueInner {
     /// The units from [`Self::cached_tail_start_offset`] up to [`ConsumeQueue::max_offset`].
     pub(super) cached_tail_units: VecDeque<CqUnit>,
     pub(super) cached_tail_start_offset: i64,
-    /// Units below this offset are written to files. It is at least
+    /// The units below this queue offset have been written to files. The offset is at least
     /// [`Self::cached_tail_start_offset`], unless the queue is empty.
     pub(super) written_until_queue_offset: i64,
-    /// Positions of the files' first bytes, sorted.
+    /// The byte position within the queue at which each of its files starts, in ascending order.
     pub(super) file_start_positions: Vec<u64>,
 }
 
@@ -105,8 +105,9 @@ impl ConsumeQueue {
         };
     }
 
-    /// Sets whether appended records are compared with the newest records of the queue's keys.
-    /// Enable it only under the append lock.
+    /// Sets or clears the flag `WATCHED`. While it is set, each record that is appended to this
+    /// queue is compared with the newest record that has the same key. Set the flag only under the
+    /// append lock.
     pub(crate) fn watch(&self, is_watched: bool) {
         self.mark(WATCHED, is_watched);
     }

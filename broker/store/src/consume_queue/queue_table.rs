@@ -1,12 +1,12 @@
-//! The table of queues: a file with the range of offsets that each queue had at the last sync, and
-//! with the names of the index files. After a restart, it shows whether a queue or the index has
-//! lost data, or never had more.
+//! The queue table: a file that records the range of offsets that each queue had at the last sync,
+//! and the names of the index files. After a restart, the store compares the queues and the index
+//! with this table to find out whether they have lost data.
 //!
 //! | magic 8 | index files 4, each: number of its name 8 | per queue: topic length 2, topic, queue id 4, first offset on file 8, max offset 8 | CRC 4 |
 //!
-//! A queue may be longer than its [`max_offset`](CheckpointedRange::max_offset) in the
-//! table. The table is valid only if the file `offsets` is. It is deleted before an operation
-//! truncates a queue or deletes the newest index files.
+//! A queue may be longer than its [`max_offset`](CheckpointedRange::max_offset) in the table. The
+//! table is valid only if the store's `offsets` file is valid too. The table is deleted before an
+//! operation truncates a queue or deletes the newest index files.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -14,12 +14,13 @@ use std::{fs, io};
 
 const MAGIC: &[u8; 8] = b"RCqtab02";
 
-/// The range of offsets that a queue must have at least.
+/// The range of offsets that a queue had at the last checkpoint. After a restart, the queue must
+/// contain at least this range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CheckpointedRange {
     /// First offset in the queue's files, whether it is readable or not.
     pub(crate) first_offset: i64,
-    /// Offset after the last one that was synced.
+    /// The queue offset after the last synced offset.
     pub(crate) max_offset: i64,
 }
 
@@ -32,7 +33,8 @@ pub(crate) struct QueueTable {
     pub(crate) index_file_names: Vec<u64>,
 }
 
-/// Reads the table. If it is missing or damaged, returns an empty table, which expects nothing.
+/// Reads the table. If the file is missing or damaged, returns an empty table, so that no queue or
+/// index file is expected to exist.
 pub(crate) fn read(path: &Path) -> io::Result<QueueTable> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {

@@ -90,7 +90,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// Writes all bytes, and continues after short writes and signals.
+/// Writes all bytes. Continues after a short write, or when a signal interrupts the write.
 pub(crate) fn write_all_at(
     disk: &dyn Disk,
     file: &File,
@@ -122,7 +122,8 @@ pub(crate) fn zero_from(
         return Ok(());
     }
 
-    // The file system does not support holes. Overwrite only what is not zero already.
+    // The file system does not support holes, so write zeros instead. Skip the parts that are
+    // already zero.
     const STEP: u64 = 1 << 20;
     let mut buffer = vec![0u8; STEP as usize];
     let zeros = vec![0u8; STEP as usize];

@@ -1,9 +1,9 @@
-//! Functions that depend on the operating system. On Linux all of them work. On other systems the
-//! store is slower but equally safe.
+//! Functions that depend on the operating system. All of them work on Linux. On other systems some
+//! are unavailable, which makes the store slower but no less safe.
 
 use std::fs::File;
 
-/// Used if the machine does not report its memory.
+/// The memory size that is assumed if the machine does not report its memory.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
 
 /// The memory in bytes that a process can use: the smaller of its `limit` and the machine's memory.
@@ -36,7 +36,8 @@ pub(crate) fn reserve(_file: &File, _at: u64, _len: u64) -> bool {
     false
 }
 
-/// Makes a hole in a file, which then reads as zeros. Returns false if the system cannot do this.
+/// Punches a hole in a file, so that the range reads as zeros. Returns false if the system cannot
+/// do this.
 #[cfg(target_os = "linux")]
 pub(crate) fn punch_hole(file: &File, at: u64, len: u64) -> bool {
     use rustix::fs::FallocateFlags;

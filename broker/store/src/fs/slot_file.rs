@@ -64,7 +64,7 @@ struct OpenSlots {
     file: File,
     /// Size of one slot in bytes.
     slot_len: usize,
-    /// Index of the valid slot.
+    /// Index of the slot that holds the current content.
     newest_slot: usize,
     /// Sequence number of the content in [`Self::newest_slot`].
     newest_slot_sequence: u64,
@@ -132,8 +132,8 @@ impl DoubleBufferedFile {
         }
     }
 
-    /// Opens the file and reads it from disk instead of the page cache. The page cache can contain
-    /// a save that never reached the disk.
+    /// Opens the file and reads it from disk instead of the page cache. The page cache may hold
+    /// content that an earlier save wrote, but that never reached the disk.
     fn open(path: &Path) -> io::Result<Option<OpenSlots>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
@@ -273,8 +273,9 @@ mod tests {
         assert!(old > 5 && new == 1);
     }
 
-    /// The content that an earlier process saved last may exist only in the page cache, if its sync
-    /// failed. Then the other slot is the only one on disk.
+    /// If an earlier process failed to sync its last save, the newest slot may exist only in the
+    /// page cache. The older slot is then the only intact one on disk, so it must not be
+    /// overwritten either.
     #[test]
     fn the_first_save_of_a_process_overwrites_neither_slot() {
         let dir = tempfile::tempdir().unwrap();

@@ -91,7 +91,8 @@ mod tests {
 
     use crate::fuzz::tests::{config, field};
 
-    /// Each kind of entry with the size of its fields in bytes, assuming one link.
+    /// Each kind of entry, with the size of its fields in bytes. The sizes assume that an entry has
+    /// one link.
     const KINDS: [(u8, usize); 6] = [(1, 44), (2, 44), (3, 48), (4, 88), (5, 8), (6, 32)];
 
     fn entry() -> impl Strategy<Value = Vec<u8>> {
@@ -100,7 +101,8 @@ mod tests {
         (kind, fields, "(%LMQ%(\\$T\\$)?[ab])?").prop_map(|((kind, length), fields, name)| {
             let mut fields = fields.concat();
             if kind <= 2 {
-                // The size of a record has 4 bytes.
+                // The generated fields have 8 bytes each, but the field for a record's size has
+                // only 4.
                 fields.drain(16..20);
             }
             let head = [(1 + length + name.len()) as u8, kind];

@@ -1,5 +1,5 @@
-//! Fuzz targets for the log of a member of a dledger group, in our format and in that of Apache's
-//! broker.
+//! Fuzz targets for the Raft log of a dledger group member. They cover both our log format and that
+//! of Apache's broker.
 //!
 //! The input describes a valid log and changes to it. Checksums are computed after the changes.
 
@@ -19,7 +19,9 @@ use crate::java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
 use crate::log_files::{init_dledger_group, normalize_dledger_log};
 use crate::recovery::format_check::JAVA_ENTRY_MAGIC;
 
-/// Bytes that describe an entry: | length of the message 1 | what to change 1 | new value 8 |
+/// The size of a *step*, the part of the fuzz input that describes one log entry. A step has the
+/// length of the message (1 byte), a selector for the field to change (1 byte), and the new value
+/// of that field (8 bytes).
 const STEP: usize = 10;
 const MAX_ENTRIES: usize = 32;
 
@@ -108,8 +110,9 @@ fn write_log(
     log
 }
 
-/// Opens, reads, truncates and restores a log. In the input, the steps are followed by the 24 bytes
-/// of the file `compacted`, and then by the table of the first file's frames.
+/// Opens, reads, truncates and restores a Raft log. The fuzz input has three parts: the steps that
+/// describe the entries, the 24 bytes of the file `compacted`, and the frame table of the first log
+/// file.
 pub fn raft_log(bytes: &[u8]) {
     let Some((steps, rest)) = split_steps(bytes) else {
         return;
@@ -176,8 +179,8 @@ fn java_header(frame: &RaftFrameHeader) -> [u8; FRAME_HEADER] {
     header
 }
 
-/// Converts the log of a Java DLedger group. In the input, the steps are followed by the content of
-/// the file `checkpoint`.
+/// Converts the log of a Java DLedger group to our format. The fuzz input has the steps that
+/// describe the entries, followed by the content of the file `checkpoint`.
 pub fn java_dledger(bytes: &[u8]) {
     let Some((steps, checkpoint)) = split_steps(bytes) else {
         return;

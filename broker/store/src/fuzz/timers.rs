@@ -14,8 +14,8 @@ use crate::timer::{
 const ENTRY: usize = 28;
 const WHEEL_SLOT: usize = 32;
 
-/// Reads our timer files. The input is the delivery progress, the name of an index file as 8 bytes,
-/// and the entries of that file.
+/// Reads our timer files. The input has three parts: the delivery progress, 8 bytes for the name of
+/// an index file, and the entries of that file.
 pub fn timers(bytes: &[u8]) {
     let _ = TimerIndexEntry::from_record(bytes);
     let Some((progress, rest)) = bytes.split_at_checked(TimerDeliveryProgress::LEN) else {
@@ -44,7 +44,8 @@ pub fn timers(bytes: &[u8]) {
     use_index(dir, stored.read_time_ms, Vec::new()).unwrap_or_else(|e| panic!("{e}"));
 }
 
-/// Opens the index, adds `entries` and copies of its own entries, and then takes all entries out.
+/// Opens the index, and adds `entries` and duplicates of the entries that the index already has.
+/// Then takes all entries out of the index.
 fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io::Result<()> {
     let mut index = TimerIndex::open(dir.to_owned(), from_ms)?;
     entries.extend(index.only_in(from_ms, 0..u64::MAX)?);
@@ -56,8 +57,8 @@ fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io:
     index.delete_files_before(i64::MAX)
 }
 
-/// Reads Apache's timer files. The input is `config/timercheck`, a slot of `timerwheel`, and a file
-/// of `timerlog`.
+/// Reads Apache's timer files. The input consists of `config/timercheck`, a slot of `timerwheel`,
+/// and a file of `timerlog`.
 pub fn apache_timers(bytes: &[u8]) {
     let (checkpoint, rest) = bytes.split_at(bytes.len().min(TimerCheckpoint::LEN));
     let (wheel, log) = rest.split_at(rest.len().min(WHEEL_SLOT));

@@ -12,9 +12,10 @@ use crate::fs::disk::read_full_at;
 const CHECKPOINT_LEN: u64 = 4096;
 const CHECKPOINT_FIELDS: usize = 40;
 
-/// The content of upstream's file `checkpoint`: the store timestamps of the newest records that are
-/// durable in the log (`physic`), the queues (`logics`) and the index, and two log positions that
-/// this broker does not use. Encoded as big-endian 64-bit integers from byte 0.
+/// The content of upstream's file `checkpoint`, encoded as big-endian 64-bit integers from byte 0.
+/// It has three store timestamps: those of the newest records that are durable in the log
+/// (`physic`), in the queues (`logics`) and in the index. It also has two log positions that this
+/// broker does not use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreCheckpoint {
     pub(crate) physic_msg_timestamp: i64,
@@ -24,11 +25,11 @@ pub(crate) struct StoreCheckpoint {
     pub(crate) confirm_phy_offset: i64,
 }
 
-/// A timestamp from this time on, the year 2100, is treated as damaged.
+/// The start of the year 2100. A timestamp at or after this time is treated as damaged.
 const MAX_TIMESTAMP_MS: i64 = 4_102_444_800_000;
 
-/// Upstream subtracts this from the older of the two timestamps
-/// (`StoreCheckpoint.getMinTimestamp`).
+/// A safety margin that upstream subtracts from the log's or the queues' timestamp, whichever is
+/// older (`StoreCheckpoint.getMinTimestamp`).
 pub(crate) const SAFETY_MS: i64 = 3_000;
 
 impl StoreCheckpoint {
@@ -47,8 +48,9 @@ impl StoreCheckpoint {
         bytes
     }
 
-    /// Returns all zeros, which mean "unknown", if one of the three timestamps is damaged. A
-    /// timestamp in the future would make recovery start too late in the log.
+    /// Decodes the file. If one of the three timestamps is damaged, returns a checkpoint of zeros,
+    /// which means "unknown". A timestamp in the future would make recovery start too late in the
+    /// log.
     fn decode(bytes: &[u8; CHECKPOINT_FIELDS]) -> Self {
         let field = |i: usize| crate::commit_log::record::i64_at(bytes, i * 8).unwrap_or(0);
         let is_damaged = (0..3).any(|i| !(0..MAX_TIMESTAMP_MS).contains(&field(i)));
@@ -68,9 +70,9 @@ impl StoreCheckpoint {
     }
 }
 
-/// The *saved offsets*, the content of the file `offsets`: where recovery may start reading the
-/// log. They are valid only together with the checkpoint that they contain. If the file
-/// `checkpoint` differs, another broker has used this store since they were saved.
+/// The content of the file `offsets`. These *saved offsets* say where recovery may start reading
+/// the log. The file also contains a copy of the checkpoint. If the file `checkpoint` differs from
+/// that copy, another broker has used this store in the meantime, and the offsets are invalid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CrashRecoveryCheckpoint {
     pub(crate) checkpoint: StoreCheckpoint,
@@ -80,8 +82,8 @@ pub(crate) struct CrashRecoveryCheckpoint {
     /// Queues and index are on disk below this position. Never greater than
     /// `dispatched_phy_offset`.
     pub(crate) dispatch_synced_phy_offset: u64,
-    /// Start of the last record below `dispatched_phy_offset`, or `u64::MAX`. Recovery checks that
-    /// it still exists.
+    /// The start of the last record below `dispatched_phy_offset`, or `u64::MAX` if there is none.
+    /// Recovery checks that this record still exists.
     pub(crate) last_record_phy_offset: u64,
     pub(crate) queue_count: u64,
     /// Start of the last record in the index, or `u64::MAX` if the index is empty.
@@ -91,8 +93,8 @@ pub(crate) struct CrashRecoveryCheckpoint {
     pub(crate) queue_manifest_end_phy_offset: u64,
     /// The [fingerprint](super::identity) of the record at `last_record_phy_offset`.
     pub(crate) last_record_fingerprint: u32,
-    /// The fingerprint of the file in which the synced part ends. It identifies the log if the last
-    /// record was lost in a power cut.
+    /// The fingerprint of the log file in which the synced part of the log ends. It identifies the
+    /// log even if the last record was lost in a power cut.
     pub(crate) synced_file_fingerprint: u32,
 }
 
@@ -187,8 +189,8 @@ impl CrashRecoveryCheckpoint {
     }
 }
 
-/// Identifies the current boot of the machine. If it has not changed, everything that a process
-/// wrote before `kill -9` is still there.
+/// Identifies the current boot of the machine. As long as the boot id is unchanged, everything that
+/// a process wrote is still in its files, even after `kill -9`.
 pub fn boot_id() -> [u8; 16] {
     let mut id = [0; 16];
     if let Ok(text) = fs::read_to_string("/proc/sys/kernel/random/boot_id") {

@@ -1,10 +1,10 @@
-//! Saves up to which position the log was synced, for the next process on the same boot of the
-//! machine.
+//! Saves the position up to which the log was synced. The next broker process reads it, unless the
+//! machine has rebooted in between.
 //!
-//! If writing a page to disk fails, Linux marks the page as clean. Its data can still be read, and
-//! a later fdatasync succeeds without writing it; a power cut then loses it. So if a process died,
-//! the next process cannot make that process's unsynced data durable just by syncing it. It writes
-//! the data again first ([`CommitLogSegments::rewrite`]).
+//! If writing a page to disk fails, Linux marks the page as clean. The page can still be read, and
+//! a later fdatasync succeeds without writing it, so a power cut loses the page. Therefore, after a
+//! process has died, a sync alone does not make its unsynced data durable. The next process first
+//! writes that data again ([`CommitLogSegments::rewrite`]).
 //!
 //! For queues and index this effort is not needed: after a failure their pages are removed from the
 //! page cache, and missing content is rebuilt from the log.
@@ -70,8 +70,8 @@ impl SavedCommitLogFlushState {
 
     fn decode(bytes: &[u8; LEN], boot: [u8; 16]) -> Option<Self> {
         let (content, crc) = bytes.split_at(LEN - 4);
-        // Unlike for the saved offsets, a boot id of zeros matches, too. So on a system without
-        // boot ids, the file stays valid after a reboot.
+        // A system without boot ids uses a boot id of zeros. Such an id counts as a match here (it
+        // does not for the file `offsets`), so on that system this file stays valid after a reboot.
         let is_valid = content.starts_with(MAGIC)
             && content[8..24] == boot
             && crc32fast::hash(content).to_be_bytes() == crc;
@@ -133,14 +133,14 @@ impl CommitLogFlushStateFile {
         self.file.write_all_at(&state.encode(self.os_boot_id), 0)
     }
 
-    /// Records, at the start of a process, that the log is on disk up to `flushed_offset`. A
-    /// failure of the previous process stays recorded until a sync succeeds.
+    /// Records, at the start of a process, that the log is on disk up to `flushed_offset`. If the
+    /// previous process recorded an I/O failure, that flag stays set until a sync succeeds.
     pub(crate) fn begin(&self, flushed_offset: u64) -> Result<(), StoreError> {
         self.change(|state| state.flushed_offset = flushed_offset)
     }
 
-    /// Records a successful sync. If this fails on a full disk, the file keeps an older position,
-    /// which is safe.
+    /// Records a successful sync. If the file cannot be updated because the disk is full, it keeps
+    /// an older position, which is safe.
     pub(crate) fn record_sync(&self, flushed_offset: u64) {
         let result = self.change(|state| {
             *state = SavedCommitLogFlushState {

@@ -9,7 +9,8 @@ use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::fs::disk::read_full_at;
 
-/// Name of a marker file in a store. It says that a conversion has not finished writing the store.
+/// The name of a marker file in the store directory. The file exists while a conversion has not
+/// finished writing the store.
 pub(crate) const CONVERTING: &str = "converting";
 /// The first four bytes of an entry that the Java DLedger library wrote
 /// (`DLedgerMmapFileStore.MAGIC_1`).
@@ -195,8 +196,8 @@ fn has_entries(dir: &Path) -> Result<bool, StoreError> {
 mod tests {
     use super::*;
 
-    /// Tests each file that a 5.3.3 broker leaves with `storeType=defaultRocksDB` on its own, and
-    /// the files of other unsupported kinds of store.
+    /// Tests one file at a time: each file that a 5.3.3 broker with `storeType=defaultRocksDB`
+    /// leaves behind, and the files of other unsupported kinds of store.
     #[test]
     fn unsupported_store_formats_are_named_in_the_error() {
         for (file, sentence) in [

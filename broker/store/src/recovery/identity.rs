@@ -1,9 +1,9 @@
-//! Decides whether the checkpoint of a store describes the log that was found.
+//! Decides whether the checkpoint of a store describes the commit log that is found on disk.
 //!
 //! The log may be on another volume than the rest of the store, so it can be missing or be replaced
-//! by another one. Its directory cannot hold an id, because Apache's broker accepts no other files
-//! there. A log is therefore recognized by the first bytes of a record, which include the record's
-//! position, its store timestamp and the checksum of its body.
+//! by another log. The log's directory cannot hold an id file, because Apache's broker accepts only
+//! log files there. A log is therefore recognized by the first bytes of a record, which include the
+//! record's position, its store timestamp and the checksum of its body.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,7 +17,8 @@ use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::fs::disk::read_full_at;
 
-/// How many bytes identify a record. No record is shorter.
+/// The number of bytes at the start of a record that identify the record. Every record is at least
+/// this long.
 pub(crate) const RECORD_HEAD_BYTES: usize = STORE_TIMESTAMP_HEAD;
 
 /// The checksum of the bytes that identify a record or a file of the log.
@@ -25,15 +26,15 @@ pub(crate) fn fingerprint(head: &[u8]) -> u32 {
     crc32fast::hash(head)
 }
 
-/// The start of the file that contains the last byte below `synced_phy_offset`, or `None` if the
-/// log has no such byte.
+/// Returns the start offset of the log file that contains the last byte below `synced_phy_offset`.
+/// Returns `None` if the log has no such byte.
 pub(crate) fn synced_file(log: &CommitLogSegments, synced_phy_offset: u64) -> Option<u64> {
     let last_byte = synced_phy_offset.checked_sub(1)?;
     let segment = log.at(last_byte)?;
     (!segment.is_missing).then_some(segment.base_offset)
 }
 
-/// Whether the log has the bytes with this fingerprint at `position`.
+/// Whether the bytes at `position` in the log have the given fingerprint.
 pub(super) fn has_fingerprint(
     log: &CommitLogSegments,
     position: u64,
@@ -45,8 +46,8 @@ pub(super) fn has_fingerprint(
     Ok(fingerprint(&head) == expected)
 }
 
-/// Fails if the store has consume queues, but nothing of the log that they point into. Changes no
-/// file.
+/// Fails if the store has consume queues, but the log that they point into is missing entirely.
+/// Does not change any file.
 pub(crate) fn check_log_exists(config: &StoreConfig) -> Result<(), StoreError> {
     let log_dir = config.commit_log_dir();
     let queues_dir = config.root.join("consumequeue");
@@ -123,7 +124,7 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     }
 }
 
-/// Whether the file has only zeros where a record or a Raft frame would begin.
+/// Whether the file has only zeros at `position`, where a record or a Raft frame would begin.
 fn is_blank_at(path: &Path, position: u64) -> Result<bool, StoreError> {
     let mut head = [0; FRAME_HEADER];
     File::open(path)

@@ -1,7 +1,8 @@
-//! Remembers that the log may lack its tail: records that consumers have already read.
+//! A marker that records that the log may have lost its tail, including records that consumers have
+//! already read.
 //!
-//! The marker must survive restarts until a master has handled it, so it is an empty file in the
-//! store's directory. An administrator may also set the marker by creating that file.
+//! The marker must survive restarts until a master has handled the loss, so the marker is an empty
+//! file in the store's directory. An administrator may also set the marker by creating that file.
 
 use std::fs::{self, File};
 use std::io;

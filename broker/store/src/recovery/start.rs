@@ -1,4 +1,5 @@
-//! Decides where recovery starts to read the log for the queues and for the index.
+//! Decides where recovery starts reading the log, in order to rebuild the consume queues and the
+//! index.
 
 use crate::recovery::checkpoint::CrashRecoveryCheckpoint;
 
@@ -9,26 +10,29 @@ pub(super) struct StoreRecoveryInputs {
     /// End of the last log file that has content.
     pub(super) last_segment_end: u64,
     pub(super) was_clean_shutdown: bool,
-    /// The saved offsets, if the last record that they name exists.
+    /// The saved offsets, which say where recovery may start. `None` unless the log still has the
+    /// last record that they refer to.
     pub(super) recovery_checkpoint: Option<CrashRecoveryCheckpoint>,
-    /// No data that `recovery_checkpoint` describes can be lost, because the stop was clean or the
-    /// machine has not been rebooted since.
+    /// Whether all data that `recovery_checkpoint` describes is known to be intact. That is the
+    /// case if the stop was clean, or if the machine has not been rebooted since the stop.
     pub(super) is_checkpointed_data_intact: bool,
-    /// The end of the synced records, if the log still has them but has lost newer records.
+    /// The end of the synced records. It is set only if the log still has those records, but has
+    /// lost newer ones.
     pub(super) records_lost_after_phy_offset: Option<u64>,
     /// Number of queues on disk.
     pub(super) queue_count: u64,
-    /// The saved offsets and the queues describe records that this log does not have.
+    /// Whether the saved offsets and the queues belong to another log, because they describe
+    /// records that this log does not have.
     pub(super) is_other_log: bool,
 }
 
-/// Where to start reading for the queues.
+/// Where recovery starts reading the log to rebuild the consume queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueRecoveryStart {
     At(u64),
     /// At the newest record that any queue points to.
     NewestInQueues,
-    /// At the newest file that is not newer than the checkpoint.
+    /// At the newest log file that is not newer than the checkpoint.
     ByCheckpoint,
 }
 
@@ -40,14 +44,14 @@ impl StoreRecoveryInputs {
             .filter(|_| self.is_checkpointed_data_intact)
     }
 
-    /// Whether there are fewer queues on disk than the saved offsets count.
+    /// Whether the disk has fewer queues than the number that is recorded in the saved offsets.
     pub(super) fn lacks_queues(&self) -> bool {
         self.recovery_checkpoint
             .as_ref()
             .is_some_and(|offsets| self.queue_count < offsets.queue_count)
     }
 
-    /// Where to start reading the log for the queues.
+    /// Returns where recovery starts reading the log to rebuild the consume queues.
     pub(super) fn queue_recovery_start(&self) -> QueueRecoveryStart {
         let has_no_offsets_or_queues = self.recovery_checkpoint.is_none() && self.queue_count == 0;
         if self.is_other_log || self.lacks_queues() || has_no_offsets_or_queues {
@@ -68,8 +72,8 @@ impl StoreRecoveryInputs {
         }
     }
 
-    /// Where to start reading the log for the index. `last_indexed` is the position of the newest
-    /// record in the index.
+    /// Returns where recovery starts reading the log to rebuild the index. `last_indexed` is the
+    /// position of the newest record in the index.
     pub(super) fn index_recovery_start(
         &self,
         last_indexed: Option<u64>,
@@ -81,12 +85,13 @@ impl StoreRecoveryInputs {
                 offsets.dispatched_phy_offset
             }
             (None, _) => self.min_phy_offset,
-            // The newest index file is empty, so the previous file may have filled up in the middle
-            // of this record's keys. Read the record again.
+            // The newest index file is empty. The previous file may have filled up before all keys
+            // of the last indexed record were added, so read that record again.
             (Some(position), _) if is_newest_file_empty => position,
             (Some(position), _) => match self.complete_offsets() {
-                // The index has every record that it had when the offsets were saved, so the
-                // records between its newest one and the dispatched position have no keys.
+                // The index still has every record that it had when the offsets were saved. So the
+                // records between the last indexed record and the dispatched position have no keys,
+                // and can be skipped.
                 Some(offsets)
                     if offsets.last_indexed_phy_offset != u64::MAX
                         && position >= offsets.last_indexed_phy_offset =>
@@ -99,9 +104,9 @@ impl StoreRecoveryInputs {
         start.max(self.min_phy_offset)
     }
 
-    /// Limits a start position to the range of the log. If it lies past the end, log files were
-    /// removed, and the scan starts at the beginning of the log, where a record is certain to
-    /// start.
+    /// Limits a start position to the range of the log. A position past the end means that log
+    /// files were removed. The scan then starts at the beginning of the log, which is certain to be
+    /// the start of a record.
     pub(super) fn clamp_to_log(&self, start: u64) -> u64 {
         if start > self.last_segment_end {
             self.min_phy_offset
@@ -115,7 +120,8 @@ impl StoreRecoveryInputs {
 mod tests {
     use super::*;
 
-    /// A log of 100 to 1000 whose queues were synced up to 700 and written up to 900.
+    /// Returns the inputs for a log that spans the positions 100 to 1000. Its queues were synced up
+    /// to 700 and written up to 900.
     fn known() -> StoreRecoveryInputs {
         StoreRecoveryInputs {
             min_phy_offset: 100,

@@ -3,8 +3,8 @@
 use super::*;
 use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 
-/// In a Raft log, this many bytes of the ring are reserved for entries without messages, so that
-/// the group can work even if the disk is full.
+/// The number of bytes of the ring that a Raft log reserves for entries without messages. The
+/// reserve lets the Raft group keep working even if the disk is full.
 const RAFT_ENTRY_RESERVE: u64 = 128 << 10;
 /// The buffer for building frames is shrunk to this size after use.
 const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
@@ -23,8 +23,8 @@ impl MessageStore {
         self.append_with(AppendPriority::Producer, messages)
     }
 
-    /// Like [`MessageStore::append`], but `priority` decides whether a full disk refuses the
-    /// records.
+    /// Like [`MessageStore::append`], but `priority` decides whether the records are refused when
+    /// the disk is full.
     ///
     /// # Errors
     ///
@@ -49,8 +49,9 @@ impl MessageStore {
     }
 
     /// Like [`MessageStore::append_with`], but also appends records of the broker's own state:
-    /// `before` ahead of the messages, and `after` following them. `maxMessageSize` does not apply
-    /// to these two, and they appear neither in the statistics nor in [`AppendResult::records`].
+    /// `before` ahead of the messages, and `after` following the messages. `maxMessageSize` does
+    /// not apply to these state records. They also do not appear in the statistics or in
+    /// [`AppendResult::records`].
     ///
     /// # Errors
     ///
@@ -181,8 +182,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Like [`Self::check_capacity`], but ignores the backlog of queues and index. This is for
-    /// replicated data, which the sender can send again later.
+    /// Like [`Self::check_capacity`], but ignores how far the queues and the index lag behind the
+    /// log. Use this check for replicated data, which the sender can send again later.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         let reserved_bytes = if self.raft_frame_index.is_some() {
             RAFT_ENTRY_RESERVE
@@ -321,8 +322,9 @@ impl MessageStore {
         })
     }
 
-    /// Returns how many bytes a batch takes in the log, and how much padding it can cause by
-    /// starting a new segment. Fails if the batch is one Raft frame that exceeds a segment.
+    /// Returns how many bytes a batch takes in the log, and how much padding the batch can cause by
+    /// starting a new segment. In a Raft log, the batch is a single frame, and this function fails
+    /// if that frame is larger than a segment.
     #[inline]
     fn required_space(&self, encoded: &[EncodedRecord<'_>]) -> Result<(u64, u64), PutError> {
         let sizes = || encoded.iter().map(|record| record.size as u64);
@@ -339,8 +341,9 @@ impl MessageStore {
         }
     }
 
-    /// Lets a former slave or follower dispatch its own appends. Fails until all received records
-    /// are in their queues, because the offsets of new records must continue after theirs.
+    /// Switches a former slave or follower from dispatching records that it reads from the log to
+    /// dispatching its own appends. Fails until all replicated records are in their queues, because
+    /// the queue offsets of new records must follow those of the replicated records.
     #[inline]
     fn stop_dispatching_from_log(&self, state: &CommitLogAppendState) -> Result<(), PutError> {
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
@@ -356,9 +359,9 @@ impl MessageStore {
 
     /// Chooses the store timestamp of the next batch.
     ///
-    /// Timestamps should not decrease, because searches by time rely on their order. So after a
-    /// small step back of the clock, the last timestamp is used again. But if the clock was far
-    /// ahead and is corrected, the new time is used, or delayed messages would be delivered much
+    /// Timestamps should not decrease, because searches by time rely on their order. So if the
+    /// clock moves back a little, the last timestamp is reused. But if the clock was far ahead and
+    /// is corrected, the corrected time is used. Otherwise delayed messages would be delivered much
     /// too late.
     #[inline]
     fn next_store_timestamp(&self, state: &mut CommitLogAppendState) -> i64 {
@@ -463,9 +466,10 @@ impl MessageStore {
         state.segment_end_phy_offset += self.log.segment_size();
     }
 
-    /// Appends raw bytes from a master's log. They can start and end anywhere, even inside a
-    /// record. In an empty store, the first position may be the start of any segment. Returns the
-    /// new end of the log. From now on, queues and index are filled by reading the log.
+    /// Appends raw bytes from a master's log, and returns the new end of the log. The bytes can
+    /// start and end anywhere, even inside a record. In an empty store, `position` may be the start
+    /// of any segment. After this call, the store fills its queues and its index by reading the
+    /// log.
     ///
     /// # Errors
     ///
@@ -538,8 +542,8 @@ fn payload_bytes(messages: &[PutMessage<'_>]) -> usize {
         .sum()
 }
 
-/// Assigns the record that was appended last its offsets in its light queues, and queues it for
-/// dispatch to each of them.
+/// Gives the most recently appended record an offset in each of its light queues, and schedules the
+/// record for dispatch to those queues.
 #[cold]
 fn assign_lmq_offsets(state: &mut CommitLogAppendState, plan: &RecordLmqDispatchPlan) {
     let Some(message) = state.messages_to_dispatch.last().cloned() else {

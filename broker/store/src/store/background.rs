@@ -18,7 +18,8 @@ pub enum StoreBackgroundTaskKind {
     Clean,
 }
 
-/// How far records were added to queues and index at one moment.
+/// A snapshot of how far the log's records have been dispatched, that is, added to the queues and
+/// the index.
 struct DispatchProgress {
     /// The confirm offset.
     phy_offset: u64,
@@ -29,8 +30,9 @@ struct DispatchProgress {
 }
 
 impl MessageStore {
-    /// Does a piece of background work now, even if it is not due. For a store without
-    /// [`StoreConfig::spawns_background_threads`], whose owner chooses the order of this work.
+    /// Runs one background task now, even if it is not due. This is meant for a store in which
+    /// [`StoreConfig::spawns_background_threads`] is off, so that the caller decides the order of
+    /// the tasks.
     pub fn step(&self, step: StoreBackgroundTaskKind) {
         match step {
             StoreBackgroundTaskKind::RequestedFlush if !self.flush_requested.take() => {}
@@ -50,9 +52,9 @@ impl MessageStore {
         }
     }
 
-    /// Syncs the log. With ASYNC_FLUSH, does so only if a sync was requested, if enough bytes are
-    /// unflushed, or if `flushCommitLogThoroughInterval` has expired (upstream
-    /// `FlushRealTimeService`).
+    /// Syncs the log (upstream `FlushRealTimeService`). With ASYNC_FLUSH, the log is synced only if
+    /// a sync was requested, if enough bytes are unflushed, or if `flushCommitLogThoroughInterval`
+    /// has expired.
     pub(super) fn flush_round(&self) {
         let is_requested = self.flush_requested.take();
         let is_async = self.config.flush == FlushDiskType::AsyncFlush;
@@ -131,15 +133,15 @@ impl MessageStore {
         self.notify_watermarks();
     }
 
-    /// One round of the dispatch thread: saves the positions of Raft entries, the queues, the
-    /// offsets and the table of the light queues.
+    /// Runs one round of the dispatch thread. The round saves the queues, the recovery offsets, the
+    /// table of the light queues, and the positions of Raft entries.
     pub(super) fn dispatch_round(&self) {
         let frames_result = self
             .raft_frame_index
             .as_ref()
             .map_or(Ok(()), RaftFramePositionIndex::save);
-        // The saved positions are only a cache, and a lack of space or descriptors is reported
-        // elsewhere.
+        // Ignore a lack of disk space or file descriptors here. The saved positions of Raft entries
+        // are only a cache, and such a shortage is reported elsewhere.
         if let Err(error) = frames_result
             && !error.is_disk_full()
             && !error.is_descriptor_shortage()
@@ -147,8 +149,8 @@ impl MessageStore {
             tracing::warn!(%error, "could not save the positions of the Raft entries");
         }
 
-        // A full disk may keep the table of the light queues from being saved. That is harmless:
-        // the next start only has to read more of their journal.
+        // Saving the table of the light queues may fail on a full disk. That is harmless: the next
+        // start only has to read more of the light queues' journal.
         let save_table = || recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due());
         if let Err(error) = self.save_offsets(false).and_then(|()| save_table()) {
             self.background_failed(error);
@@ -265,8 +267,8 @@ impl MessageStore {
         has_interval_expired || unsynced_bytes >= OFFSETS_BYTES
     }
 
-    /// Reads how far records are dispatched, and notes that the index of the light queues is
-    /// complete up to that position. Takes the writer lock, so that the values are from the same
+    /// Returns how far records are dispatched, and marks the index of the light queues as complete
+    /// up to that position. Takes the writer lock, so that all returned values are from the same
     /// moment.
     fn dispatch_progress(&self) -> DispatchProgress {
         let writer = self.writer.lock();
@@ -278,7 +280,8 @@ impl MessageStore {
         };
         drop(writer);
 
-        // While we held the lock, other threads left their records for us to write.
+        // While we held the writer lock, other threads could not write their records and left that
+        // work to us. Write those records now.
         self.drive();
         progress
     }
@@ -378,8 +381,8 @@ impl MessageStore {
         self.update_fingerprints(recovery_checkpoint);
     }
 
-    /// Stores in `offsets` the fingerprints that identify this log. If the log cannot be read, the
-    /// fingerprints keep their old values, and the next start may rebuild the queues.
+    /// Updates the fingerprints in `offsets`, which identify this log. If the log cannot be read,
+    /// the fingerprints keep their old values, and the next start may rebuild the queues.
     pub(super) fn update_fingerprints(&self, offsets: &mut CrashRecoveryCheckpoint) {
         let fingerprint_at = |position| {
             let mut head = Vec::with_capacity(RECORD_HEAD_BYTES);
@@ -451,8 +454,9 @@ impl MessageStore {
         }
     }
 
-    /// Where to prepare disk space next: where the last step ended or, if the writer has come too
-    /// close to that position, at a block boundary ahead of the writer.
+    /// Returns the position at which to prepare disk space next. This is normally where the last
+    /// preparation step ended. If the writer has come too close to that position, a block boundary
+    /// further ahead of the writer is returned instead.
     fn next_prepare_start(&self, written_end: u64) -> u64 {
         let prepared_end = self.preallocated_offset.load(Ordering::Relaxed);
         let earliest_start = match self.config.flush {
@@ -527,8 +531,8 @@ impl MessageStore {
     /// retention if it is due.
     pub(super) fn clean_round(&self) {
         if self.is_write_postponed.swap(false, Ordering::AcqRel) {
-            // Retry the round that found no space or no descriptor. If it fails again, it sets
-            // `is_write_postponed` again.
+            // Retry the write that was postponed for lack of disk space or file descriptors. If the
+            // write fails again, it sets `is_write_postponed` again.
             self.resume_dispatch();
             self.drive();
         }

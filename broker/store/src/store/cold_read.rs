@@ -10,12 +10,12 @@ use crate::commit_log::segment::CommitLogSegments;
 use crate::consume_queue::CqUnit;
 use crate::error::ReadError;
 
-/// Number of concurrent reads from disk. More would slow down the writer.
+/// Maximum number of concurrent reads from disk. More reads would slow down the writing of the log.
 const COLD_READERS: usize = 4;
 /// Largest size of one read, unless a single record is longer.
 const MAX_READ_BYTES: u64 = 256 << 10;
-/// Largest gap between two wanted records that are read together. Reading a small gap costs less
-/// than another call.
+/// Two requested records are read with one system call if the gap between them is at most this many
+/// bytes. Reading a small gap costs less than another call.
 const MAX_GAP: u64 = 4 << 10;
 
 /// Limits the number of concurrent reads from disk, and keeps a buffer for each.
@@ -73,7 +73,7 @@ impl DerefMut for ColdReadBufferGuard<'_> {
 impl Drop for ColdReadBufferGuard<'_> {
     fn drop(&mut self) {
         let mut buffer = std::mem::take(&mut self.buffer);
-        // Invalidate the buffer, because the log may change until the next read.
+        // Invalidate the buffer, because the log may change before the next read.
         buffer.valid_len = 0;
         buffer.bytes.truncate(MAX_READ_BYTES as usize);
         buffer.bytes.shrink_to(MAX_READ_BYTES as usize);
@@ -91,9 +91,9 @@ pub(crate) struct ColdReadBuffer {
 }
 
 impl ColdReadBuffer {
-    /// Returns the bytes at the place in the log that `unit` points to; `None` if the log lacks
-    /// them. If they are not buffered yet, reads them together with everything up to the position
-    /// that `read_ahead_end` returns.
+    /// Returns the bytes of the record that `unit` points to, or `None` if the log does not have
+    /// them. If the record is not in the buffer yet, it is read from disk. That read continues up
+    /// to the position that `read_ahead_end` returns.
     pub(crate) fn record(
         &mut self,
         log: &CommitLogSegments,
@@ -190,16 +190,18 @@ mod tests {
             (&[][..], 32, 1_000, 0),
             (&[(100, 10)], 32, 1_000, 110),
             (&[(100, 10), (110, 10), (150, 10)], 32, 1_000, 160),
-            // Records that are not wanted are skipped.
+            // The records of size 7 are not wanted. The read skips them, and ends with the last
+            // wanted record.
             (&[(100, 10), (110, 7), (150, 10)], 32, 1_000, 160),
             (&[(100, 10), (110, 7)], 32, 1_000, 110),
-            // The next record is too far away, or lies before the first one. A record lies before
-            // its predecessor if the topic was deleted and created again, or if the unit is
-            // damaged.
+            // The read ends before a record that is too far away, or that lies before the first
+            // record. A record can lie before its predecessor if the topic was deleted and created
+            // again, or if the unit is damaged.
             (&[(100, 10), (110 + FAR, 10)], 32, 1_000, 110),
             (&[(100, 10), (109 + FAR, 10)], 32, 1_000, 119 + FAR as u64),
             (&[(100, 10), (20, 10)], 32, 1_000, 110),
-            // The limits are exceeded, but the first record is always read.
+            // The read stops at the limits on the number of records and bytes, but it always
+            // includes the first record.
             (&[(100, 10), (110, 10), (120, 10)], 2, 1_000, 120),
             (&[(100, 10), (110, 10), (120, 10)], 32, 25, 120),
             (&[(100, 10), (110, 10)], 0, 0, 110),

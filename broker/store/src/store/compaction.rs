@@ -1,9 +1,10 @@
-//! Finds the records that a compacted topic must keep although their part of the log will be
-//! deleted: those that are still the newest of their key.
+//! Finds the records that a compacted topic must keep when the oldest part of the log is deleted. A
+//! record must be kept if it is still the newest record with its key.
 //!
-//! The caller appends them again ([`MessageStore::append_copies`]). While a [`CompactionScan`]
-//! exists, each append to the scanned queue marks the keys that it supersedes, under the same lock
-//! that gives records their order. So a copy never comes after a newer record of its key.
+//! The caller appends copies of these records to the log ([`MessageStore::append_copies`]). While a
+//! [`CompactionScan`] exists, each append to the scanned queue marks its keys as superseded. It
+//! does so under the append lock, which also determines the order of the records. A copy is
+//! therefore never appended after a newer record with the same key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -18,12 +19,12 @@ use crate::error::{NotWritableReason, PutError, StoreError};
 use crate::put::{AppendPriority, AppendResult, PutMessage};
 use crate::store::MessageStore;
 
-/// Maximum number of keys that one scan remembers: as many as a hash table of 2^18 entries holds,
-/// in about 9 MB. A queue with more keys is read several times.
+/// The maximum number of keys that one scan remembers. This is the capacity of a hash table with
+/// 2^18 buckets, which takes about 9 MB. A queue with more keys is read several times.
 const MAX_KEYS: usize = 7 << 15;
 /// Number of queue entries that are read together.
 const UNITS: usize = 1_024;
-/// Limit of the bytes that are read together, except for a single larger record.
+/// The maximum number of bytes in one batch of reads. A single record that is larger is still read.
 const READ_BYTES: usize = 1 << 20;
 
 /// Hash of a key. It has 128 bits and random seeds, so collisions can be ignored.
@@ -43,11 +44,12 @@ pub struct NewestKeyRecord {
 struct CompactionRecordLocation {
     phy_offset: u64,
     size: u32,
-    /// A newer record was appended. It may not be visible yet.
+    /// Whether a newer record with the same key has been appended. The newer record may not be
+    /// visible to consumers yet.
     is_superseded: bool,
 }
 
-/// The newest record of each key. Deleted keys are not in it.
+/// Maps each key to its newest record. Deleted keys are left out.
 #[derive(Default)]
 struct CompactionOffsetMap {
     hashers: [RandomState; 2],
@@ -59,7 +61,8 @@ impl CompactionOffsetMap {
         [self.hashers[0].hash_one(key), self.hashers[1].hash_one(key)]
     }
 
-    /// Adds the next record of the queue. Returns false if there is no space for its key.
+    /// Adds the next record of the scanned queue to the map. Returns false if the map has no room
+    /// for the record's key.
     fn add(&mut self, key: &str, location: CompactionRecordLocation, max_keys: usize) -> bool {
         let hash = self.hash(key);
         if self.locations.len() >= max_keys && !self.locations.contains_key(&hash) {
@@ -82,7 +85,7 @@ impl CompactionOffsetMap {
         }
     }
 
-    /// The records without a newer one, in the order of the log.
+    /// Returns the records that have not been superseded, in log order.
     fn to_copy(&self) -> Vec<NewestKeyRecord> {
         let mut records: Vec<NewestKeyRecord> = self
             .locations
@@ -105,12 +108,12 @@ pub(crate) struct QueueUnderCompaction {
     newest_record_by_key: CompactionOffsetMap,
 }
 
-/// The newest record of each key in one part of a queue, except for keys that have a newer record
-/// after that part.
+/// The result of scanning one part of a queue: the newest record of each key in that part. A key is
+/// left out if it has a newer record later in the queue.
 pub struct CompactionScan<'a> {
     store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
-    /// Where the next part begins, if this one is not the last.
+    /// The queue offset at which the next part begins, or `None` if this scan covers the last part.
     next_part_start_queue_offset: Option<i64>,
     /// Records from this queue offset on have not been scanned.
     first_unscanned_queue_offset: i64,
@@ -121,8 +124,9 @@ fn has_record(unit: &CqUnit) -> bool {
     !unit.is_filler() && unit.is_written()
 }
 
-/// Chooses the leading units whose records are read together, up to [`READ_BYTES`]. Returns the
-/// number of these units, and the position and size of their records.
+/// Chooses how many units from the start of `units` form the next read batch, whose records take up
+/// to [`READ_BYTES`]. Returns the number of these units, and the position and size of each of their
+/// records.
 fn next_read_batch(units: &[CqUnit]) -> (usize, SmallVec<[(u64, u32); 64]>) {
     let mut locations = SmallVec::<[(u64, u32); 64]>::new();
     let mut total_bytes = 0;
@@ -142,12 +146,12 @@ fn next_read_batch(units: &[CqUnit]) -> (usize, SmallVec<[(u64, u32); 64]>) {
 }
 
 impl MessageStore {
-    /// Scans a queue from the offset `from` for the newest record of each key, among the records
-    /// that begin below the log position `below`.
+    /// Scans a queue for the newest record of each key. The scan starts at the queue offset `from`,
+    /// and collects only records that begin below the log position `below`.
     ///
-    /// If there are too many keys, the scan covers only a part
-    /// ([`CompactionScan::next_part_offset`]). Only one scan can exist at a time. Reads
-    /// the log, and returns an error if `stopped` is set meanwhile.
+    /// If there are too many keys, the scan covers only a part of the queue
+    /// ([`CompactionScan::next_part_offset`]). Only one scan can exist at a time. This method reads
+    /// the log, and returns an error if `stopped` is set while it runs.
     ///
     /// # Errors
     ///
@@ -293,10 +297,11 @@ impl MessageStore {
         Ok(next_offset)
     }
 
-    /// Appends copies of records that the current scan has found. If one of them was superseded
-    /// meanwhile, nothing is appended, and the error is [`PutError::Busy`]. Copies are accepted
-    /// even if the disk is fuller than `diskSpaceWarningLevelRatio`, because they free space:
-    /// without them, the log's oldest file has to stay.
+    /// Appends copies of records that the current scan has found. If one of the records has been
+    /// superseded since the scan, nothing is appended, and the error is [`PutError::Busy`].
+    ///
+    /// Copies are accepted even if the disk usage exceeds `diskSpaceWarningLevelRatio`. They help
+    /// to free space, because the log's oldest file cannot be deleted until its records are copied.
     ///
     /// # Errors
     ///
@@ -334,8 +339,8 @@ impl MessageStore {
         })
     }
 
-    /// Notes in the running compaction which keys get a newer record from these messages. Called
-    /// under the append lock.
+    /// Marks the keys of `messages` as superseded in the running compaction scan. Called under the
+    /// append lock.
     #[cold]
     pub(crate) fn mark_superseded_keys(&self, messages: &[PutMessage<'_>]) {
         if let Some(compaction) = &mut *self.queue_under_compaction.lock() {
@@ -399,7 +404,8 @@ impl CompactionScan<'_> {
         Ok(remaining_keys)
     }
 
-    /// The records that must be copied: no newer one was appended for their keys.
+    /// Returns the records that must be copied, which are those whose key has not received a newer
+    /// record.
     pub fn to_copy(&self) -> Vec<NewestKeyRecord> {
         self.with_key_map(|newest| newest.to_copy())
     }
@@ -409,7 +415,7 @@ impl CompactionScan<'_> {
         self.store.is_newest(record)
     }
 
-    /// Forgets a record that cannot be read any more.
+    /// Removes from the scan a record that can no longer be read.
     pub fn discard(&self, record: &NewestKeyRecord) {
         self.with_key_map(|newest| newest.locations.remove(&record.key));
     }
@@ -425,7 +431,8 @@ impl CompactionScan<'_> {
         })
     }
 
-    /// Calls `change` with the newest record of each key, under the lock of the running compaction.
+    /// Calls `change` with the map from each key to its newest record, while holding the lock of
+    /// the running compaction.
     fn with_key_map<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
         let mut compaction = self.store.queue_under_compaction.lock();
         compaction
@@ -587,7 +594,7 @@ mod tests {
         after.insert(String::new(), "without a key".to_owned());
         assert_eq!(after, before);
 
-        // Nothing more is copied.
+        // A second compaction of the same range finds nothing to copy.
         let end = store.appended_offset();
         copy(&store, &queue, border, 1 << 10);
         assert_eq!(store.appended_offset(), end);

@@ -1,5 +1,5 @@
-//! Settings that can change while the store is open: retention, the limits of one read, and reading
-//! ahead.
+//! Settings that can change while the store is open: retention, the size limits of a single read,
+//! and read-ahead.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize};
@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize}
 use crate::config::StoreConfig;
 use crate::store::MessageStore;
 
-/// The values are independent of each other, so each is a plain atomic that readers only load.
+/// The store settings that can change at runtime. The values are independent of each other, so each
+/// is a separate atomic, and reading one needs no lock.
 #[derive(Debug, Default)]
 pub(crate) struct DynamicStoreConfig {
     file_reserved_hours: AtomicU64,
-    /// One bit for each hour of the day.
+    /// The hours in `deleteWhen`, as a mask with one bit for each hour of the day.
     delete_when_hour_mask: AtomicU32,
     disk_max_used_space_ratio: AtomicU8,
     disk_space_clean_forcibly_ratio: AtomicU8,
@@ -106,7 +107,7 @@ impl DynamicStoreConfig {
             .into()
     }
 
-    /// Limits of one read from memory: bytes and records.
+    /// The maximum number of bytes and of records that a single read from memory returns.
     pub(crate) fn transfer_in_memory(&self) -> (usize, u32) {
         (
             self.max_transfer_bytes_in_memory.load(Relaxed),
@@ -114,7 +115,7 @@ impl DynamicStoreConfig {
         )
     }
 
-    /// Limits of one read from disk: bytes and records.
+    /// The maximum number of bytes and of records that a single read from disk returns.
     pub(crate) fn transfer_on_disk(&self) -> (usize, u32) {
         (
             self.max_transfer_bytes_on_disk.load(Relaxed),
@@ -122,8 +123,9 @@ impl DynamicStoreConfig {
         )
     }
 
-    /// How much of the log's newest part is assumed to be in memory, as a percentage of the usable
-    /// memory: the machine's memory or the process's memory limit, whichever is smaller.
+    /// The size of the log's tail that is assumed to be in memory, as a percentage of the usable
+    /// memory. The usable memory is the machine's memory or the process's memory limit, whichever
+    /// is smaller.
     pub(crate) fn in_memory_ratio(&self) -> f64 {
         self.access_message_in_memory_max_ratio.load(Relaxed).into()
     }

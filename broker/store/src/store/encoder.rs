@@ -18,8 +18,8 @@ pub(crate) struct EncodedRecord<'a> {
     topic: &'a [u8],
     is_magic_v2: bool,
     properties: &'a [u8],
-    /// Set if the record is also in light queues. Holds these queues, and the properties that are
-    /// written instead of `properties`.
+    /// Set if the record is also dispatched to light queues. It holds the list of these queues, and
+    /// the properties that are written instead of `properties`.
     pub(crate) lmq_dispatch: Option<Box<RecordLmqDispatchPlan>>,
     store_timestamp_pos: usize,
     pub(crate) size: usize,
@@ -133,7 +133,8 @@ impl<'a> EncodedRecord<'a> {
         }
     }
 
-    /// Adds the offsets in light queues to the properties. Call it under the append lock.
+    /// Adds the record's offset in each of its light queues to its properties. Call this under the
+    /// append lock.
     pub(crate) fn place_in_light_queues(&mut self) -> Result<(), PutError> {
         if let Some(plan) = &mut self.lmq_dispatch {
             plan.assign_offsets()?;

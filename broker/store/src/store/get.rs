@@ -1,5 +1,5 @@
-//! Reads messages by queue offset. New messages are read from memory. The number of threads that
-//! read older ones from disk is limited.
+//! Reads messages by queue offset. Recent messages are read from memory. Older messages are read
+//! from disk, by a limited number of threads.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use crate::store::cold_read::ColdReadBuffer;
 use crate::store::dynamic_config::DynamicStoreConfig;
 use crate::store::{MessageStore, cold_read};
 
-/// Results of upstream's `GetMessageStatus`.
+/// The status of a read. The variants are those of upstream's `GetMessageStatus`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GetMessageStatus {
     /// At least one message is returned.
@@ -41,7 +41,7 @@ pub enum GetMessageStatus {
     ServiceNotAvailable,
 }
 
-/// Selects messages by their properties, in the encoding in which they are stored.
+/// Selects messages by their properties. The filter gets the properties in their stored encoding.
 pub trait PropertyFilter: Sync {
     /// Whether the message with these encoded properties is to be returned.
     fn matches(&self, properties: &[u8]) -> bool;
@@ -57,7 +57,8 @@ pub enum MessageFilter<'a> {
     /// Hashes of the wanted tags, and a filter that each record with one of these hashes must also
     /// pass.
     ExactTags(&'a [i64], &'a dyn PropertyFilter),
-    /// A predicate, such as an SQL92 expression, for which each record must be read.
+    /// A predicate on the properties, such as an SQL92 expression. Each record must be read to
+    /// evaluate it.
     Properties(&'a dyn PropertyFilter),
 }
 
@@ -72,7 +73,8 @@ pub struct GetMessageRequest<'a> {
     pub offset: i64,
     /// Upper limit for the number of messages returned.
     pub max_count: u32,
-    /// Additional limit besides the store's own limits; `usize::MAX` for none.
+    /// A limit on the returned bytes, which applies in addition to the store's own limits.
+    /// `usize::MAX` means no additional limit.
     pub max_bytes: usize,
     /// Selects the messages that a read returns.
     pub filter: MessageFilter<'a>,
@@ -102,19 +104,20 @@ pub struct GetMessageResult {
 pub enum NonBlockingGetOutcome {
     /// The read is complete, with or without messages.
     Done(GetMessageResult),
-    /// The first record is not in memory, or a filter by properties has many messages to examine.
-    /// Call `get_message_cold` from a thread that may block.
+    /// The read needs a thread that may block: either the first record is not in memory, or a
+    /// property filter has many messages to examine. Call `get_message_cold` from such a thread.
     Cold,
 }
 
-/// Upper limit of units that one read checks, as upstream's: 16,000 bytes of the queue. A read may
-/// instead check 20 units for each wanted message, if that is more.
+/// The maximum number of queue units that one read checks. As in upstream, it corresponds to 16,000
+/// bytes of the queue. If 20 units for each wanted message amount to more, a read may check that
+/// many instead.
 const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
-/// With a filter by properties, one read examines at most this many messages. That is a few
-/// milliseconds' work on a thread that may block, and a consumer of rare messages then needs few
-/// responses.
+/// The maximum number of messages that one read examines with a property filter. Examining this
+/// many takes a few milliseconds on a thread that may block. The limit is high so that a consumer
+/// whose filter rarely matches needs only a few responses.
 const MAX_FILTER_MESSAGES: usize = 64_000;
-/// With a filter by properties, one read examines at most this many bytes.
+/// The maximum number of bytes that one read examines with a property filter.
 const MAX_FILTER_BYTES: usize = 16 * 1024 * 1024;
 /// Replaces [`MAX_FILTER_MESSAGES`] on a thread that must not block. If examining so few messages
 /// does not fill the response, the read starts over on a thread that may block.
@@ -134,7 +137,8 @@ impl MessageFilter<'_> {
         }
     }
 
-    /// Whether a unit stands for a record that may be wanted.
+    /// Whether the record behind this queue unit may match the filter, as far as the unit alone can
+    /// tell.
     fn matches_unit(&self, unit: &CqUnit) -> bool {
         unit.is_written() && !unit.is_filler() && self.matches_tags_code(unit.tags_code)
     }
@@ -156,8 +160,8 @@ thread_local! {
 impl MessageStore {
     /// Copies whole records from memory. Never reads a file.
     ///
-    /// A caller that already has the requested queue passes it as `queue`, which saves a lookup.
-    /// The argument is ignored if it is a light queue, or was deleted meanwhile.
+    /// A caller that already has the requested queue can pass it as `queue`, which saves a lookup.
+    /// The argument is ignored if that queue is a light queue, or has been deleted meanwhile.
     pub fn get_message(
         &self,
         queue: Option<&Arc<ConsumeQueue>>,
@@ -194,7 +198,7 @@ impl MessageStore {
     }
 
     /// Whether a message that has just arrived passes a filter. Also returns true if the message is
-    /// no longer in memory; the read that follows then decides.
+    /// no longer in memory. In that case, the subsequent read applies the filter.
     pub fn matches_arrival(&self, arrival: &DispatchedMessage, filter: &MessageFilter<'_>) -> bool {
         if !matches!(filter, MessageFilter::Properties(_)) {
             return filter.matches_tags_code(arrival.tags_code);
@@ -297,7 +301,7 @@ impl MessageStore {
         scan.finish(stop_reason, output_start, out)
     }
 
-    /// Removes from the page cache the part of the log that a slow consumer has read. That old data
+    /// Evicts the part of the log that a slow consumer has read from the page cache. That old data
     /// would otherwise displace the newest part of the log.
     fn drop_page_cache(&self, from: u64, to: u64) {
         let Some(segment) = self.log.at(from) else {
@@ -308,12 +312,12 @@ impl MessageStore {
     }
 }
 
-/// Why a [`QueueScan`] stopped before the end of the queue, or before its limit of units.
+/// Why a [`QueueScan`] stopped early, before it reached the end of the queue or its limit of units.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScanStop {
     /// The next record would exceed a limit of the response.
     ResponseFull,
-    /// A filter by properties has examined as many bytes as it may.
+    /// A property filter has examined the maximum number of bytes.
     FilterLimitReached,
     /// The next unit or record is only in a file, and this thread must not block.
     NotInMemory,
@@ -561,9 +565,9 @@ impl<'a> QueueScan<'a> {
         out.reserve(max_bytes.min(record_bytes));
     }
 
-    /// Applies a filter by properties to a record before it is copied, because most records are
-    /// rejected and need no copy. Returns whether the record matches; `None` for other filters, or
-    /// if `bytes` is only a part of the record.
+    /// Applies a property filter to a record before the record is copied, because most records are
+    /// rejected and need no copy. Returns whether the record matches. Returns `None` for other
+    /// kinds of filters, or if `bytes` is only a part of the record.
     #[inline]
     fn filter_in_place(&self, bytes: &[u8], unit: &CqUnit) -> Option<bool> {
         let can_filter = self.filters_by_properties && bytes.len() == unit.size as usize;
@@ -659,8 +663,8 @@ impl<'a> QueueScan<'a> {
         ControlFlow::Continue(RecordCopy::Found { is_match })
     }
 
-    /// Adds the record that was copied to `out[record_start..]` to the result if it passes the
-    /// filter, and removes it from `out` otherwise.
+    /// Applies the filter to the record that was copied to `out[record_start..]`. A matching record
+    /// is added to the result. Any other record is removed from `out`.
     #[inline]
     fn keep_or_discard(
         &mut self,
@@ -713,8 +717,9 @@ impl<'a> QueueScan<'a> {
             return NonBlockingGetOutcome::Cold;
         }
 
-        // A filter by properties stopped at its low limits, or at a record on disk, before it
-        // filled the response. Discard its records, and start over with the high limits.
+        // A read with a property filter has stopped before it filled the response, either at the
+        // low limits of a non-blocking read or at a record on disk. Discard the records so far, and
+        // start over on a thread that may block, where the high limits apply.
         let has_quick_limits = self.filters_by_properties && !self.may_block;
         if has_quick_limits && stop != Some(ScanStop::ResponseFull) && self.has_more_units() {
             out.truncate(output_start);

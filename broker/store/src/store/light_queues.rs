@@ -1,16 +1,17 @@
-//! Operations that exist only for light queues: counting, listing, and removal by a record in the
-//! log.
+//! Store operations that exist only for light queues: counting them, listing them, and removing
+//! them by appending a record to the log.
 
 use super::*;
 use crate::commit_log::lmq::{REMOVED_NAMES, STATE_TOPIC};
 use crate::consume_queue::light::{LightQueueOffsetSummary, PAGE_QUEUES};
 
-/// Light queues whose removal is in the log. Until [`MessageStore::finish_removal`], new messages
-/// continue with their old offsets.
+/// Light queues whose removal has been appended to the log. Until [`MessageStore::finish_removal`]
+/// is called, a new message for such a queue gets the offset at which the removed queue ended.
 pub struct PendingLightQueueRemoval {
     /// Each removed queue, with the offset at which it ended.
     queues_with_end_offset: Vec<(Arc<ConsumeQueue>, i64)>,
-    /// The queues are gone when the confirm offset has reached this position.
+    /// The end of the removal record in the log. The queues are gone once the confirm offset has
+    /// reached this position.
     pub removal_end_phy_offset: u64,
 }
 
@@ -24,9 +25,9 @@ impl PendingLightQueueRemoval {
 }
 
 impl MessageStore {
-    /// Whether this store treats the name as that of a light queue. Without
-    /// [`StoreConfig::enable_lmq`], only the queues of lite topics are light queues, unless the
-    /// store had other light queues when it was opened.
+    /// Whether this store treats `topic` as the name of a light queue. If
+    /// [`StoreConfig::enable_lmq`] is off, only the queues of lite topics count as light queues.
+    /// The exception is a store that already had other light queues when it was opened.
     pub fn is_light_queue(&self, topic: &str) -> bool {
         self.queues.light_queue_index.owns(topic)
     }
@@ -50,7 +51,8 @@ impl MessageStore {
         self.queues.light_queue_index.count_of(parent)
     }
 
-    /// The topics that have lite queues, and `""` if there are other light queues.
+    /// Returns the parent topics that have lite queues. The result also contains `""` if there are
+    /// light queues that belong to no parent topic.
     pub fn light_queue_parents(&self) -> Vec<String> {
         self.queues.light_queue_index.parents()
     }
@@ -58,8 +60,9 @@ impl MessageStore {
     /// One page of the light queues of a [parent](Self::light_queue_parents), with their full names
     /// and in no particular order.
     ///
-    /// Begin with the cursor 0. The second result is the next cursor, or `None` at the end. A page
-    /// can be empty although more follow. Messages for light queues wait while a page is copied.
+    /// Begin with the cursor 0. The second return value is the next cursor, or `None` after the
+    /// last page. A page can be empty even though more pages follow. While a page is being copied,
+    /// new messages for light queues have to wait.
     pub fn light_queue_page(
         &self,
         parent: &str,
@@ -70,7 +73,8 @@ impl MessageStore {
             .page(parent, cursor, PAGE_QUEUES)
     }
 
-    /// All [pages](Self::light_queue_page) of a parent. Each is copied when it is needed.
+    /// Iterates over all [pages](Self::light_queue_page) of a parent's light queues. Each page is
+    /// copied only when the iterator reaches it.
     pub fn light_queue_pages<'a>(
         &'a self,
         parent: &'a str,
@@ -143,8 +147,8 @@ impl MessageStore {
         })
     }
 
-    /// Lets the offsets of removed queues begin at 0 again, unless a message has arrived meanwhile.
-    /// Call it when nothing refers to the old offsets any more.
+    /// Resets the next offset of each removed queue to 0, unless the queue has received a message
+    /// since its removal. Call this when nothing refers to the old offsets any more.
     pub fn finish_removal(&self, removal: &PendingLightQueueRemoval) {
         let _append = self.append_state.lock();
         for (queue, end) in &removal.queues_with_end_offset {
@@ -188,9 +192,10 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Makes a light queue without messages continue at `end`, where it ended in another store, or
-    /// removes the queue if `end` is 0. This is needed because a store that began in the middle of
-    /// the log cannot know the queues whose messages have all expired.
+    /// Sets the next offset of an empty light queue to `end`, the offset at which the queue ended
+    /// in another store. If `end` is 0, removes the queue instead. This is needed for a store that
+    /// began in the middle of the log: such a store cannot know about queues whose messages have
+    /// all expired.
     ///
     /// # Errors
     ///
@@ -218,7 +223,7 @@ impl MessageStore {
         })
     }
 
-    /// Runs `change` while no record is appended or enters a queue.
+    /// Runs `change` while appending to the log and dispatching to the queues are both blocked.
     fn change_light_queues(&self, change: impl FnOnce()) -> Result<(), StoreError> {
         {
             let _writer = self.writer.lock();
@@ -230,8 +235,9 @@ impl MessageStore {
         recovery::ignore_disk_full(self.queues.light_queue_index.write_if_large())
     }
 
-    /// Writes each light queue as the files that Apache's broker reads. Call it last before
-    /// [`MessageStore::shutdown`]. The next start of this store deletes them again.
+    /// Exports each light queue in the file format that Apache's broker reads. Call this as the
+    /// last step before [`MessageStore::shutdown`]. The exported files are deleted when this store
+    /// starts again.
     ///
     /// # Errors
     ///

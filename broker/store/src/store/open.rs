@@ -25,7 +25,7 @@ use crate::recovery::flush_mark::{self, CommitLogFlushStateFile, SavedCommitLogF
 use crate::recovery::lost_tail::LostTailMarker;
 use crate::recovery::{self, PreviousStop, StoreRecoveryResult, format_check, identity};
 
-/// A file of the light queues' journal is this many times smaller than one of the log.
+/// A segment of the commit log is this many times larger than a file of the light queues' journal.
 const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
 
 /// The files of a store after recovery, before any thread uses them.
@@ -46,13 +46,14 @@ pub(super) struct RecoveredStoreComponents {
 }
 
 impl MessageStore {
-    /// Checks that this broker can open the store, and changes no file. [`Self::open`] does this,
-    /// too.
+    /// Checks that this broker can open the store, without changing any file. [`Self::open`]
+    /// performs the same check.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Unsupported`] for a store of another kind, [`StoreError::LogMissing`] unless
-    /// [`StoreConfig::allows_missing_log`] is set, or if a file cannot be read.
+    /// Returns [`StoreError::Unsupported`] for a store of another kind. Returns
+    /// [`StoreError::LogMissing`] if the log is missing and [`StoreConfig::allows_missing_log`] is
+    /// not set. Also fails if a file cannot be read.
     pub fn check(config: &StoreConfig) -> Result<(), StoreError> {
         if !config.root.is_dir() {
             return Ok(());
@@ -65,21 +66,25 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Whether this start found a different log from the one that the store had before. State that
-    /// is kept about the old log elsewhere, such as its epochs or a vote, does not apply to this
-    /// one.
+    /// Whether the store found, when it was opened, that its log had been replaced by a different
+    /// log. Any state that is kept elsewhere about the old log, such as epochs or a vote, does not
+    /// apply to the new log.
     pub fn was_log_replaced(&self) -> bool {
         self.was_log_replaced
     }
 
-    /// If the log may have lost records that consumers have read, returns where the log ended when
-    /// that was noticed. The store notices a power cut, a restored backup and a replaced log. The
-    /// mark survives restarts, until [`Self::clear_lost_tail`] is called.
+    /// Returns the lost-tail mark, which is set if the log may have lost records that consumers
+    /// have already read. The mark is the position at which the log ended when the store noticed
+    /// the possible loss.
+    ///
+    /// The store notices a power cut, a restored backup and a replaced log. The mark survives
+    /// restarts, until [`Self::clear_lost_tail`] is called.
     pub fn lost_tail(&self) -> Option<u64> {
         self.lost_tail.get()
     }
 
-    /// Notes that another copy of the log may have been longer than this one. May block.
+    /// Sets the lost-tail mark, which records that another copy of the log may have been longer
+    /// than this store's copy. May block.
     pub fn mark_lost_tail(&self) {
         self.lost_tail.set(self.appended_offset());
     }
@@ -254,8 +259,8 @@ fn lock_and_check(config: &StoreConfig) -> Result<StoreDirLock, StoreError> {
     Ok(store_dir_lock)
 }
 
-/// Removes queues and index from the page cache, with any content whose sync has failed. They are
-/// then repaired from what is on disk, as after a power cut.
+/// Evicts the files of the queues and the index from the page cache, including any content whose
+/// sync has failed. Recovery then repairs these files from what is on disk, as after a power cut.
 fn drop_cached_queues_and_index(config: &StoreConfig, disk: &dyn Disk) -> Result<(), StoreError> {
     let root = &config.root;
     for directory in [
@@ -354,9 +359,9 @@ fn mark_running(
     disk: &dyn Disk,
     last_shutdown: LastShutdown,
 ) -> Result<(), StoreError> {
-    // After a power loss, other brokers must first be informed that messages may be missing. So
-    // save no boot id: if this process is killed before it has informed them, the next one then
-    // assumes a power loss again, and not a harmless kill.
+    // After a power loss, this broker must first inform the other brokers that messages may be
+    // missing. So do not save the boot id yet. If this process is killed before it has informed
+    // them, the next process then assumes another power loss rather than a harmless kill.
     let boot = match last_shutdown {
         LastShutdown::PowerLost => None,
         LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
@@ -365,16 +370,16 @@ fn mark_running(
         .map_err(|e| StoreError::io("create", abort_file(config), e))
 }
 
-/// What the last process left behind.
+/// What the store's files reveal about the previous broker process.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PreviousStoreRunState {
     pub(super) was_clean_shutdown: bool,
-    /// A write or a sync of the process failed.
+    /// Whether a write or a sync failed in the previous process.
     pub(super) io_failed: bool,
     pub(super) are_last_segments_missing: bool,
     /// `None` if there are no valid saved offsets.
     pub(super) saved_offsets: Option<SavedOffsetsSummary>,
-    /// The process started since the machine last booted.
+    /// Whether the previous process was started after the machine's last boot.
     pub(super) started_since_os_boot: bool,
 }
 
@@ -433,9 +438,10 @@ impl PreviousStoreRunState {
         let saved_in_this_boot = self
             .saved_offsets
             .is_some_and(|offsets| offsets.is_same_boot);
-        // The process was only killed if the machine has not been rebooted since. The saved offsets
-        // show that. A process that died shortly after its start has not saved any, but the file
-        // `abort` shows when it started.
+        // If the machine has not been rebooted since the previous process ran, that process was
+        // merely killed. The saved offsets normally show whether there was a reboot. A process that
+        // died shortly after its start has saved no offsets, but the file `abort` shows when it
+        // started.
         if saved_in_this_boot || (self.started_since_os_boot && !self.io_failed) {
             LastShutdown::Killed
         } else {
@@ -496,8 +502,8 @@ fn certainly_flushed_offset(
     }
 }
 
-/// Invalidates on disk what recovery found to be stale, before new content takes its place. Returns
-/// the updated checkpoint.
+/// Marks the data that recovery found to be stale as invalid on disk, before new content takes its
+/// place. Returns the updated checkpoint.
 pub(super) fn persist_recovery(
     files: &StoreCheckpointFiles,
     recovered: &StoreRecoveryResult,
@@ -505,8 +511,9 @@ pub(super) fn persist_recovery(
     config: &StoreConfig,
 ) -> Result<StoreCheckpoint, StoreError> {
     if recovered.queues_rebuilt {
-        // The queues were rebuilt and are not on disk yet. Resetting their timestamp to 0 tells
-        // that to a Java broker, too. The offsets that are written along with it are empty.
+        // The queues were rebuilt and are not on disk yet. Reset their timestamp in the checkpoint
+        // to 0, so that a Java broker would know this too. The recovery offsets that are written
+        // with the checkpoint are empty.
         checkpoint.logics_msg_timestamp = 0;
         let offsets = CrashRecoveryCheckpoint {
             checkpoint,
@@ -519,7 +526,7 @@ pub(super) fn persist_recovery(
     }
 
     if !recovered.was_recovery_checkpoint_valid {
-        // The offsets describe content that no longer exists.
+        // The saved recovery offsets describe content that no longer exists.
         files
             .invalidate_offsets()
             .map_err(|e| StoreError::io("write", config.root.join("offsets"), e))?;

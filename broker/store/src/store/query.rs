@@ -19,13 +19,14 @@ const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
 /// Maximum number of records that one query by key returns, even if more are requested (upstream
 /// `maxMsgsNumBatch`).
 const MAX_QUERY: usize = 64;
-/// Limit of the bytes of one query's records. The first record may be longer.
+/// The maximum total size of the records that one query returns. The first record is returned even
+/// if it is larger.
 const MAX_QUERY_BYTES: usize = 8 << 20;
 
 /// If the gap between two records is not larger than this, they are read together.
 const MAX_GAP: u64 = 16 << 10;
 
-/// Maximum number of entries of a Raft log that are searched for its first record.
+/// The maximum number of Raft entries that are skipped in the search for the log's first record.
 const MAX_SKIPPED_FRAMES: usize = 256;
 
 fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
@@ -34,9 +35,10 @@ fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
 }
 
 impl MessageStore {
-    /// Whether the record of a queue's unit is visible to consumers. A unit can be in its queue
-    /// without being visible yet, because it is added shortly before the confirm offset rises. The
-    /// arrival listeners are called after both steps.
+    /// Whether the record that a consume queue unit points to is visible to consumers. A unit is
+    /// added to its queue shortly before the confirm offset passes its record, so it can be in the
+    /// queue while the record is still invisible. The arrival listeners are called only after the
+    /// confirm offset has advanced.
     pub fn is_visible(&self, phy_offset: u64, size: u32) -> bool {
         // A filler unit only closes a gap in a queue, so there is no record to wait for.
         let is_filler = u64::from(size) > self.log.segment_size();
@@ -91,8 +93,9 @@ impl MessageStore {
         Ok(ranges)
     }
 
-    /// Returns how many of the first `locations`, which begin at `start`, are close enough to be
-    /// read together, and the position at which they end.
+    /// Counts the records at the front of `locations` that are close enough to each other to be
+    /// fetched with one read. `start` is the position of the first record. Returns the count, and
+    /// the position at which these records end.
     #[inline]
     fn leading_neighbours(&self, locations: &[(u64, u32)], start: u64) -> (usize, u64) {
         let segment_of = |position: u64| position / self.log.segment_size();
@@ -109,7 +112,8 @@ impl MessageStore {
         (count, end)
     }
 
-    /// Appends one record to `out` and returns its range, if it is intact and has this size.
+    /// Reads one record into `out`. Returns its range in `out` if the record is intact and has the
+    /// expected size.
     fn read_single_record(
         &self,
         position: u64,
@@ -128,9 +132,9 @@ impl MessageStore {
         Ok(Some(record_start..out.len()))
     }
 
-    /// The visible record at `phy_offset`, which may be any number, for example from a client. To
-    /// exclude bytes that only look like a record, the record's queue must list it at this
-    /// position. May read from disk.
+    /// Returns the visible record at `phy_offset`. The position is not trusted, and may come from a
+    /// client. A record is returned only if its consume queue lists it at this position, which
+    /// excludes bytes that merely look like a record. May read from disk.
     ///
     /// # Errors
     ///
@@ -164,7 +168,8 @@ impl MessageStore {
         }
     }
 
-    /// Appends up to `count` units to `out`; none from a missing or damaged part of the queue.
+    /// Appends up to `count` units of a consume queue to `out`. Units in a missing or damaged part
+    /// of the queue are not returned.
     fn read_units(
         &self,
         queue: &ConsumeQueue,
@@ -187,9 +192,9 @@ impl MessageStore {
         Ok(units.pop())
     }
 
-    /// The visible record at a position that the store itself has reported, in a queue, an index or
-    /// the result of an append. `None` if it has expired, is missing or damaged. May read from
-    /// disk.
+    /// Returns the visible record at a trusted position, that is, a position from a consume queue,
+    /// the index or the result of an append. Returns `None` if the record has expired, is missing
+    /// or is damaged. May read from disk.
     ///
     /// # Errors
     ///
@@ -253,7 +258,8 @@ impl MessageStore {
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
         let record = StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
 
-        // The position may be any number, so the record's queue must list it there.
+        // The position is not trusted, so check that the record's queue lists the record at this
+        // position.
         let unit =
             self.queues
                 .unit_in_memory(record.topic, record.queue_id, record.queue_offset)?;
@@ -394,8 +400,8 @@ impl MessageStore {
         Ok(record::store_timestamp(&head))
     }
 
-    /// Finds a queue offset by store time; `boundary` says on which side of `timestamp`. Returns 0
-    /// if the queue is unknown or empty. May read from disk.
+    /// Finds a queue offset by store time. `boundary` selects on which side of `timestamp` the
+    /// offset is searched. Returns 0 if the queue is unknown or empty. May read from disk.
     ///
     /// # Errors
     ///
@@ -435,10 +441,10 @@ impl MessageStore {
         *self.last_promotion.lock() = Some((self.appended_offset(), self.clock.monotonic()));
     }
 
-    /// Notes that a topic was deleted, which is treated like a promotion: if the topic is created
-    /// again, running consumers have offsets past the end of its new queues, just as after a
-    /// failover. If this broker was promoted shortly before, the log position of that promotion is
-    /// kept.
+    /// Notes that a topic was deleted. A deletion is treated like a promotion to master: if the
+    /// topic is created again, running consumers have offsets past the end of its new queues, just
+    /// as after a failover. If this broker was promoted shortly before, the log position of that
+    /// promotion is kept.
     pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
         let mut promotion = self.last_promotion.lock();
@@ -452,10 +458,10 @@ impl MessageStore {
     /// The offset of the queue's first message since this broker was promoted to master, or since a
     /// topic was deleted. May read from disk.
     ///
-    /// A consumer whose offset is past the end of the queue has read messages that are now lost,
-    /// but has read none from the returned offset on, so it should continue there. Returns `None`
-    /// if there was no recent promotion or deletion, because such a consumer offset then has
-    /// another cause.
+    /// A consumer whose offset is past the end of the queue has read messages that are now lost. It
+    /// has not read the new messages, which begin at the returned offset, so it should continue
+    /// there. Returns `None` if there was no recent promotion or deletion, because an offset past
+    /// the end then has another cause.
     ///
     /// # Errors
     ///
@@ -524,8 +530,8 @@ impl MessageStore {
         Ok(time.unwrap_or(-1))
     }
 
-    /// The position of the log's first record. In a Raft log, this skips entries without records,
-    /// and a frame's header.
+    /// Returns the position of the log's first record. In a Raft log, this skips any entries
+    /// without records, and also the frame header in front of the first record.
     fn first_record_position(&self) -> Result<u64, ReadError> {
         let mut position = self.min_phy_offset();
         for _ in 0..MAX_SKIPPED_FRAMES {
@@ -580,8 +586,8 @@ impl MessageStore {
             .map_or(0, |queue| queue.min_offset())
     }
 
-    /// Returns units as `(phy_offset, size, tags_code)`, starting at `offset`. They end before a
-    /// missing or damaged part of the queue.
+    /// Returns the units of a consume queue as `(phy_offset, size, tags_code)`, starting at
+    /// `offset`. The list stops at the first missing or damaged part of the queue.
     ///
     /// # Errors
     ///

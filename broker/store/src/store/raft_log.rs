@@ -1,9 +1,12 @@
 //! Functions for the Raft log of a dledger group. Each entry of the log is a frame.
 //!
-//! The leader creates entries with [`MessageStore::append`], which is only allowed while the *gate*
-//! is open. Their messages are known and go directly to queues and index. Other entries come as
-//! complete frames from [`MessageStore::append_entry`] and [`MessageStore::append_received`]. Their
-//! messages are read back from the log after they are committed, as on a slave.
+//! The leader creates entries with [`MessageStore::append`]. That is allowed only while the *gate*,
+//! a switch in the store, is open. The messages of these entries go directly to the queues and the
+//! index.
+//!
+//! All other entries arrive as complete frames, through [`MessageStore::append_entry`] and
+//! [`MessageStore::append_received`]. Their messages are read back from the log after the entries
+//! are committed, as on a slave.
 
 use super::*;
 
@@ -40,16 +43,18 @@ impl MessageStore {
             .map_or(RaftEntryId::default(), RaftFramePositionIndex::last)
     }
 
-    /// Index and term of the entry before the first one in the log.
+    /// Index and term of the last compacted entry, which directly precedes the first entry in the
+    /// log.
     pub fn compacted_entry(&self) -> RaftEntryId {
         self.log_start().0
     }
 
-    /// Index and term of the entry before the first one, and the position of the first one.
+    /// Returns the index and term of the last compacted entry, and the position of the first entry
+    /// that is still in the log.
     ///
-    /// Both values are from the same moment, even while retention deletes a file. If they did not
-    /// match, another member that begins its log with them would wait for entries at positions that
-    /// do not exist.
+    /// Both values are read atomically, even while retention deletes a file. Another member may
+    /// begin its log with these values. If they did not match, that member would wait for entries
+    /// at positions that do not exist.
     pub fn log_start(&self) -> (RaftEntryId, u64) {
         self.raft_frame_index
             .as_ref()
@@ -66,7 +71,8 @@ impl MessageStore {
         self.frame_index()?.frame(index, |at| self.header_at(at))
     }
 
-    /// Term of an entry in the log, or of the one before the first.
+    /// Returns the term of an entry. This also works for the last compacted entry, which directly
+    /// precedes the first entry in the log.
     ///
     /// # Errors
     ///
@@ -75,7 +81,8 @@ impl MessageStore {
         self.frame_index()?.term(index, |at| self.header_at(at))
     }
 
-    /// End position of an entry. For the entry before the first one, it is the start of the log.
+    /// Returns the end position of an entry. For the last compacted entry, which directly precedes
+    /// the first entry in the log, this is the start of the log.
     ///
     /// # Errors
     ///
@@ -113,9 +120,9 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Opens the gate: `append` creates entries of this term from now on. All existing entries must
-    /// be committed and in their queues, because the queue offsets of new messages continue after
-    /// theirs.
+    /// Opens the gate, so that `append` is allowed and creates entries of this term. All existing
+    /// entries must be committed, and their messages must be in the queues, because new messages
+    /// get the queue offsets that follow.
     ///
     /// # Errors
     ///
@@ -137,16 +144,16 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Closes the gate, so that `append` is refused. Returns the last entry, which stays the last
-    /// one until the caller adds another.
+    /// Closes the gate, so that `append` is refused. Returns the last entry of the log. No entry
+    /// follows it until the caller adds one.
     pub fn close_gate(&self) -> RaftEntryId {
         let mut state = self.append_state.lock();
         state.leader_term = None;
         self.last_entry()
     }
 
-    /// Waits until the frame that ends at `end`, which the [`RaftFrameAppendHook`] has accepted, is
-    /// completely appended.
+    /// Waits until a frame that the [`RaftFrameAppendHook`] has accepted is completely appended.
+    /// `end` is the end position of that frame.
     pub fn wait_appended(&self, end: u64) {
         if self.appended_offset() < end {
             drop(self.append_state.lock());
@@ -219,8 +226,8 @@ impl MessageStore {
         let _ = self.frame_append_hook.set(hook);
     }
 
-    /// Calls the [`RaftFrameAppendHook`] for the next frame, which has `frame_len` bytes. After
-    /// `Ok`, the append cannot fail any more.
+    /// Calls the [`RaftFrameAppendHook`] for the next frame, which has `frame_len` bytes. Once this
+    /// has returned `Ok`, the append cannot fail any more.
     pub(super) fn run_frame_append_hook(
         &self,
         frame_index: &RaftFramePositionIndex,
@@ -267,7 +274,7 @@ impl MessageStore {
         frame
     }
 
-    /// Appends an entry of the Raft group itself, without messages. This works whether the gate is
+    /// Appends an internal Raft entry, which contains no messages. This works whether the gate is
     /// open or not. Call [`MessageStore::drive`] afterwards.
     ///
     /// # Errors
@@ -317,7 +324,8 @@ impl MessageStore {
     /// Whether frames of this total size can be received now. False if the disk is full or too many
     /// bytes wait to be written.
     pub fn has_capacity(&self, bytes: u64) -> bool {
-        // Each frame can start a new file, after padding that is at most as long as the frame.
+        // Any frame may have to start a new file. The padding before such a frame is at most as
+        // long as the frame, so require twice the size.
         !self.is_write_postponed.load(Ordering::Acquire)
             && self
                 .check_log_capacity(self.appended_offset(), 2 * bytes + END_FILE_MIN_BLANK)
@@ -372,8 +380,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Checks that the store has not failed. A lack of space or descriptors is accepted, because
-    /// the entry can wait in memory.
+    /// Checks that the store has not failed. A lack of disk space or file descriptors does not
+    /// count as a failure, because a new entry can wait in memory until it can be written.
     fn check_not_poisoned(&self) -> Result<(), PutError> {
         match self.writable() {
             Err(NotWritableReason::DiskFull(_) | NotWritableReason::OutOfDescriptors) | Ok(()) => {

@@ -6,7 +6,7 @@ use runtime::descriptors::retry_on_shortage;
 use super::*;
 use crate::recovery::ignore_disk_full;
 
-/// How long a truncation may wait until the bytes that remain in the log are written.
+/// How long a truncation may wait for the part of the log that it keeps to be written.
 const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
@@ -95,8 +95,8 @@ impl MessageStore {
         self.reset_saved_offsets(&mut checkpoint, last_record_position)
     }
 
-    /// Writes the log up to `position`, or waits while another thread does. Returns early if the
-    /// store has failed.
+    /// Writes the log up to `position`, or waits while another thread writes it. Returns early if
+    /// the store has failed.
     fn write_before_truncation(&self, position: u64) -> Result<(), StoreError> {
         let deadline = runtime::time::now() + TRUNCATION_TIMEOUT;
         while self.written_offset() < position.min(self.appended_offset())
@@ -164,14 +164,16 @@ impl MessageStore {
         self.log.truncate(position)
     }
 
-    /// Saves new offsets after a truncation, because the old ones may lie past the end of the log.
+    /// Saves a new recovery checkpoint after a truncation, because the offsets in the old
+    /// checkpoint may lie past the end of the log.
     fn reset_saved_offsets(
         &self,
         checkpoint: &mut CheckpointWriter,
         last_record_phy_offset: u64,
     ) -> Result<(), StoreError> {
-        // The truncation has changed the queues' files, so no part of them is known to be synced
-        // any more. That also resets their timestamp (`logics_msg_timestamp`) below.
+        // The truncation has changed the consume queue files, so no part of them is known to be
+        // synced any more. Setting this offset to 0 also resets the queues' timestamp
+        // (`logics_msg_timestamp`) below.
         checkpoint.dispatch_synced_phy_offset = 0;
 
         let offsets = &mut checkpoint.recovery_checkpoint;
@@ -276,9 +278,9 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Appends to `out` up to `max` raw bytes of the log from `position` on, but nothing beyond the
-    /// written offset or the end of the segment. Padding is read as zeros. Returns the number of
-    /// bytes.
+    /// Appends up to `max` raw bytes of the log to `out`, starting at `position`. Stops at the
+    /// written offset and at the end of the segment. Padding is read as zeros. Returns the number
+    /// of bytes appended.
     ///
     /// # Errors
     ///
@@ -347,8 +349,9 @@ impl MessageStore {
         self.set_confirm(ConfirmMode::External);
     }
 
-    /// Ensures that records which are appended from now on do not become visible because of an
-    /// earlier call of [`MessageStore::advance_confirm`]. Returns the end of the log.
+    /// Lowers the requested confirm offset to the current end of the log. An earlier call of
+    /// [`MessageStore::advance_confirm`] then cannot make records visible that are appended from
+    /// now on. Returns the end of the log.
     pub fn hold_confirm(&self) -> u64 {
         let state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
@@ -405,8 +408,8 @@ impl MessageStore {
         self.tail_cache.min_offset()
     }
 
-    /// Requests a sync of everything that is written now, also with ASYNC_FLUSH. Does not wait.
-    /// Requests at the same time share one sync.
+    /// Requests a sync of everything that has been written so far, even with ASYNC_FLUSH. Does not
+    /// wait for the sync. Concurrent requests share one sync.
     pub fn request_flush(&self) {
         if self.flushed_offset() < self.written_offset() {
             self.flush_requested.request(&self.signals.flush);

@@ -13,8 +13,8 @@ use crate::fs::disk::DiskUsage;
 use crate::put::AppendPriority;
 use crate::store::MessageStore;
 
-/// No append may use the last bytes of the disk, which are kept for queues and metadata files. On a
-/// small disk, 1 % of its size is kept instead.
+/// The number of bytes on the disk that no append may use. They are kept for queue files and
+/// metadata files. On a small disk, 1 % of the disk's size is kept instead.
 const SPARE_BYTES: u64 = 8 << 20;
 
 fn modified_ms(path: &Path) -> io::Result<i64> {
@@ -50,12 +50,13 @@ impl MessageStore {
         log.max(root) * 100.0
     }
 
-    /// Like [`MessageStore::writable`], for an append that may use the disk's reserve. `bytes` is
-    /// called only while the disk is full.
+    /// Like [`MessageStore::writable`], but for an append that may use the disk's reserve. `bytes`
+    /// returns the size of the append, and is called only while the disk is full.
     ///
     /// # Errors
     ///
-    /// As [`MessageStore::writable`], except for a full disk whose reserve has room.
+    /// The same as for [`MessageStore::writable`], except that a full disk is no error if the
+    /// append fits into the reserve.
     #[inline]
     pub fn check_writable(
         &self,
@@ -72,7 +73,8 @@ impl MessageStore {
         }
     }
 
-    /// Whether the part of the disk's reserve that this priority may use has room for `bytes`.
+    /// Whether `bytes` fit into the disk's reserve. `priority` determines how much of the reserve
+    /// the append may use.
     #[cold]
     fn fits_in_reserve(&self, priority: AppendPriority, bytes: u64) -> bool {
         let off_limits_percent = match priority {
@@ -124,8 +126,8 @@ impl MessageStore {
             .store(true, Ordering::Release);
     }
 
-    /// Whether the guard of [`Self::set_deletion_guard`] allows deleting this part of the log. May
-    /// block.
+    /// Asks the guard that was set with [`Self::set_deletion_guard`] whether this part of the log
+    /// may be deleted. This call may block.
     pub fn ask_deletion_guard(&self, file: Range<u64>) -> bool {
         match self.segment_deletion_predicate.get() {
             Some(guard) => guard(file),
@@ -165,13 +167,15 @@ impl MessageStore {
         }
     }
 
-    /// Corrects the modification times of the log's files after the clock was moved by `step`
-    /// milliseconds to `now`, because a file's age is calculated from these times.
+    /// Corrects the modification times of the log's files after the clock has jumped by `step`
+    /// milliseconds to `now`. Retention calculates the age of a file from its modification time.
     ///
-    /// After a step forward, the files from before the step move forward, too; otherwise new files
-    /// would expire at once. After a step back, only the times that now lie in the future move
-    /// back, such as those that an earlier step forward has moved. Moving the others could get
-    /// their files deleted too early.
+    /// After a forward jump, the times of the files from before the jump are moved forward too.
+    /// Otherwise recent files would expire at once.
+    ///
+    /// After a backward jump, only the times that now lie in the future are moved back, for example
+    /// those that were moved after an earlier forward jump. Moving the other times back could cause
+    /// files to be deleted too early.
     fn move_file_times(&self, step: i64, now: i64) {
         tracing::warn!(
             seconds = step / 1000,
@@ -274,8 +278,8 @@ impl MessageStore {
         Ok(deleted_count)
     }
 
-    /// In a Raft log, saves which entries are about to be deleted. Returns false if the segment
-    /// must stay.
+    /// For a Raft log, records in the file `compacted` that the entries of the oldest segment are
+    /// about to be deleted. Returns false if that segment must not be deleted.
     fn compact_frames(&self) -> Result<bool, StoreError> {
         match &self.raft_frame_index {
             Some(frames) => frames.compact(|at| self.header_at(at)),
@@ -283,9 +287,9 @@ impl MessageStore {
         }
     }
 
-    /// Returns why the oldest segment may be deleted, or `None` if it must stay. It always stays
-    /// until it is synced, its records are in queues and index and, in a Raft log, its entries are
-    /// final.
+    /// Returns why the oldest segment may be deleted, or `None` if it must stay. A segment always
+    /// stays until it is synced and its records have been dispatched to the queues and the index.
+    /// In a Raft log, its entries must also be final.
     fn reason_to_delete_oldest(
         &self,
         is_forced: bool,
@@ -345,7 +349,8 @@ mod tests {
             store.drive_blocking();
         }
         assert_eq!(store.log_start().1, 0);
-        // The next step of retention would delete the file.
+        // Mark the entries of the first file as compacted, but stop before retention would delete
+        // the file.
         assert!(store.compact_frames().unwrap());
         assert_eq!(store.min_phy_offset(), 0);
 

@@ -1,27 +1,30 @@
-//! Writing: one thread at a time writes the ring's new content to the files, adds the messages to
-//! queues and index, and calls the listeners.
+//! The store's write path. One thread at a time writes the new records from the ring (the in-memory
+//! tail of the log) to the files, adds the messages to the queues and the index, and calls the
+//! listeners.
 
 use super::*;
 use crate::commit_log::lmq::REMOVED;
 
-/// In a Raft log, one round stops reading records back from the log at the first frame boundary
-/// after this many.
+/// Limits how many records one round of the writer reads back from a Raft log. Once the round has
+/// read this many records, it stops at the next frame boundary.
 const MAX_ARRIVALS_PER_ROUND: usize = 16 << 10;
 
 impl MessageStore {
-    /// Writes everything that is waiting, adds it to queues and index, and calls the listeners. If
-    /// another thread is doing this already, returns at once.
+    /// Writes all pending records, adds them to the queues and the index, and calls the listeners.
+    /// If another thread is doing this already, returns at once.
     ///
-    /// If other threads keep appending, the caller would write for them endlessly, while its own
-    /// connections wait. So after some rounds a thread of the store takes over.
+    /// If other threads keep appending, the calling thread could be kept writing their records
+    /// forever, while its own connections wait. So after a few rounds, a background thread of the
+    /// store takes over.
     pub fn drive(&self) {
         if !self.drive_rounds(MAX_ROUNDS) {
             self.signals.write.raise();
         }
     }
 
-    /// Like [`MessageStore::drive`], but waits for a thread that is writing. On return, all earlier
-    /// appends and confirmations have taken effect, unless a write has failed.
+    /// Like [`MessageStore::drive`], but if another thread is writing, waits for that thread
+    /// instead of returning. On return, all earlier appends and confirmations have taken effect,
+    /// unless a write has failed.
     pub fn drive_blocking(&self) {
         let mut writer = self.writer.lock();
         while self.write_round(&mut writer) {}
@@ -29,7 +32,8 @@ impl MessageStore {
         self.drive();
     }
 
-    /// Like [`MessageStore::drive`]. Returns false if work remains after this many rounds.
+    /// Like [`MessageStore::drive`], but runs at most `rounds` rounds. Returns false if work
+    /// remains afterwards.
     pub(super) fn drive_rounds(&self, rounds: usize) -> bool {
         let has_work = || self.has_work();
         let round = |writer: &mut CommitLogWriterState| self.write_round(writer);
@@ -170,14 +174,15 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Handles an error of a dispatch. If a replica cannot load a queue for lack of descriptors, it
-    /// reads the same records from its log again later. After any other error the store fails
-    /// permanently.
+    /// Handles an error that occurred while records were dispatched to their queues. If a replica
+    /// could not load a queue for lack of file descriptors, the dispatch is postponed, and the
+    /// replica later reads the same records from its log again. After any other error, the store
+    /// fails permanently.
     #[cold]
     fn dispatch_failed(&self, writer: &mut CommitLogWriterState, error: &StoreError) {
         if error.is_descriptor_shortage() && self.is_dispatching_from_log() {
-            // No record of the batch is in a queue yet, because all queues are loaded before the
-            // first push.
+            // The batch can safely be dropped and read again. All queues are loaded before the
+            // first record is pushed, so no record of the batch is in a queue yet.
             writer.dispatch_batch.clear();
             self.relieve_descriptor_shortage(error);
             self.is_write_postponed.store(true, Ordering::Release);
@@ -186,8 +191,8 @@ impl MessageStore {
         }
     }
 
-    /// Retries a dispatch that [`Self::dispatch_failed`] has postponed. An ordinary round would do
-    /// so only once there is something new to write.
+    /// Retries a dispatch that [`Self::dispatch_failed`] has postponed. Without this call, the
+    /// writer would retry the dispatch only when it has something new to write.
     pub(super) fn resume_dispatch(&self) {
         let mut writer = self.writer.lock();
         if !self.is_dispatching_from_log() || self.has_fatal_error.load(Ordering::Acquire) {
@@ -203,8 +208,9 @@ impl MessageStore {
         self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Handles an error of a write. If the disk is full or descriptors are lacking, the bytes stay
-    /// in the ring and are written later. After any other error the store fails permanently.
+    /// Handles an error that occurred while the log was written. If the disk is full or the process
+    /// is out of file descriptors, the bytes stay in the in-memory ring and are written later.
+    /// After any other error, the store fails permanently.
     pub(super) fn write_failed(&self, error: StoreError) {
         if error.is_descriptor_shortage() {
             self.relieve_descriptor_shortage(&error);
@@ -304,8 +310,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Fills the batch with the records that end at or below `limit`; the others keep waiting for
-    /// their confirmation. Returns the new confirm offset.
+    /// Fills the writer's dispatch batch with the records that end at or below `limit`. The other
+    /// records keep waiting for their confirmation. Returns the new confirm offset.
     #[inline]
     fn select_confirmed(&self, writer: &mut CommitLogWriterState, limit: u64) -> u64 {
         let end_of = |message: &DispatchedMessage| message.phy_offset + u64::from(message.size);
@@ -320,9 +326,10 @@ impl MessageStore {
             waiting.pop_front();
         }
 
-        // In a Raft log, the limit is always the end of an entry. In a plain log, it may lie inside
-        // the next waiting record, or inside the padding before that record. The confirm offset
-        // then stops at the record's start, or at the end of the previous record, respectively.
+        // In a Raft log, `limit` is always the end of an entry, so it becomes the confirm offset.
+        // In a plain log, `limit` may lie inside the next waiting record. The confirm offset then
+        // stops at the start of that record. If `limit` lies in the padding before that record, the
+        // confirm offset stops at the end of the previous record.
         if self.raft_frame_index.is_some() {
             return limit;
         }
@@ -379,7 +386,8 @@ impl MessageStore {
         Ok(has_hidden_records)
     }
 
-    /// Hands the keys of a batch to the index, and wakes the dispatch thread if many are pending.
+    /// Submits the message keys of a batch to the index, and wakes the dispatch thread if many keys
+    /// are pending.
     #[inline]
     fn submit_to_index(&self, batch: &[DispatchedMessage]) {
         if let Some(index) = &self.index
@@ -460,8 +468,8 @@ impl MessageStore {
         Ok(position)
     }
 
-    /// Parses the record that was read at `position`, and adds its entries for queues and index to
-    /// `out`.
+    /// Parses the record that was read at `position`, and adds to `out` the entries that the record
+    /// needs in the queues and the index.
     #[inline]
     fn add_arrivals(
         &self,

@@ -1,9 +1,10 @@
-//! A lock whose holder does the work of all threads. While there is work, some thread always does
-//! it.
+//! A combining lock: the thread that holds it does the pending work of all threads. As long as work
+//! is pending, some thread is doing it.
 
 use crate::sync::{Mutex, MutexGuard, Ordering, fence};
 
-/// Protects the state that the working thread uses. Holding the lock is the right to work.
+/// Protects the state that is needed to do the pending work. Only the thread that holds the lock
+/// may do that work.
 pub(crate) struct CombiningLock<T>(Mutex<T>);
 
 impl<T> CombiningLock<T> {
@@ -11,8 +12,9 @@ impl<T> CombiningLock<T> {
         Self(Mutex::new(state))
     }
 
-    /// Stops other threads from working. They do not wait for the lock but leave their work undone,
-    /// so call [`CombiningLock::drive`] after releasing it.
+    /// Takes the lock, which stops other threads from doing the pending work. Those threads do not
+    /// wait for the lock, but leave their work undone. So call [`CombiningLock::drive`] after
+    /// releasing the lock.
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock()
     }
@@ -20,7 +22,8 @@ impl<T> CombiningLock<T> {
     /// Calls `round` until no work is left, another thread holds the lock, or `rounds` calls have
     /// done work. `round` does a part of the work, and returns false if there was none.
     ///
-    /// Returns false if work remains and nobody is doing it, because the rounds are used up.
+    /// Returns false if the limit of `rounds` was reached while work remains that no other thread
+    /// is doing.
     pub(crate) fn drive(
         &self,
         mut rounds: usize,

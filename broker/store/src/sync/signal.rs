@@ -1,4 +1,5 @@
-//! Signals between threads. No signal is lost, and several requests wake the thread only once.
+//! Signals between threads. No signal is lost, and several wake-up requests in a row wake the
+//! waiting thread only once.
 
 use std::time::Duration;
 
@@ -38,8 +39,9 @@ impl WakeSignal {
     }
 }
 
-/// A request to another thread. Repeated requests before the thread reacts cause only one signal.
-/// The thread then sees everything that happened before any of these requests.
+/// A flag that asks another thread to wake up. If several requests are made before that thread
+/// reacts, only one signal is sent. The thread then sees everything that happened before any of the
+/// requests.
 pub(crate) struct CoalescingWakeupFlag(AtomicBool);
 
 impl CoalescingWakeupFlag {

@@ -5,11 +5,12 @@ use crate::commit_log::record::i64_at;
 /// The content of `config/timercheck` and of the response to GET_TIMER_CHECK_POINT (60).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimerCheckpoint {
-    /// Messages due before this time, in ms, were delivered.
+    /// Messages that were due before this time (in ms) have been delivered.
     pub last_read_time_ms: i64,
     /// The timer log is on disk up to this position.
     pub timer_log_flush_pos: i64,
-    /// Offset in the queue of the timer topic up to which messages are in the wheel.
+    /// The offset in the timer topic's queue up to which messages have been added to the timer
+    /// wheel.
     pub timer_queue_offset: i64,
     /// On a slave, the `timer_queue_offset` of its master.
     pub master_timer_queue_offset: i64,
@@ -43,8 +44,8 @@ impl TimerCheckpoint {
         bytes
     }
 
-    /// Decodes a checkpoint; `None` if it is too short. The last three fields are optional, because
-    /// older brokers do not send them.
+    /// Decodes a checkpoint, or returns `None` if `bytes` is too short. The last three fields are
+    /// optional, because older brokers do not send them.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let optional_field = |position| i64_at(bytes, position).unwrap_or(0);
         Some(Self {

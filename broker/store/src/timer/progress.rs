@@ -11,30 +11,33 @@ use serde::{Deserialize, Serialize};
 use super::checkpoint::TimerCheckpoint;
 use crate::fs::slot_file::DoubleBufferedFile;
 
-/// Maximum number of clock rollbacks that are remembered until the delivery has passed their time
-/// again.
+/// The maximum number of clock rollbacks that are remembered. A rollback is needed until delivery
+/// has again passed the time that it had reached before the rollback.
 const MAX_ROLLBACKS: usize = 4;
 
-/// How far timer messages are delivered. The fields form one consistent state: a broker that
-/// continues from it delivers each message once.
+/// How far the delivery of timer messages has progressed. The fields form one consistent state: a
+/// broker that continues from this state delivers each message once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TimerDeliveryProgress {
-    /// Of the timer topic's records below `queue_offset`, those that are due before this time are
-    /// delivered. The others are in the index.
+    /// The time up to which timer messages have been delivered. It applies to the timer topic's
+    /// records below `queue_offset`. Such a record has been delivered if it is due before this
+    /// time, and is in the index otherwise.
     pub read_time_ms: i64,
-    /// Records that are due exactly at `read_time_ms` are delivered up to this position in the log.
+    /// A record that is due exactly at `read_time_ms` has been delivered if it lies below this
+    /// position in the log.
     #[serde(rename = "deliveredBelow")]
     pub delivered_phy_offset: u64,
-    /// Offset in the queue of the timer topic below which all records are delivered or in the
-    /// index.
+    /// An offset in the queue of the timer topic. Every record below this offset has been delivered
+    /// or is in the index.
     pub queue_offset: i64,
-    /// How far the delivery had come each time before the clock was set back.
+    /// The progress that delivery had reached before each rollback of the clock.
     #[serde(default, skip_serializing_if = "TimerClockRollbackHistory::is_empty")]
     pub rollbacks: TimerClockRollbackHistory,
 }
 
-/// The occasions on which [`TimerDeliveryProgress::read_time_ms`] has gone back with the clock.
+/// The history of clock rollbacks. In a rollback, the clock is set back, and
+/// [`TimerDeliveryProgress::read_time_ms`] moves back with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimerClockRollbackHistory {
     count: u64,
@@ -55,7 +58,8 @@ impl TimerClockRollbackHistory {
     }
 }
 
-/// The progress before the clock was set back. It still holds for the records below `log_end`.
+/// The delivery progress just before the clock was set back. This progress remains valid for the
+/// records below `log_end`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ClockRollback {
@@ -67,9 +71,9 @@ impl TimerDeliveryProgress {
     /// Length in bytes of the result of [`Self::encode`].
     pub const LEN: usize = 32 + 24 * MAX_ROLLBACKS;
 
-    /// The stored form, which consists of big-endian 64-bit fields: the read time, the delivered
-    /// position, the queue offset and the number of rollbacks. Each of the latest rollbacks follows
-    /// with its read time, its delivered position and its end of the log.
+    /// Encodes the progress as big-endian 64-bit fields. The first fields are the read time, the
+    /// delivered position, the queue offset and the number of rollbacks. Three fields follow for
+    /// each of the latest rollbacks: its read time, its delivered position and its log end.
     pub fn encode(&self) -> Vec<u8> {
         let mut fields = vec![
             self.read_time_ms as u64,
@@ -84,7 +88,7 @@ impl TimerDeliveryProgress {
         fields.into_iter().flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Reads the stored form; `None` if it is too short.
+    /// Decodes a progress from its stored form. Returns `None` if `bytes` is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = bytes.get(..Self::LEN)?;
         Some(Self {
@@ -111,9 +115,12 @@ impl TimerDeliveryProgress {
         (self.read_time_ms, self.delivered_phy_offset)
     }
 
-    /// Whether this progress is later than `other`, a progress of the same delivery. The furthest
-    /// time ever reached, including before rollbacks, is compared first, because a peer that has
-    /// passed that time is ahead even if it does not know the rollbacks.
+    /// Whether this progress is ahead of `other`. Both must describe the delivery of the same timer
+    /// messages.
+    ///
+    /// The comparison starts with the furthest time that each progress has ever reached, including
+    /// times before a clock rollback. So a peer that has passed our furthest time counts as ahead,
+    /// even if the peer does not know of our rollbacks.
     pub fn is_after(&self, other: &Self) -> bool {
         let key = |progress: &Self| {
             let current = progress.delivered_until();
@@ -128,15 +135,16 @@ impl TimerDeliveryProgress {
         key(self) > key(other)
     }
 
-    /// Moves the read time back after the clock was set back. The delivered records lie below
-    /// `log_end`, and stay delivered.
+    /// Moves the read time back after the clock was set back. All records that were delivered so
+    /// far must lie below `log_end`. They still count as delivered afterwards.
     pub fn roll_back_clock(&mut self, read_time_ms: i64, log_end: u64) {
         let newest = ClockRollback {
             delivered_until: self.delivered_until(),
             log_end,
         };
 
-        // An older rollback is still needed only if the delivery has not passed it again.
+        // Keep an older rollback only if delivery has not yet caught up with the progress that the
+        // rollback records.
         let older_rollbacks = self
             .rollbacks
             .latest
@@ -150,8 +158,9 @@ impl TimerDeliveryProgress {
         self.delivered_phy_offset = 0;
     }
 
-    /// Limits the progress to these ends of the timer topic and of the log, so that no record
-    /// appended after them is treated as handled.
+    /// Caps the progress at `queue_end`, the end of the timer topic's queue, and at `log_end`, the
+    /// end of the log. Records that are later appended beyond these positions are then not mistaken
+    /// as handled.
     pub fn truncate(&mut self, queue_end: i64, log_end: u64) {
         self.queue_offset = self.queue_offset.min(queue_end);
         self.delivered_phy_offset = self.delivered_phy_offset.min(log_end);
@@ -161,12 +170,14 @@ impl TimerDeliveryProgress {
     }
 }
 
-/// Length of a progress file's content: the progress, and a copy of `config/timercheck`. If the
-/// copy differs from that file, Apache's broker has used the store since then.
+/// The length of a progress file's content, which consists of the progress and a copy of
+/// `config/timercheck`. If the copy differs from the current `config/timercheck`, Apache's broker
+/// has used the store since the progress was saved.
 const NEWEST_LEN: usize = TimerDeliveryProgress::LEN + TimerCheckpoint::LEN;
 
-/// Returns the content for the file `newest` in a copy of the store: the progress in the file
-/// `synced`, if there is any. The messages which that progress reports as delivered are on disk.
+/// Reads the progress from the file `synced`, or returns `None` if there is none. A copy of the
+/// store uses the result as the content of its file `newest`. The synced progress is safe for a
+/// copy, because all messages that it reports as delivered are on disk.
 ///
 /// # Errors
 ///
@@ -175,7 +186,8 @@ pub fn synced_timer_progress(synced: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(DoubleBufferedFile::read(synced)?.filter(|bytes| bytes.len() == NEWEST_LEN))
 }
 
-/// The progress in two files: `newest` is used after `kill -9`, `synced` after a power cut.
+/// The two files that store the delivery progress. The file `newest` is used after `kill -9`, and
+/// the file `synced` is used after a power cut.
 pub struct TimerProgressFiles {
     latest_unsynced_file: File,
     synced_file: DoubleBufferedFile,
@@ -250,7 +262,8 @@ impl TimerProgressFiles {
         bytes
     }
 
-    /// Stores the progress for the case that the process is killed.
+    /// Writes the progress without syncing it. The progress then survives a kill of the process,
+    /// but not a power cut.
     ///
     /// # Errors
     ///
@@ -260,8 +273,8 @@ impl TimerProgressFiles {
             .write_all_at(&self.content(progress), 0)
     }
 
-    /// Stores the progress for the case of a power cut. The index and the delivered messages must
-    /// already be on disk.
+    /// Writes and syncs the progress, so that it survives a power cut. The index and the delivered
+    /// messages must already be on disk.
     ///
     /// # Errors
     ///

@@ -29,13 +29,15 @@ fn hand_over(now_ms: i64) -> TimerHandOver {
 
 #[derive(Clone, Debug)]
 enum TimerOp {
-    /// Adds messages: their due time in minutes from the index's read time, and their number.
+    /// Adds messages. The first field is their due time, in minutes after the index's read time.
+    /// The second field is the number of messages.
     Add(i64, u8),
     /// A message that was added is copied to the end of the log.
     Replace(prop::sample::Index),
-    /// Time passes.
+    /// Time advances by this many minutes.
     Pass(i64),
-    /// The process is killed, and the restart indexes this many of the latest units again.
+    /// The process is killed. After the restart, this many of the latest queue units are indexed
+    /// again.
     Kill(usize),
 }
 
@@ -52,8 +54,9 @@ fn steps() -> impl Strategy<Value = Vec<TimerOp>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Compares the index with a set. After any sequence of additions, copies, deliveries and
-    /// kills, each message is delivered once and in order, and is counted once while it is pending.
+    /// Checks the timer index against a simple set as a model. After any sequence of additions,
+    /// copies, deliveries and kills, each message must be delivered once and in order. While a
+    /// message is pending, it must be counted once.
     #[test]
     fn each_timer_message_is_delivered_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();

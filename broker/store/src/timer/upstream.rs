@@ -26,8 +26,8 @@ use crate::fs::slot_file::replace_file;
 const SLOTS: i64 = 604_800 * 2;
 const SLOT: usize = 32;
 const UNIT: usize = 52;
-/// A unit is written to the next file if fewer bytes than this are left in the current one: the
-/// unit's own 52, and 16 for the marker that ends a file.
+/// The space that must be left in a timer log file to append a unit: 52 bytes for the unit, and 16
+/// for the marker that ends the file. If less is left, the unit is written to the next file.
 const UNIT_AND_END: u64 = 68;
 const MAGIC: i32 = 1;
 const MAGIC_ROLL: i32 = 2;
@@ -38,7 +38,8 @@ const PRECISIONS_MS: [i64; 4] = [100, 200, 500, 1000];
 /// Length of the file `config/timercheck`.
 const CHECKPOINT_FILE: usize = 4096;
 
-/// What is needed to write the files, in addition to the index.
+/// The values that are needed, besides the timer index, to write the files of upstream's timer
+/// wheel.
 #[derive(Clone, Copy, Debug)]
 pub struct TimerWheelExportParams {
     /// The current time in milliseconds since the epoch.
@@ -50,11 +51,12 @@ pub struct TimerWheelExportParams {
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`. Only used if the store has no timer log yet.
     pub timer_log_file_size: u64,
-    /// Position and size of the last record in the index. Apache's broker takes its progress from
-    /// the last unit of the timer log.
+    /// The log position and size of the last record in the timer index. The export ends the timer
+    /// log with a unit for this record, because Apache's broker derives its progress from the last
+    /// unit.
     pub last_record_location: Option<(u64, u32)>,
-    /// Records from this position on are not written, because Apache's broker will read them
-    /// itself.
+    /// Records at or after this commit log position are not exported, because Apache's broker will
+    /// read them from the timer topic itself.
     pub end_phy_offset: u64,
 }
 
@@ -196,8 +198,8 @@ impl ApacheTimerWheelFiles {
         Ok(slot_numbers)
     }
 
-    /// Calls `visit` with each unit of the timer log. A file's units end at the first bytes that
-    /// are not a unit.
+    /// Calls `visit` with each unit of the timer log. Each file is read up to the first bytes that
+    /// are not a valid unit.
     fn for_each_unit(&self, mut visit: impl FnMut(TimerLogUnit)) -> io::Result<()> {
         for base in numbered_files(&self.log_dir())? {
             let path = self.log_dir().join(file_name(base));
@@ -328,15 +330,16 @@ impl ApacheTimerWheelFiles {
 
 impl TimerWheelExportParams {
     /// Returns the time of the slot for a message, and whether Apache's broker has to roll the
-    /// message forward from there, because it is due after the roll window (upstream
-    /// `TimerMessageStore.doEnqueue`).
+    /// message forward from that slot. A message has to be rolled if it is due after the roll
+    /// window (upstream `TimerMessageStore.doEnqueue`).
     fn slot(&self, due_ms: i64, now: i64) -> (i64, bool) {
         let window = self.roll_window_slots * self.precision_ms;
         let time_past_window = due_ms - now - window;
         if time_past_window < 0 {
             (due_ms, false)
         } else if time_past_window < self.roll_window_slots / 3 * self.precision_ms {
-            // Due shortly after the window: roll earlier, so that the copy is not due at once.
+            // The message is due shortly after the window ends. Roll it after half the window, so
+            // that the rolled copy is not due immediately.
             let half_window = self.roll_window_slots / 2 * self.precision_ms;
             (now + half_window, true)
         } else {
@@ -345,9 +348,9 @@ impl TimerWheelExportParams {
     }
 }
 
-/// Infers the precision from the slots' stored times, which are divided by it. The slots are at
-/// most some days ahead of the read time, so the right precision is the one that puts the newest
-/// slot closest to the read time.
+/// Infers the precision with which the wheel was written. Each value in `slots` is a time divided
+/// by that precision. Slots are at most a few days ahead of `read_time_ms`, so the right precision
+/// is the one that puts the newest slot closest to `read_time_ms`.
 fn precision_of(slots: &[i64], read_time_ms: i64) -> i64 {
     let newest = slots.iter().copied().max().unwrap_or(0);
     PRECISIONS_MS
@@ -403,7 +406,8 @@ impl TimerLogUnit {
         bytes
     }
 
-    /// Returns `None` at the end of a file's units.
+    /// Decodes a unit. Returns `None` if `bytes` is not a unit, which means that the file has no
+    /// more units.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let magic = i32_at(bytes, 12)?;
         let is_unit = i32_at(bytes, 0)? == UNIT as i32

@@ -1,6 +1,6 @@
-//! Tests of the combining lock, the ring, the signals and the waiters with the loom library. It
-//! runs each test with all possible orders of the threads' steps, up to a limited number of
-//! preemptions. `LOOM_MAX_PREEMPTIONS` raises this limit.
+//! Tests the combining lock, the ring, the signals and the waiters with the loom library. Loom runs
+//! each test with all possible interleavings of the threads, up to a limited number of preemptions.
+//! `LOOM_MAX_PREEMPTIONS` raises this limit.
 
 #![allow(clippy::unwrap_used)] // a panic is how a test fails
 
@@ -37,7 +37,8 @@ fn every_order(test: impl Fn() + Send + Sync + 'static) {
     model.check(test);
 }
 
-/// A small model of `Store`: `appended` rises under a lock, and the writer raises `written`.
+/// A small model of `Store`. Appending threads advance `appended` under a lock, and the writing
+/// thread advances `written`.
 struct StoreModel {
     append: Mutex<()>,
     appended: AtomicU64,
@@ -132,7 +133,8 @@ fn a_writer_that_runs_out_of_rounds_reports_unfinished_work() {
     });
 }
 
-/// Models the functions that lock the writer for another purpose, for example to save offsets.
+/// Models the store functions that take the writer lock for a purpose other than writing the log,
+/// for example to save offsets.
 #[test]
 fn appends_blocked_by_the_writer_lock_are_written_after_unlock() {
     every_order(|| {
@@ -151,7 +153,7 @@ fn appends_blocked_by_the_writer_lock_are_written_after_unlock() {
     });
 }
 
-/// The value of the byte at each position.
+/// Returns the byte that the tests store at `position`.
 fn byte_at(position: u64) -> u8 {
     position as u8 + 1
 }
@@ -165,8 +167,8 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
             let ring = ring.clone();
             thread::spawn(move || {
                 let mut cursor = ring.cursor();
-                // At the second read, the ring may have reused the memory of the chunk that the
-                // cursor still holds.
+                // The cursor keeps holding a chunk after the first read. By the time of the second
+                // read, the ring may have reused that chunk's memory.
                 for (from, to) in [(1, 4), (2, 3)] {
                     let mut at = from;
                     let whole = cursor.read(from, to, |piece| {
@@ -302,8 +304,8 @@ fn every_waiting_response_is_released_exactly_once() {
             given: AtomicU64::new(0),
         });
 
-        // The responses are different digits of the sum, so a missing or repeated response is
-        // visible.
+        // The responses are the numbers 1 and 10, and they are added up. A missing or repeated
+        // response therefore changes the sum.
         let give = |shared: &SharedModelState, response| {
             shared.given.fetch_add(response, Ordering::AcqRel)
         };

@@ -1,4 +1,4 @@
-//! Replaces the crate's module `sync` with types of the loom library.
+//! Replaces the store's `sync` module with types from the loom library.
 
 use std::cell::UnsafeCell;
 use std::ops::{Deref, DerefMut, Range};
@@ -76,7 +76,8 @@ impl<T> RwLock<T> {
     }
 }
 
-/// Each byte has a loom cell next to it, which detects simultaneous access.
+/// A shared buffer in which each byte has its own loom cell, so that loom detects concurrent access
+/// to a byte.
 pub(crate) struct UnsafeSharedBuffer {
     bytes: Box<[UnsafeCell<u8>]>,
     seen: Box<[loom::cell::UnsafeCell<()>]>,

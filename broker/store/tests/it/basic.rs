@@ -205,7 +205,7 @@ fn listeners_are_notified_only_after_records_are_readable() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
 
-    // Nothing is flushed meanwhile.
+    // Disable the background threads, so that nothing is flushed during the test.
     config.spawns_background_threads = false;
     let store = open(config);
     let heard = Arc::new(Mutex::new(Vec::new()));
@@ -426,7 +426,8 @@ fn records_are_found_by_key_and_by_time() {
     assert_eq!(offsets(&store, "k7", 0, i64::MAX), [407, 307, 207, 107, 7]);
 }
 
-/// After a kill, upstream deletes an index file that ends later than the checkpoint says.
+/// After a kill, upstream deletes any index file whose end time is later than the index time in the
+/// checkpoint.
 #[test]
 fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
     let dir = tempfile::tempdir().unwrap();

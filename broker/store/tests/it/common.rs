@@ -43,7 +43,7 @@ pub(crate) fn small(root: &Path) -> StoreConfig {
     config.max_hash_slot_num = 100;
     config.max_index_num = 200;
     config.flush = FlushDiskType::AsyncFlush;
-    // Other files on this disk must not influence the tests.
+    // The tests must not depend on how full the machine's disk is.
     config.disk_max_used_space_ratio = 95;
     config.disk_space_warning_level_ratio = 100;
     config.clean_file_forcibly_enable = false;
@@ -54,8 +54,8 @@ pub(crate) fn open(config: StoreConfig) -> Arc<MessageStore> {
     open_at(config, TestClock::at(1_700_000_000_000))
 }
 
-/// Opens a store with this clock. Retries, because a store that was just dropped may keep its lock
-/// for a moment.
+/// Opens a store with this clock. Retries on failure, because a store that was just dropped may
+/// still hold the lock file for a moment.
 pub(crate) fn open_at(config: StoreConfig, clock: Arc<TestClock>) -> Arc<MessageStore> {
     try_open(config, clock, Arc::new(store::RealDisk)).unwrap()
 }
@@ -230,12 +230,13 @@ pub(crate) fn bodies(
 pub(crate) fn crash(store: Arc<MessageStore>) {
     let lock = store.config().root.join("lock");
     drop(store);
-    // A thread of the store may drop it last, so wait until its lock file is released.
+    // One of the store's threads may hold the last reference to the store, so wait until the lock
+    // file is released.
     wait(|| std::fs::File::open(&lock).is_ok_and(|file| file.try_lock().is_ok()));
 }
 
-/// The same value as `harness::TIMEOUT`. Depending on that crate would make these tests build the
-/// whole broker.
+/// The same value as `harness::TIMEOUT`. It is repeated here because a dependency on the `harness`
+/// crate would make these tests build the whole broker.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn wait(mut done: impl FnMut() -> bool) {

@@ -1,5 +1,5 @@
 //! Overwrites random parts of a store's files. The store must either open or report an error. If it
-//! opens, all reads must end and new messages must be accepted.
+//! opens, all reads must terminate, and the store must accept new messages.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -111,7 +111,8 @@ fn a_store_with_randomly_damaged_files_opens_or_reports_an_error() {
         let dir = tempfile::tempdir().unwrap();
         copy(made.path(), dir.path());
         if round % 2 == 1 {
-            // Simulate a kill. Recovery then reads more of the log and trusts less.
+            // Simulate a kill. Recovery then reads more of the log, and relies less on the other
+            // files.
             fs::write(dir.path().join("abort"), b"1").unwrap();
         }
         let mut done = Vec::new();

@@ -166,7 +166,8 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
     wait(|| store.writable().is_ok());
     put(&store, "t", 0, b"after");
 
-    // The thread that has retried the write may still be the writer.
+    // Wait for the last message to appear. The thread that retried the failed write may still be
+    // the writer, and may not have written that message yet.
     wait(|| store.max_offset("t", 0) == 3);
     let wanted: [&[u8]; 3] = [b"before", b"during", b"after"];
     assert_eq!(bodies(&store, "t", 0, 0), wanted);
@@ -225,8 +226,9 @@ fn appends_are_rejected_as_busy_above_the_unflushed_limit() {
     wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
 }
 
-/// A dledger member whose disk is full must reject the leader's entries, still accept entries
-/// without messages, and be able to truncate entries that it could not write.
+/// A dledger member whose disk is full must reject the leader's entries that contain messages. It
+/// must still accept control entries, and it must be able to truncate entries that it could not
+/// write.
 #[test]
 fn a_raft_log_on_a_full_disk_accepts_only_control_entries_and_can_be_truncated() {
     let dir = tempfile::tempdir().unwrap();
@@ -258,8 +260,8 @@ fn a_raft_log_on_a_full_disk_accepts_only_control_entries_and_can_be_truncated()
         assert_eq!(own.term, 2);
     }
 
-    // The new leader has other entries at these indexes. Truncating ours works while the disk is
-    // full.
+    // A new leader has different entries at these indexes. Truncating this member's entries must
+    // work although the disk is full.
     store.truncate_from(3).unwrap();
     assert_eq!(
         (store.appended_offset(), store.last_entry().index),
@@ -286,7 +288,7 @@ fn a_raft_log_on_a_full_disk_accepts_only_control_entries_and_can_be_truncated()
     assert_eq!((store.last_entry().index, store.last_entry().term), (4, 3));
 }
 
-/// Replacing the log must work on a full disk, because it frees the space.
+/// Discarding the log must work on a full disk, because that is what frees the space.
 #[test]
 fn a_raft_log_can_be_discarded_on_a_full_disk() {
     let dir = tempfile::tempdir().unwrap();
@@ -338,7 +340,7 @@ fn a_raft_log_can_be_discarded_on_a_full_disk() {
     assert_eq!(open(config).last_entry(), entry);
 }
 
-/// Returns a restarted store whose queue `t` is not loaded yet, and has two messages that are only
+/// Returns a restarted store. Its queue `t` is not loaded yet, and has two messages that exist only
 /// on disk.
 fn restarted(root: &std::path::Path) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
     let (_, store) = faulty(root, FlushDiskType::AsyncFlush);

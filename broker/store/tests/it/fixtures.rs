@@ -1,5 +1,6 @@
-//! Opens stores that were written by Apache RocketMQ 4.9.7 and 5.3.3 and then stopped or killed.
-//! The files `*.expect.json` contain their content as another program read it.
+//! Opens stores that Apache RocketMQ 4.9.7 and 5.3.3 wrote before they were stopped or killed. The
+//! files `*.expect.json` contain the expected content of each store, as read by an independent
+//! program.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,7 +23,8 @@ fn unpack(name: &str, to: &Path) -> (PathBuf, Value) {
     (to.join(name), serde_json::from_slice(&expect).unwrap())
 }
 
-/// Unpacks an archive and returns the directory that contains the archives.
+/// Unpacks the fixture archive `name` into `to`. Returns the path of the fixtures directory, not
+/// `to`.
 pub(crate) fn extract(name: &str, to: &Path) -> PathBuf {
     let fixtures = PathBuf::from("tests/fixtures");
     let compressed = std::fs::read(fixtures.join(format!("{name}.tar.xz"))).unwrap();

@@ -21,7 +21,8 @@ fn framed(root: &Path) -> StoreConfig {
     config
 }
 
-/// Makes this store the leader: appends an entry without messages, commits it and opens the gate.
+/// Makes this store the leader: appends an entry without messages, commits that entry, and opens
+/// the gate that lets the store accept messages.
 fn lead(store: &MessageStore, term: u64) {
     let frame = store.append_entry(term, OWN, b"").unwrap();
     store.drive_blocking();
@@ -244,8 +245,8 @@ fn uncommitted_entries_of_a_deposed_leader_are_rolled_back_with_their_queue_offs
     assert!(old.truncate_from(old.last_entry().index + 1).is_ok());
 }
 
-/// The position of the next entry must depend only on the last one. This must also hold if the
-/// removed or damaged entry had started a new file.
+/// The position of the next entry must depend only on the last remaining entry. This must hold even
+/// if the entry that was removed or damaged was the first one in a new file.
 #[test]
 fn padding_is_truncated_with_the_entry_that_caused_it() {
     for torn in [false, true] {
@@ -367,8 +368,8 @@ fn lead_again(store: &MessageStore, term: u64) {
     lead(store, term);
 }
 
-/// A clock that is much later than the files' times. It also counts how often retention runs,
-/// because each run reads the hour.
+/// A clock whose time is much later than the modification times of the files. It also counts the
+/// retention runs, which it can do because each run asks it for the hour.
 #[derive(Default)]
 struct RetentionCountingClock(AtomicU64);
 
@@ -402,7 +403,8 @@ fn retention_keeps_index_and_term_of_the_last_deleted_entry() {
     let store = MessageStore::open(config.clone(), rounds.clone()).unwrap();
     commit_all(&store);
 
-    // A committed entry may still be needed, so only `allow_deletion_before` allows the deletion.
+    // Even a committed entry may still be needed, so expired entries are deleted only as far as
+    // `allow_deletion_before` permits.
     let applied = before
         .iter()
         .find(|f| f.phy_offset == store.segment_size())
@@ -561,8 +563,8 @@ fn the_log_of_one_mode_is_refused_in_the_other() {
     assert!(refused(framed(plain.path())).contains("without enableDLegerCommitLog"));
 }
 
-/// After a power cut that damaged the end of the log, recovery starts reading where queues and
-/// index were last synced.
+/// After a power cut that damaged the end of the log, recovery starts reading the log at the
+/// position up to which the queues and the index were last synced.
 #[test]
 fn recovery_after_a_power_cut_reads_only_the_log_tail() {
     let dir = tempfile::tempdir().unwrap();

@@ -38,7 +38,7 @@ enum RaftLogOp {
     Kill,
     /// A sync fails, so the data that it should have written is not on disk.
     Fail,
-    /// Cuts the power. `known` says whether the committed position was saved before.
+    /// Cuts the power. `known` says whether the committed position was saved before the power cut.
     PowerCut {
         known: bool,
     },
@@ -88,8 +88,8 @@ fn clock() -> Arc<TestClock> {
     TestClock::at(4_000_000_000_000)
 }
 
-/// Position of the next entry. It never crosses the end of a file, and a blank record must fit
-/// after it.
+/// Returns the position of a new entry of `len` bytes in a log that ends at `end`. The entry moves
+/// to the next file unless the current file has room for both the entry and a blank record.
 fn place(end: u64, len: u64, segment: u64) -> u64 {
     let rest = segment - end % segment;
     if len + 8 <= rest { end } else { end + rest }
@@ -150,8 +150,8 @@ impl ModelMember {
         self.commit(self.committed);
     }
 
-    /// Stops the store as if it had been killed. Returns the committed position that was known
-    /// then.
+    /// Stops the store as if it had been killed. Returns the committed position at the time of the
+    /// crash.
     fn crash(&mut self) -> u64 {
         let committed = self.committed_position();
         self.durable = self.durable.max(self.store().flushed_offset());

@@ -1,5 +1,6 @@
-//! Converts stores that DLedger groups of Apache RocketMQ wrote, with log files of 64 KiB.
-//! `broker/tests/dledger/converted.rs` tells their history, and starts groups on the results.
+//! Converts stores that were written by DLedger groups of Apache RocketMQ, with log files of 64
+//! KiB. `broker/tests/dledger/converted.rs` describes how these stores were written, and starts
+//! groups on the converted stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -20,7 +21,7 @@ use crate::fixtures::{config, extract};
 
 const FILE_SIZE: u64 = 64 << 10;
 
-/// One member's store of a fixture, and the place for its copy.
+/// One member's Java store from a fixture, and the directory for the converted copy.
 struct JavaMember {
     dir: tempfile::TempDir,
     paths: JavaDLedgerPaths,
@@ -98,8 +99,8 @@ fn listing(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     files
 }
 
-/// A disk that fails every write and sync after a given number of them, and tracks which files are
-/// not synced.
+/// A disk that completes a given number of writes and syncs, and fails all later ones. It also
+/// tracks which files are not synced.
 struct CrashingDisk(Mutex<(usize, BTreeSet<u64>)>);
 
 impl CrashingDisk {
@@ -254,7 +255,8 @@ fn damage_in_a_java_log_is_reported() {
     member.damage(last_file + 48 + 88);
     let losses = member.open().losses().unwrap();
     assert!(losses[0].contains("is damaged"), "{losses:?}");
-    // The Java queues list more messages than this log contains.
+    // The Java consume queues list more messages than the damaged log contains. The converted
+    // queues must list only messages that can be served.
     let store = member.converted();
     assert!(store.written_offset() < last_file);
     for queue in 0..4 {

@@ -1,4 +1,4 @@
-//! Light queues in their shared index, compared with a model of the log.
+//! Tests that compare the light queues in their shared index with a model of the log.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -73,7 +73,8 @@ fn range(store: &MessageStore, queue: &str) -> (i64, i64) {
     (store.min_offset(queue, 0), store.max_offset(queue, 0))
 }
 
-/// The positions in the log of a queue's records from `offset` on, as a consumer gets them.
+/// Returns the log positions of a queue's records from `offset` on, reading the queue as a consumer
+/// would.
 fn positions(store: &MessageStore, queue: &str, mut offset: i64) -> Vec<u64> {
     let mut all = Vec::new();
     while offset < store.max_offset(queue, 0) {
@@ -139,8 +140,9 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
     assert_eq!(store.light_queue_pages("t").flatten().count(), of_t);
 }
 
-/// Runs one random history. With retention, only the index knows where some queues end. So a
-/// history either has retention or damages the index, but never both.
+/// Runs one random history of operations. After retention has deleted records, the ends of some
+/// queues are known only to the index. So a history either runs retention or damages the index, but
+/// never both.
 fn run_history(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let rng = &mut Rng::with_seed(seed);
@@ -310,7 +312,8 @@ fn offsets_restart_at_zero_only_after_a_removal_is_finished() {
     let store = open(config(dir.path()));
     let queue = QUEUES[2];
     send(&store, &[queue]);
-    // The master steps down before it has removed the consumer offsets.
+    // The master begins to remove the queue, but steps down before it has removed the consumer
+    // offsets. So the removal is abandoned, and the queue's offsets must continue.
     drop(remove(&store, queue, 1).unwrap());
     for n in 0..3000 {
         store.queue(&format!("%LMQ%{n}"), 0).unwrap();

@@ -1,5 +1,5 @@
-//! Tests of the functions for replication and Raft (raw bytes, ranges, truncation), and of
-//! retention.
+//! Tests of retention, and of the store functions that replication and Raft use (raw bytes, ranges,
+//! truncation).
 
 use std::fs;
 use std::sync::Arc;
@@ -58,8 +58,8 @@ fn a_log_replicated_in_chunks_of_any_size_is_identical_and_can_take_over() {
             slave.query("t", "k3", 9, 0, i64::MAX).unwrap().records,
             master.query("t", "k3", 9, 0, i64::MAX).unwrap().records
         );
-        // Compare only files with content. Each store creates its next file in the background, at a
-        // different time.
+        // Compare only the files that have content. Master and slave create their next empty file
+        // in the background, so one of them may not have it yet.
         for start in (0..master.written_offset()).step_by(16 << 10) {
             let read = |dir: &tempfile::TempDir| {
                 fs::read(dir.path().join(format!("commitlog/{start:020}"))).unwrap()
@@ -242,8 +242,8 @@ fn a_deleted_topic_restarts_at_offset_zero() {
     assert_eq!(bodies(&store, "t", 0, 0), [b"new"]);
     crash(store);
 
-    // The offsets stay the same when the queues are rebuilt from a log that still contains the old
-    // records.
+    // Rebuild the queues from the log, which still contains the records of the deleted topic. The
+    // queue offsets must stay the same.
     fs::remove_dir_all(dir.path().join("consumequeue")).unwrap();
     let store = open(small(dir.path()));
     assert_eq!(bodies(&store, "t", 0, 0), [b"new"]);
@@ -296,8 +296,8 @@ fn a_damaged_queue_is_rebuilt_from_the_log() {
     let files = dir.path().join("consumequeue/t");
 
     let damages: [&dyn Fn(); 8] = [
-        // A shorter file, whose length is still a multiple of the unit size. It must not change the
-        // queue's file size.
+        // Shorten a queue file to a length that is still a multiple of the unit size. The store
+        // must not take that length for the queue's file size.
         &|| {
             for queue in ["0", "1"] {
                 let file = fs::OpenOptions::new()
@@ -307,7 +307,8 @@ fn a_damaged_queue_is_rebuilt_from_the_log() {
                 file.set_len(40).unwrap();
             }
         },
-        // Without the first of two files, the queue looks as if it started at the second.
+        // Remove the first of the queue's two files. The queue then looks as if it started at the
+        // second file.
         &|| fs::remove_file(files.join("0/00000000000000000000")).unwrap(),
         &|| {
             fs::remove_file(files.join("0/00000000000000000000")).unwrap();
@@ -333,7 +334,8 @@ fn a_damaged_queue_is_rebuilt_from_the_log() {
     }
 }
 
-/// This must also work without the table of queues, because stores of Java brokers do not have it.
+/// The rebuild must also work without the table of queues, because a store that a Java broker has
+/// written has no such table.
 #[test]
 fn the_lost_first_files_of_a_long_queue_are_rebuilt_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -498,8 +500,8 @@ fn index_files_are_deleted_while_queries_read_them() {
     wait(|| fs::read_dir(dir.path().join("index")).unwrap().count() < 20);
 }
 
-/// With SYNC_FLUSH, a background thread writes zeros after the end of the log. They must never
-/// overwrite messages.
+/// With SYNC_FLUSH, a background thread writes zeros after the end of the log. These zeros must
+/// never overwrite messages.
 #[test]
 fn zeroing_ahead_never_overwrites_messages() {
     let dir = tempfile::tempdir().unwrap();
@@ -562,7 +564,7 @@ impl Clock for ManualClock {
     fn monotonic(&self) -> Duration {
         Duration::from_millis(self.monotonic.load(Ordering::SeqCst).unsigned_abs())
     }
-    /// Retention reads the hour once in each round.
+    /// Also counts the rounds of retention, because retention calls this method once in each round.
     fn local_hour(&self) -> u8 {
         self.rounds.fetch_add(1, Ordering::SeqCst);
         12
@@ -574,7 +576,8 @@ fn a_clock_that_is_set_forward_deletes_no_fresh_file() {
     const HOUR: i64 = 3_600_000;
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(ManualClock {
-        // Later than the real clock, which sets the files' times.
+        // Start ahead of the real clock, because the files get their modification times from the
+        // real clock.
         wall: AtomicI64::new(SystemClock.now_ms() + HOUR / 2),
         monotonic: AtomicI64::new(0),
         rounds: AtomicU64::new(0),

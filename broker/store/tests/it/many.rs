@@ -1,5 +1,6 @@
-//! A million messages in ten thousand queues: the store is killed and opened again. `bench compare`
-//! measures the same with a whole broker, and can do it with a hundred million messages.
+//! Writes a million messages to ten thousand queues, kills the store, and opens it again.
+//! `bench compare` measures the same scenario with a whole broker, and can use a hundred million
+//! messages.
 
 use std::path::Path;
 use std::time::Instant;
@@ -13,7 +14,8 @@ const BATCH: i64 = 50;
 
 #[test]
 fn a_million_messages_in_ten_thousand_queues_are_all_there_after_a_kill() {
-    // Use memory if possible, because removing ten thousand files from a busy disk takes a minute.
+    // Use an in-memory file system if possible, because removing ten thousand files from a busy
+    // disk takes a minute.
     let shared = Path::new("/dev/shm");
     let dir = if shared.is_dir() {
         tempfile::tempdir_in(shared).unwrap()

@@ -14,7 +14,7 @@ use crate::common::*;
 
 const COUNT: usize = 700;
 const START_MS: i64 = 1_700_000_000_000;
-/// The file size that `small` configures.
+/// The size of a log file in the test configuration `small`.
 const SEGMENT: u64 = 16 << 10;
 
 fn message(n: usize) -> String {
@@ -27,8 +27,8 @@ type RecordRanges = Vec<(u64, u64)>;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Shutdown {
     Clean,
-    /// The store is killed. The list gives the last background steps that it ran, each with the
-    /// number of messages that were stored before the step.
+    /// The store is killed. The list holds the last background tasks that the store runs before the
+    /// kill. Each task is paired with the number of messages that are stored before that task runs.
     Killed(&'static [(usize, StoreBackgroundTaskKind)]),
 }
 
@@ -79,7 +79,8 @@ fn log_file(root: &Path, nth: u64) -> PathBuf {
     root.join(format!("commitlog/{:020}", nth * SEGMENT))
 }
 
-/// Offset for reading from a given second. One message is stored per second.
+/// Searches by time for the first queue offset at or after `second` seconds from the start. The
+/// tests store one message per second.
 fn offset_of_second(store: &MessageStore, second: usize) -> i64 {
     store
         .offset_by_time("t", 0, START_MS + 1000 * second as i64, BoundaryType::Lower)
@@ -247,8 +248,8 @@ fn a_log_without_its_last_files_continues_after_the_remaining_ones() {
             .filter(|(begin, _)| *begin < 5 * SEGMENT)
             .count();
         let store = reopen(dir.path());
-        // If the store was killed immediately, it had not saved the log's end yet, so the loss
-        // cannot be detected.
+        // Only a cleanly stopped store is sure to detect the loss. A store that was killed
+        // immediately had not saved the log's end yet.
         assert!(
             shutdown != Shutdown::Clean || store.last_shutdown() == store::LastShutdown::PowerLost
         );
@@ -496,7 +497,8 @@ fn a_damaged_checkpoint_loses_no_message() {
     }
 }
 
-/// A member with a gap in its log would claim to have entries that it has lost.
+/// A dledger member with a gap in its log must not start, because it would claim to have entries
+/// that it has lost.
 #[test]
 fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
     for (second, sentence) in [
@@ -586,13 +588,15 @@ fn a_store_whose_whole_log_is_missing_is_refused_and_not_changed() {
 /// The store runs on an empty log for a while, and then gets its old log back.
 #[test]
 fn the_checkpoint_and_the_queues_of_another_log_are_not_applied() {
-    // With 100 bytes, the records of both logs begin and end at the same positions.
+    // With bodies of 100 bytes, the records of the old log and of the new log begin and end at the
+    // same positions.
     for (count, body_len) in [(1, 7), (3, 100), (200, 100), (200, 33), (2 * COUNT, 100)] {
         for ending in ["stop", "kill", "power cut", "stop of Apache's broker"] {
             let has_own_checkpoint = ending != "stop of Apache's broker";
             if body_len == 100 && !has_own_checkpoint {
-                // Skip this case: Apache's files identify records only by position, size and queue
-                // offset.
+                // Skip this case, because the two logs cannot be told apart. Apache's files
+                // identify records only by position, size and queue offset, and these are the same
+                // in both logs.
                 continue;
             }
 

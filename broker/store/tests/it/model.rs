@@ -14,7 +14,7 @@ use crate::common::*;
 
 #[derive(Clone, Debug)]
 enum StoreOp {
-    /// Body sizes of the messages in one batch.
+    /// Appends a batch of messages. `sizes` holds the body size of each message.
     Append {
         queue_id: i32,
         sizes: Vec<usize>,
@@ -23,15 +23,16 @@ enum StoreOp {
     Flush,
     Stop,
     Kill,
-    /// Simulates a power cut. From a random point after the flushed position on, the log is lost,
-    /// either completely or `hole` bytes of it. Random entries of queues and index that were not
-    /// synced are lost too.
+    /// Simulates a power cut. The damage to the log begins at a random point after the flushed
+    /// position. It covers `hole` bytes, or the rest of the log if `hole` is `None`. Random queue
+    /// and index entries that were not synced are lost too.
     PowerCut {
         point: u32,
         hole: Option<u16>,
         seed: u64,
     },
-    /// All queues, the whole index, or one file of them are deleted.
+    /// Deletes the files of all queues. The next two variants delete the whole index, or a single
+    /// queue or index file.
     LoseQueues,
     LoseIndex,
     LoseFile {
@@ -44,9 +45,10 @@ enum StoreOp {
     },
 }
 
-/// The file size that `small` configures.
+/// The size of a log segment in the configuration that `small` returns.
 const SEGMENT: u64 = 16 << 10;
-/// The byte offset of the position in the file `flushed`: after the magic and the boot id.
+/// The byte offset at which the file `flushed` stores the flushed position. The magic number and
+/// the boot id come before it.
 const FLUSHED_AT: usize = 24;
 
 fn op() -> impl Strategy<Value = StoreOp> {
@@ -80,8 +82,8 @@ fn marked(root: &Path) -> u64 {
     fs::read(root.join("flushed")).map_or(0, |bytes| i64_at(&bytes, FLUSHED_AT) as u64)
 }
 
-/// Compares the store with the model. `floors` are the lowest offsets at which the queues may
-/// continue after all their messages were deleted.
+/// Compares the store with the model. A queue must not reuse the offsets of expired messages, even
+/// if it is empty. `floors` holds the lowest offset at which each queue may continue.
 fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     store.check_invariants();
     assert_eq!(store.written_offset(), store.appended_offset());
@@ -174,8 +176,8 @@ fn lose(
     let offsets = root.join("offsets");
     let mut bytes = fs::read(&offsets).unwrap_or_default();
     if !bytes.is_empty() {
-        // After a restart the saved position can be lower, but what was synced before is still on
-        // disk.
+        // Keep the maximum. After a restart the file can hold a lower synced position than before,
+        // but the data that was synced earlier is still on disk.
         *queues_synced = (*queues_synced).max(i64_at(&bytes, 72) as u64);
         // Simulate a restart of the machine by changing the boot id.
         bytes[48..56].copy_from_slice(&seed.to_be_bytes());
@@ -204,8 +206,8 @@ fn lose(
         return u64::MAX;
     };
 
-    // The damage starts inside the record, but before its properties. These have no checksum, so
-    // zeros in them could not be detected.
+    // The damage starts inside the record, but before the record's properties. The properties have
+    // no checksum, so recovery could not detect zeros in them.
     const PROPERTIES: u64 = 16;
     let mut at = first.phy_offset + u64::from(point) % (first.end - first.phy_offset - PROPERTIES);
     let damaged = at;
@@ -248,7 +250,8 @@ fn run(ops: Vec<StoreOp>) {
     let mut floors = [0; 4];
 
     for op in ops {
-        // Recovery compares timestamps, so they must differ.
+        // Advance the clock before each operation. Recovery compares timestamps, so the timestamps
+        // must differ.
         clock.set(clock.now_ms() + 2_000);
         let stop = |store: Arc<MessageStore>| {
             store.shutdown();
@@ -307,8 +310,8 @@ fn run(ops: Vec<StoreOp>) {
                 store = open_at(small(root), clock.clone());
             }
             StoreOp::PowerCut { point, hole, seed } => {
-                // After a kill `flushed` can start lower, but what was synced before is still on
-                // disk.
+                // Keep the maximum. After a kill the store can restart with a lower flushed offset,
+                // but the data that was synced earlier is still on disk.
                 durable = durable.max(store.flushed_offset());
                 crash(store);
                 // A sync may have finished while the store stopped. Its data survives the power
@@ -356,7 +359,8 @@ fn run(ops: Vec<StoreOp>) {
                 });
                 // The newest file with messages must stay, even if the next file exists already.
                 wait(|| store.min_phy_offset() == end - end % SEGMENT);
-                // The queues are updated a little later.
+                // Wait for the minimum offsets of the queues too, which are updated shortly after
+                // the segments are deleted.
                 let gone = |k: &ModelMessage| k.phy_offset < store.min_phy_offset();
                 wait(|| {
                     (0..4).all(|queue_id| {
@@ -391,7 +395,8 @@ fn run(ops: Vec<StoreOp>) {
     }
 }
 
-/// Number of random cases. `PROPTEST_CASES` sets another number.
+/// Returns the number of random test cases: `PROPTEST_CASES` if that variable is set, and otherwise
+/// `usual`.
 pub(crate) fn cases(usual: u32) -> u32 {
     std::env::var("PROPTEST_CASES")
         .ok()
@@ -455,8 +460,8 @@ fn recovers_from_a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
     }
 }
 
-/// The index can contain entries of records that were cut from the log. They must not be mistaken
-/// for starts of new records.
+/// After a truncation, the index can still contain entries for the removed records. Recovery must
+/// not mistake the positions in these entries for the starts of new records.
 #[test]
 fn recovers_from_a_power_cut_after_a_truncation() {
     let append = |sizes: &[usize], keys| append_to(0, sizes, keys);

@@ -16,11 +16,11 @@ use crate::common::*;
 
 const PAGE: u64 = 4096;
 
-/// Simulates a disk whose writes fail. It remembers the content on disk of each page that differs
-/// in the page cache.
+/// Simulates a disk whose writes fail. For each page whose content in the page cache differs from
+/// its content on disk, the simulation remembers the content on disk.
 ///
-/// As in Linux, a page counts as clean after its write failed. As in ext4, such a page never
-/// reaches the disk unless it is removed from the page cache first.
+/// As in Linux, a page counts as clean after its write has failed. As in ext4, later writes to such
+/// a page never reach the disk, unless the page is first removed from the page cache.
 #[derive(Default)]
 pub(crate) struct TornDisk {
     pub(crate) fails: AtomicBool,
@@ -170,13 +170,13 @@ fn data_left_in_the_page_cache_by_a_failed_sync_is_not_flushed_after_a_restart()
     let torn = put(&store, "t", 0, &[7; 6000]);
     assert!(!store.wait_flushed(torn.end_phy_offset, TIMEOUT) && store.poisoned().is_some());
 
-    // This syncs queues and index too.
+    // The shutdown syncs the queues and the index as well as the log.
     store.shutdown();
     drop(store);
     disk.fails.store(false, Ordering::SeqCst);
     let store = open_on(&disk, config(dir.path()));
-    // With ASYNC_FLUSH, producers may have got a response for data that is now lost, so this must
-    // count as a power loss.
+    // With ASYNC_FLUSH, producers may have received an acknowledgement for data that is now lost.
+    // So the store must treat the last shutdown as a power loss.
     assert_eq!(store.last_shutdown(), LastShutdown::PowerLost);
     assert_eq!(bodies(&store, "t", 0, 0).len(), 2);
     assert!(store.wait_flushed(torn.end_phy_offset, TIMEOUT));
@@ -268,8 +268,8 @@ fn queues_that_a_killed_broker_did_not_sync_are_synced_by_the_next_one() {
     assert_eq!(disk.at_risk(), 0);
 }
 
-/// The file `abort` must be durable. Otherwise, a power cut soon after the start would look like
-/// the clean stop before it.
+/// The file `abort`, which marks a store as running, must be durable. Otherwise a power cut soon
+/// after the start could lose the file, and the store would appear to have been shut down cleanly.
 #[test]
 fn the_abort_file_is_synced_before_messages_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
@@ -288,8 +288,9 @@ fn the_abort_file_is_synced_before_messages_are_accepted() {
     }
 }
 
-/// A power cut can lose a page of a queue and keep later ones. The old units on these later pages
-/// must not become visible when the queue grows again and retention has deleted their records.
+/// A power cut can lose one page of a queue file and keep later pages. The stale units on those
+/// later pages must not become visible when the queue grows again, even after retention has deleted
+/// the records that they point to.
 #[test]
 fn stale_queue_units_after_a_gap_never_become_visible() {
     let dir = tempfile::tempdir().unwrap();

@@ -99,8 +99,8 @@ async fn broadcasting_consumers_are_not_notified_of_membership_changes() {
     heartbeat.client_id = "c2".to_owned();
     second.heartbeat(&heartbeat).await;
 
-    // Trigger a notification for a clustering group. It arrives after any notification for the
-    // broadcasting group.
+    // Trigger a notification for the clustering group `G`. A notification for the broadcasting
+    // group would arrive earlier, so the first notification must be the one for `G`.
     first.heartbeat(&consumer("c1", "G", &["T"])).await;
     first
         .until_asked(code::NOTIFY_CONSUMER_IDS_CHANGED, 1)
@@ -286,8 +286,8 @@ async fn memory_of_relayed_requests_in_flight_is_bounded() {
     }
     .with_body(vec![b'x'; 15 * 1024 * 1024]);
 
-    // Four such requests reach the limit while the client does not answer. Further ones are refused
-    // at once.
+    // The consumer never answers, so the relayed requests stay in memory. Four of these large
+    // requests reach the memory limit, and the broker refuses the other two at once.
     let address = rig.broker.state.node.listen_address().to_string();
     let mut answers = tokio::task::JoinSet::new();
     for _ in 0..6 {
@@ -358,8 +358,8 @@ async fn a_filter_that_is_switched_off_is_refused_when_the_consumer_starts() {
     rig.stop().await;
 }
 
-/// The C++ client sends enums as numbers and numbers as text, in heartbeats and in locks of ordered
-/// consumers.
+/// The C++ client sends enums as numbers, and numbers as strings. It does so in heartbeats and in
+/// the lock requests of ordered consumers.
 #[tokio::test]
 async fn the_cpp_clients_json_is_understood() {
     let rig = TestBroker::start().await;

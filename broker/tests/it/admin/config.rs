@@ -14,7 +14,8 @@ async fn runtime_info_has_every_key_that_tools_read() {
     let info = rig.admin.ok_json(code::GET_BROKER_RUNTIME_INFO, &[]).await;
     let (number, body) = recorded!(28);
 
-    // Two keys contain a path or a log level in their names.
+    // Two keys of the recorded response have a variable suffix: a path, and a delay level. Replace
+    // them with keys that this broker always reports.
     let body = body
         .replace(
             "commitLogDiskRatio_/data/rocketmq/store/commitlog",
@@ -362,7 +363,7 @@ async fn unsupported_request_codes_are_reported_as_such() {
     rig.stop().await;
 }
 
-/// Header fields that many requests have, with unexpected values.
+/// Header fields that many requests have, each with a nonsensical value.
 const NONSENSE: [(&str, &str); 14] = [
     ("topic", "../../etc"),
     ("consumerGroup", "no such group"),

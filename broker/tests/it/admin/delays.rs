@@ -10,7 +10,7 @@ use super::support::property;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Starts a broker on which delay level 1 is an hour.
+/// Starts a broker on which delay level 1 means a delay of one hour.
 async fn rig(clock: &Arc<AdjustableClock>) -> TestBroker {
     TestBroker::builder()
         .clock(Arc::clone(clock))
@@ -216,15 +216,17 @@ async fn a_clock_jump_does_not_hold_up_delayed_messages() {
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group("G").await;
 
-    // By the new clock this message is due in a day, but it only has to wait for its delay.
+    // The clock is set back by a day after the send, so the message's due time is then a day away.
+    // The message must still be delivered after its delay of 2 s.
     let began = Instant::now();
     rig.admin.produce("T", 0, "back", "DELAY\u{1}1\u{2}").await;
     clock.set_back(24 * HOUR);
     rig.admin.until_pulled("G", "T", 0, 0).await;
-    // Timestamps are whole milliseconds.
+    // The delay is 2 s. Allow 2 ms less, because timestamps are rounded to whole milliseconds.
     assert!(began.elapsed() >= Duration::from_millis(1_998));
 
-    // The clock jumps past the due time, and nothing wakes the thread that sleeps until that time.
+    // The clock jumps past the due time while the delivery thread sleeps. The message must be
+    // delivered although nothing wakes that thread.
     rig.admin
         .produce("T", 0, "forward", "DELAY\u{1}2\u{2}")
         .await;

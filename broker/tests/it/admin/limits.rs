@@ -22,7 +22,8 @@ use crate::support::metric;
 
 const OVER_THE_BOUND: &str = "[PC_SYNCHRONIZED]broker busy, start flow control for a while";
 
-/// File operations that the test can make fail or hang. Each has 0, an error number or [`STALL`].
+/// A disk whose writes and syncs the test can make fail or hang. Each field holds 0 to let the
+/// operation succeed, an error number to make it fail, or [`STALL`] to make it hang.
 #[derive(Default)]
 struct FaultyDisk {
     write: AtomicI32,
@@ -33,7 +34,8 @@ const STALL: i32 = -1;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-/// Stalls an operation until it is dropped, so that a failing test can still stop its broker.
+/// Stalls a disk operation until this guard is dropped. A failing test drops the guard too, so it
+/// can still stop its broker.
 struct StallGuard<'a>(&'a AtomicI32);
 
 impl<'a> StallGuard<'a> {
@@ -101,7 +103,8 @@ async fn probe(port: u16, path: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     let rig = TestBroker::start_with(|config| {
-        // The ring in memory holds at least four of the largest messages.
+        // Lower `maxMessageSize` to keep the in-memory ring small. The ring always has room for
+        // four messages of that size.
         config.max_message_size = 64 << 10;
         config.access_message_in_memory_max_ratio = 0;
         config.cold_data_flow_control_enable = true;
@@ -118,7 +121,8 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
     let mut push = consumer("c", "push", &["T"]);
     push.consumer_data_set[0].consume_type = ConsumeType::ConsumePassively;
     admin.heartbeat(&push).await;
-    // The limit is for 5 s, so on a slow machine more than two pulls may be needed.
+    // The cold-read limit applies to a period of 5 s, so a slow machine may need more than two
+    // pulls to reach it.
     let pull_until = async |group: &str, reached: &dyn Fn(&RemotingCommand) -> bool| {
         eventually(&format!("{group} is slowed down"), async || {
             reached(&admin.pull(group, "T", 0, 0).await)
@@ -130,7 +134,7 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
         response.code == response_code::SYSTEM_BUSY
     })
     .await;
-    // A pull consumer waits for a second, and then gets a single message.
+    // A throttled pull consumer has to wait for a second, and then gets a single message.
     pull_until("pull", &|response| {
         response.code == 0 && count(response) > 1
     })
@@ -196,8 +200,8 @@ async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
         let metrics = probe(port, "/metrics").await;
         assert_eq!(metric(&metrics, "rocketmq_store_poisoned", &[]), Some(0.0));
 
-        // These sends wait during the failure: the sync hangs until all of them are written, and
-        // then fails.
+        // These sends are waiting for their acknowledgement when the disk fails. The sync hangs
+        // until all of them are written, and only then does the failure happen.
         const WAITING: usize = 8;
         disk.sync.store(STALL, Ordering::SeqCst);
         let mut waiting = tokio::task::JoinSet::new();
@@ -364,8 +368,8 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_total() {
     let known =
         || rig.broker.state.pending_send_acks.waiting() + responses.1.load(Ordering::SeqCst);
 
-    // One connection sends until it is refused. The next connection is accepted, because this limit
-    // is per connection.
+    // Each connection sends until the broker refuses a request. The broker still accepts requests
+    // on the next connection, because this limit applies to each connection separately.
     for connection in 0..3 {
         let client = Arc::new(rig.client());
         let refused = responses.1.load(Ordering::SeqCst);
@@ -383,7 +387,7 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_total() {
         );
     }
 
-    // All connections together reach the common limit.
+    // Add connections until together they reach the broker-wide limit.
     let refused = responses.1.load(Ordering::SeqCst);
     while responses.1.load(Ordering::SeqCst) == refused {
         let client = Arc::new(rig.client());
@@ -419,16 +423,17 @@ async fn sends_in_flight_are_bounded_per_connection_and_in_total() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_far_behind_do_not_hold_up_the_hot_tail() {
     const OLD: usize = 400;
-    // Messages are small; otherwise the ring in memory would have to hold four large ones.
+    // Lower `maxMessageSize` to keep the in-memory ring small. The ring always has room for four
+    // messages of that size.
     let rig = TestBroker::start_with(|config| config.max_message_size = 64 << 10).await;
-    // Send one message at a time, because the broker rejects messages that do not fit into the
-    // ring.
+    // Send one message at a time, because the broker rejects messages that do not fit into its
+    // in-memory ring.
     for _ in 0..OLD {
         let sent = rig.admin.send(message_of(vec![b'o'; 16 << 10])).await;
         assert_eq!(sent.code, response_code::SUCCESS, "{:?}", sent.remark);
     }
 
-    // All threads that read from disk hang.
+    // Block all threads that read from disk.
     let (release, held) = std::sync::mpsc::channel::<()>();
     let held = Arc::new(runtime::sync::Mutex::new(held));
     let hanging = Arc::new(AtomicUsize::new(0));
@@ -564,7 +569,7 @@ async fn requests_for_messages_deleted_by_retention_report_that_they_are_gone() 
         .await;
     assert_eq!(oldest.ext("offset").unwrap().parse::<i64>().unwrap(), next);
 
-    // The same after a restart.
+    // After a restart, a pull of a deleted message is still redirected to the first remaining one.
     let rig = TestBroker::builder()
         .directory(rig.stop().await)
         .start()
@@ -619,7 +624,8 @@ async fn beyond_the_limit_of_long_polls_a_pull_is_answered_at_once() {
     rig.stop().await;
 }
 
-/// The group's offset passes a message only when its retry is synced.
+/// When a pop lease expires, the group's committed offset moves past the message only after the
+/// message's retry is synced to disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_is_synced_although_another_thread_writes_it() {
     const BODY_BYTES: usize = 64 << 10;
@@ -644,7 +650,7 @@ async fn a_retry_is_synced_although_another_thread_writes_it() {
         assert!(rig.admin.send(pop).await.is_success());
     }
     let offset = || state.metadata.offsets.query("G", "T", 0);
-    // The first retry creates the retry topic, which needs a disk that works.
+    // The first retry creates the retry topic, so let it happen while the disk still works.
     clock.set_forward(2 * HOUR);
     eventually("the first retry", async || offset() == Some(1)).await;
     assert!(

@@ -14,7 +14,8 @@ const QUEUE: [(&str, &str); 3] = [("consumerGroup", "G"), ("topic", "T"), ("queu
 async fn a_new_group_starts_at_an_offset_that_skips_no_message() {
     let rig = TestBroker::start().await;
     rig.admin.create_topic("T", 1).await;
-    // The end of an empty queue is its beginning.
+    // A new group starts at offset 0 in an empty queue, because 0 is both the beginning and the end
+    // of that queue.
     assert_eq!(
         rig.admin
             .ok(code::QUERY_CONSUMER_OFFSET, &QUEUE)
@@ -181,8 +182,9 @@ async fn consumer_progress_responses_have_the_recorded_shapes() {
     );
 
     rig.admin.create_group("H").await;
-    // For each queue, the response has the smallest offset of all groups that are not filtered out.
-    // It has `i64::MAX` instead where the compared group is behind that offset.
+    // For each queue, the response contains the smallest offset among the groups that are not in
+    // `filterGroups`. If the offset of `compareGroup` is even smaller, the response contains
+    // `i64::MAX` instead.
     for (filtered, commits, offset) in [("", 1, "1"), ("H", 1, "9223372036854775807")] {
         let fields = [("consumerGroup", "H"), ("topic", "T"), ("queueId", "0")];
         let commits = commits.to_string();
@@ -464,10 +466,12 @@ async fn offsets_are_found_by_time_and_at_the_ends_of_a_queue() {
     rig.stop().await;
 }
 
-/// The response that leaves the start offset to the client's `ConsumeFromWhere`.
+/// The response with which the broker lets the client choose the start offset, according to the
+/// client's `ConsumeFromWhere`.
 const ITS_CHOICE: Result<i64, i32> = Err(response_code::QUERY_NOT_FOUND);
 
-/// The offset at which a group starts in a queue of `T`, or the response code.
+/// Queries the offset at which `group` starts in a queue of topic `T`. Returns the response code if
+/// the query fails.
 async fn start(broker: &RecordingClient, group: &str, queue: &str) -> Result<i64, i32> {
     let fields = [("consumerGroup", group), ("topic", "T"), ("queueId", queue)];
     let response = broker.call(code::QUERY_CONSUMER_OFFSET, &fields).await;
@@ -475,7 +479,7 @@ async fn start(broker: &RecordingClient, group: &str, queue: &str) -> Result<i64
     Ok(offset.parse().unwrap())
 }
 
-/// Gives `T` this many queues, and sends a message to each.
+/// Sets the number of queues of topic `T` to `queues`, and sends a message to each queue.
 async fn fill(broker: &RecordingClient, queues: i32) {
     broker.create_topic("T", queues).await;
     for queue in 0..queues {
@@ -518,7 +522,7 @@ async fn a_new_group_may_choose_its_start_but_skips_no_queue_that_is_added_later
     fill(&a, 3).await;
     assert_eq!(start(&a, "G", "2").await, Ok(0));
 
-    // A broker group that is added has no offsets, and asks the others.
+    // A newly added broker group has no consumer offsets, so it asks the other broker groups.
     let directory = tempfile::tempdir().unwrap();
     let mut config = broker_config(&cluster.name_server, directory.path());
     (config.broker_name, config.honor_consume_from_where) = ("broker-b".to_owned(), true);
@@ -562,7 +566,8 @@ async fn a_new_group_skips_no_queue_that_was_empty_when_it_subscribed() {
     let late = a_second_later().await;
     for (group, versions, expected) in [
         ("connected", [2, 2], Ok(0)),
-        // These consumer groups connect to the broker only now.
+        // Unlike the group above, the following consumer groups connect to the broker for the first
+        // time in this loop.
         ("lite-pull", [early, 0], Ok(0)),
         ("java-5", [late, early], Ok(0)),
         ("go", [early * 1_000_000; 2], Ok(0)),

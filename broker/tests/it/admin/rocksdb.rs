@@ -139,8 +139,8 @@ async fn each_timer_message_is_delivered_once_unless_it_is_recalled() {
     }
     append(&rig, "T", "delivered", &[("TIMER_OUT_MS", &past)]);
     let directory = rig.stop().await;
-    // After a switch back to the timer wheel, Apache's broker continues after the messages in
-    // RocksDB.
+    // When Apache's broker is switched back to the timer wheel, it resumes at the queue offset
+    // after the messages that are in RocksDB.
     let checkpoint = TimerCheckpoint {
         last_read_time_ms: now,
         timer_queue_offset: 6,

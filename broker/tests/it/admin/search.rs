@@ -1,4 +1,4 @@
-//! Searches by tag, and searches in pages.
+//! Tests of message searches by tag, and of paged searches.
 
 use harness::{RecordingClient, TestBroker};
 use protocol::message::records;
@@ -6,7 +6,7 @@ use protocol::{request_code as code, response_code};
 
 use super::support::property;
 
-/// Returns the bodies of one page of three messages, and the page's last index key.
+/// Fetches one page of three messages. Returns their bodies and the last index key of the page.
 async fn page(
     client: &RecordingClient,
     kind: &str,

@@ -42,9 +42,9 @@ pub(crate) fn property(record: &MessageRecordView<'_>, name: &str) -> Option<Str
         .map(|value| String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// Checks that `ours` has the same members as the recorded body of this code, at every depth, with
-/// values of the same type. In lists, and in maps with arbitrary keys, the first entries are
-/// compared.
+/// Checks that the JSON body `ours` has the same shape as the body that was recorded for this
+/// request code. At every depth, both must have the same members, with values of the same type. In
+/// lists, and in maps with arbitrary keys, only the first entries are compared.
 pub(crate) fn assert_recorded_shape(code: i32, recorded: &str, ours: &Value) {
     let recorded = json::parse(recorded.as_bytes()).unwrap();
     compare(&format!("{code}"), &recorded, ours);

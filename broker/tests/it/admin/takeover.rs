@@ -1,6 +1,6 @@
-//! Our broker starts on stores of a Java broker (4.9.7 and 5.3.3, stopped or killed; fixtures of
-//! the crate `store`). It must use their metadata unchanged, and deliver delayed messages that are
-//! overdue.
+//! Tests that our broker starts on stores that a Java broker has written. The stores are fixtures
+//! of the crate `store`, from versions 4.9.7 and 5.3.3, after a clean stop or a kill. Our broker
+//! must use the metadata in these stores unchanged, and must deliver overdue delayed messages.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,12 +13,15 @@ use tempfile::TempDir;
 
 use super::support::property;
 
-/// The only message of this level was due two hours after it was sent.
+/// The delay level of the overdue message in the fixtures. That message is the only one in its
+/// level, and was due two hours after it was sent.
 const OVERDUE_LEVEL: i32 = 18;
-/// The broker's clock is set forward by this much, so that the message is always overdue.
+/// How far the broker's clock is set forward, so that the delayed message in the fixtures is always
+/// overdue.
 const BEYOND_THE_DELAY: Duration = Duration::from_secs(3 * 3600);
 
-/// Unpacks a store of a Java broker. Returns its directory, and the directory of the fixtures.
+/// Unpacks a store of a Java broker. Returns the directory of the unpacked store, and the directory
+/// of the fixtures.
 pub(super) fn unpack(name: &str) -> (TempDir, PathBuf) {
     let fixtures = PathBuf::from("store/tests/fixtures");
     let directory = tempfile::tempdir().unwrap();

@@ -3,8 +3,8 @@ use protocol::{request_code as code, response_code};
 
 use super::support::{assert_recorded_shape, consumer, recorded};
 
-/// Clients that set a namespace make it a part of topic and group names. Newer clients send it in
-/// separate fields instead, and the names without it.
+/// Clients that set a namespace make it a part of topic and group names. Newer clients instead send
+/// the namespace in separate fields, and leave the names unchanged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_with_a_namespace_are_treated_as_ordinary_names() {
     let rig = TestBroker::start().await;
@@ -22,7 +22,8 @@ async fn names_with_a_namespace_are_treated_as_ordinary_names() {
     rig.stop().await;
 }
 
-/// Clients in unit mode mark the topics that they create; name servers list these (311 to 313).
+/// Clients in unit mode mark the topics that they create. Name servers list the marked topics in
+/// response to requests 311 to 313.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn topics_of_clients_in_unit_mode_are_marked() {
     const UNIT: i32 = 1;
@@ -323,7 +324,8 @@ async fn groups_are_created_listed_and_deleted() {
             .code,
         29
     );
-    // Brokers of 5.3 support no group attributes.
+    // Apache's 5.3 brokers support no attributes for consumer groups, so these requests must be
+    // refused.
     for (code, body) in [
         (
             code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,

@@ -1,5 +1,5 @@
-//! Tests transactions from a producer's view: half messages, commits, rollbacks, requests of the
-//! broker, and restarts.
+//! Tests transactions from a producer's view: half messages, commits, rollbacks, the broker's
+//! transaction checks, and restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,8 +84,8 @@ async fn max_offset(client: &RecordingClient, topic: &str) -> i64 {
     response.ext("offset").unwrap().parse().unwrap()
 }
 
-/// Registers this client as a producer. It receives requests but does not answer them by
-/// itself.
+/// Registers `client` as a producer. The client then receives the broker's transaction checks, but
+/// does not answer them automatically.
 async fn register_producer(client: &RecordingClient) {
     client.heartbeat(&producer("p", "P")).await;
 }
@@ -96,8 +96,8 @@ async fn body_at(client: &RecordingClient, topic: &str, offset: i64) -> String {
     String::from_utf8(record.body.to_vec()).unwrap()
 }
 
-/// Builds a half message with the current time, because half messages older than `fileReservedTime`
-/// are abandoned.
+/// Builds a half message that carries the current time. A fixed time would not work, because the
+/// broker abandons half messages that are older than `fileReservedTime`.
 fn half_message(body: &str, more: &str) -> RemotingCommand {
     let properties = format!(
         "TAGS\u{1}TagA\u{2}KEYS\u{1}k\u{2}UNIQ_KEY\u{1}U{body}\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}{more}"
@@ -120,7 +120,7 @@ fn end_request(half: &HalfMessageRef, decision: &str) -> RemotingCommand {
     request(code::END_TRANSACTION, &fields)
 }
 
-/// Makes the broker ask producers immediately and repeatedly.
+/// Configures the broker to send transaction checks to producers immediately and repeatedly.
 fn often(config: &mut BrokerConfig) {
     config.transaction_check_interval = 20;
     config.transaction_time_out = 0;
@@ -153,7 +153,7 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
     let record = MessageRecordView::parse(&bytes).unwrap();
     assert_eq!(record.size, bytes.len(), "one message");
     assert_eq!((record.body, record.flag), (&b"first"[..], 7));
-    // The same value as in upstream.
+    // Upstream stores the same `sys_flag` for a committed message.
     assert_eq!(record.sys_flag, 8);
     assert_eq!(
         record.prepared_transaction_offset.to_string(),
@@ -250,7 +250,8 @@ async fn a_transaction_is_checked_until_it_is_decided_and_duplicate_decisions_ar
     for (at, request) in requests.iter().enumerate() {
         assert_eq!(request.ext("msgId"), Some("Ux"));
         let record = MessageRecordView::parse(&request.body).unwrap();
-        // The check carries the message as the producer sent it, whereas upstream loses the flag.
+        // The check request carries the message as the producer sent it, including its flag.
+        // Upstream loses the flag.
         assert_eq!(
             (record.topic, record.body, record.flag),
             (&b"T"[..], &b"x"[..], 7)
@@ -261,7 +262,8 @@ async fn a_transaction_is_checked_until_it_is_decided_and_duplicate_decisions_ar
         assert_eq!(record.queue_offset.to_string(), half.queue_offset);
         assert_eq!(record.physical_offset.to_string(), half.position);
     }
-    // Responses to an old and to a newer request, then the producer's own late decision.
+    // Commit three times: in response to the first check, in response to the second check, and as
+    // the producer's own late decision. The message must be stored only once.
     for half in [
         HalfMessageRef::of_question(&requests[0]),
         HalfMessageRef::of_question(&requests[1]),
@@ -291,8 +293,8 @@ async fn a_transaction_is_checked_until_it_is_decided_and_duplicate_decisions_ar
     rig.stop().await;
 }
 
-/// Checks rotate among the producers, because one of them may send only ordinary messages and be
-/// unable to answer.
+/// The broker sends its checks to the group's producers in turn, because one producer may send only
+/// ordinary messages and be unable to answer a check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_checks_rotate_among_the_producers_of_the_group() {
     let rig = rig(often).await;
@@ -491,7 +493,8 @@ async fn take_over(name: &str) {
     let (directory, _) = unpack(name);
     let root = directory.path().join(name).display().to_string();
 
-    // The store was written at this time. With a later time, the half message would be too old.
+    // The time at which the store was written. The clock is set back to it, because the open half
+    // message would otherwise be too old.
     const WRITTEN_MS: i64 = 1_795_223_900_000;
     let clock = Arc::new(AdjustableClock::default());
     let since = u64::try_from(SystemClock.now_ms() - WRITTEN_MS).unwrap();
@@ -596,7 +599,8 @@ async fn a_transaction_of_a_deleted_topic_does_not_reach_a_new_one() {
     rig.stop().await;
 }
 
-/// Waits until the committed offsets are at the ends of both queues, and restarts the broker.
+/// Waits until the broker's transaction service has committed its offsets up to the ends of the
+/// half queue and the op queue. Then restarts the broker.
 async fn restart_past_all_transactions(rig: TestBroker) -> TestBroker {
     let state = &rig.broker.state;
     eventually("the offsets have passed all messages", async || {
@@ -670,8 +674,8 @@ async fn a_decision_is_remembered_for_as_long_as_its_half_message_is_in_the_log(
     rig.stop().await;
 }
 
-/// When Apache's broker copies a half message for a check, it moves its offset past the original
-/// without writing an op message.
+/// When Apache's broker copies a half message for a check, it advances its offset in the half queue
+/// past the original message. It writes no op message for the original.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_message_that_was_passed_without_an_op_message_is_not_committed() {
     let rig = rig(|_| {}).await;

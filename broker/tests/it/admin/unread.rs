@@ -1,4 +1,5 @@
-//! The unread messages of a broker, which the operator queries before it removes a broker group.
+//! Tests the query for a broker's unread messages. The operator uses this query before it removes a
+//! broker group.
 
 use harness::{RecordingClient, TestBroker, send_request};
 use protocol::body::MessageModel;
@@ -140,7 +141,8 @@ async fn lags(rig: &TestBroker, group: &str) -> [i64; 4] {
     ]
 }
 
-/// Whether `T` lists the group, and whether the group lists `T`.
+/// Returns whether the group is listed among the readers of `T`, and whether `T` is listed among
+/// the topics of the group.
 async fn is_listed_as_reader(rig: &TestBroker, group: &str) -> [bool; 2] {
     let admin = &rig.admin;
     let fields = [("topic", "T"), ("group", group)];
@@ -274,7 +276,8 @@ async fn messages_are_unread_until_a_group_has_committed_them() {
     member.until_pulled("G", "T", 0, 0).await;
     assert_eq!(unread(&rig.admin).await["groups"], one("G", 10, true));
 
-    // When the last group unsubscribes, its remaining messages are reported as having no reader.
+    // When the last group unsubscribes from a topic, the topic's remaining messages are reported as
+    // having no reader.
     commit(&member, "G", "T").await;
     member.heartbeat(&consumer("c", "G", &["other"])).await;
     let told = unread(&rig.admin).await;
@@ -389,8 +392,8 @@ async fn messages_with_other_tags_are_no_lag_but_a_scale_in_waits_for_them() {
     for (tag, count) in [("paid", 2), ("viewed", 5), ("sent", 1)] {
         produce(tag, count).await;
     }
-    // Stock tools subtract the offsets, so their lag includes the five messages with other tags in
-    // between.
+    // Stock tools compute the lag by subtracting offsets. Their lag therefore also includes the
+    // five messages with other tags that lie between the matching messages.
     assert_eq!(lags(&rig, "G").await, [8, 8, 3, 48]);
     let address = rig.broker.state.node.listen_address().to_string();
     let stats = harness::admin_client("")
@@ -398,7 +401,8 @@ async fn messages_with_other_tags_are_no_lag_but_a_scale_in_waits_for_them() {
         .await;
     assert_eq!(admin::consumer_lag(&stats.unwrap()), 3);
 
-    // The next member may subscribe to everything.
+    // Once the member has left, all 48 messages count as lag, because the next member may subscribe
+    // to all tags.
     let gone = [("clientID", "c"), ("consumerGroup", "G")];
     member.ok(code::UNREGISTER_CLIENT, &gone).await;
     assert_eq!(lags(&rig, "G").await, [48; 4]);

@@ -1,4 +1,4 @@
-//! A member of a group that is not its master, with access control.
+//! Tests of requests that a group member forwards to its master while access control is enabled.
 
 use broker::Broker;
 use harness::{apply, free_ports, send_request, simulated_test, spawn_broker};
@@ -6,7 +6,7 @@ use harness::{apply, free_ports, send_request, simulated_test, spawn_broker};
 use super::shared_service::{PERMISSIONS, with_accounts};
 use super::*;
 
-/// The master and the follower of a dledger group, which both have all users.
+/// Starts a dledger group, and returns its master and its follower. Both brokers have all users.
 async fn group(directories: &[tempfile::TempDir; 2]) -> [Arc<Broker>; 2] {
     let ports = free_ports(2);
     let mut members = Vec::new();
@@ -57,8 +57,8 @@ async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client()
     );
     let refused = somebody.call(accounts::create("made")).await;
     assert_eq!(refused.code, response_code::NO_PERMISSION);
-    // Only super users may set quotas. The client is none, although a super user has signed the
-    // forwarded request.
+    // Only super users may set quotas. The client is not a super user, and does not become one just
+    // because a super user signs the forwarded request.
     let acl = r#"{"subject":"User:somebody","policies":[{"entries":[{"resource":"Topic:made","actions":["Create"],"decision":"Allow"}]}]}"#;
     let grant = RemotingCommand::request(request_code::AUTH_UPDATE_ACL)
         .with_ext("subject", "User:somebody")

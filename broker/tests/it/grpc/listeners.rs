@@ -7,7 +7,8 @@ use super::*;
 /// The connection preface that an HTTP/2 client sends first (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Whether a client without TLS is served at the main, the VIP channel and the gRPC port.
+/// Whether a client without TLS is served on the main port, the VIP channel port and the gRPC port,
+/// in this order.
 async fn serves_plain_clients(port: u16, grpc_port: u16) -> [bool; 3] {
     let admin = harness::admin_client(String::new());
     let remoting = async |port: u16| {

@@ -96,8 +96,8 @@ async fn put_off(client: &GrpcTestClient, group: &str, message: &Message, suspen
     assert_eq!(changed.await, Status::ok());
 }
 
-/// Checks the consumption and takeover of a lite topic through this port, which may belong to a
-/// master or to a member that forwards.
+/// Checks that a client can consume a lite topic, and that another client can take the topic over.
+/// `port` may belong to a master, or to a member that forwards requests to the master.
 async fn consume_and_take_over(port: u16) {
     let client = GrpcTestClient::connect(port, "client").await;
     for (name, body) in [("b", "b0"), ("a", "a0"), ("a", "a1"), ("a", "a2")] {
@@ -132,7 +132,7 @@ async fn consume_and_take_over(port: u16) {
         assert_eq!((&*last.body, attempt(&last)), (&b"a2"[..], expected));
     }
 
-    // A client repeats the call if it got no response.
+    // Acknowledging twice must succeed, because a client repeats the call if it got no response.
     for _ in 0..2 {
         assert_eq!(acknowledge(&client, &last).await, code::OK);
     }
@@ -232,7 +232,8 @@ async fn a_suspended_message_of_any_topic_keeps_its_attempt_count() {
     assert!(rig.admin.with_body(create, group).await.is_success());
     client.send("T", "a", SystemProperties::default()).await;
     let mut last = receive(&client, "G", "T").await.remove(0);
-    // The last attempt may be suspended, too.
+    // Suspending a message does not count as a delivery attempt. This also holds for the last
+    // allowed attempt.
     for (suspend, expected) in [(true, 1), (false, 2), (true, 2)] {
         put_off(&client, "G", &last, suspend).await;
         last = receive(&client, "G", "T").await.remove(0);
@@ -241,7 +242,8 @@ async fn a_suspended_message_of_any_topic_keeps_its_attempt_count() {
     rig.stop().await;
 }
 
-/// Runs the scenario at a follower. Returns false if an election has interrupted it.
+/// Runs the lite topic scenario through a follower. Returns false if an election has interrupted
+/// the scenario.
 async fn consume_at_a_follower() -> bool {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let ports = harness::free_ports(4);

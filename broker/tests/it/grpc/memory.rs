@@ -94,7 +94,8 @@ async fn a_session_keeps_only_what_the_ledger_has_admitted() {
     assert_eq!(refused, Err(code::TOO_MANY_REQUESTS));
     assert_eq!(heartbeat(&client, &tag).await, code::TOO_MANY_REQUESTS);
 
-    // The client's registration contains every subscription that its session keeps.
+    // A heartbeat registers the client with every subscription that its session has kept. So the
+    // consumer group shows how many subscriptions were kept.
     client.send("T", "body", SystemProperties::default()).await;
     assert_eq!(client.receive(poll("G", "T")).await.unwrap().len(), 1);
     assert_eq!(heartbeat(&client, "G").await, code::OK);

@@ -43,7 +43,7 @@ fn pull(topic: &str) -> RemotingCommand {
     pull_request("G", topic, 0, 0, "*", 20_000)
 }
 
-/// A remoting client with one namespace.
+/// A remoting client that sends all its requests in one namespace.
 struct NamespacedClient(&'static str, RecordingClient);
 
 impl NamespacedClient {
@@ -138,7 +138,8 @@ async fn equal_names_are_separate_topics_and_groups_also_after_a_restart() {
         assert_eq!(contents(&popped), own);
         let stored = client.ok(request(request_code::QUERY_CONSUMER_OFFSET, &offset));
         assert_eq!(stored.await.ext("offset"), Some(committed));
-        // A client that puts the namespace into its names (`namespace%T`) reaches the same topic.
+        // A client that prefixes its topic names with the namespace (`namespace%T`) reaches the
+        // same topic.
         let pulled = plain.send(pull(&format!("{}%T", client.0))).await;
         assert_eq!(contents(&pulled), [format!("{0}%T {0}", client.0)]);
         for other in ["test%T", "prod%T"] {
@@ -241,7 +242,7 @@ async fn both_protocols_share_the_topics_of_a_namespace() {
     for remoting in NamespacedClient::of(&broker) {
         let namespace = remoting.0;
         remoting.create_topic().await;
-        // This client sends no namespace header, and names the namespace in its resources.
+        // This client sends no namespace header. Instead, it sets the namespace in each resource.
         let consumer = grpc_client(&broker, "").await;
         let group = resource(namespace, "G");
         let topic = resource(namespace, "T");

@@ -1,5 +1,5 @@
-//! Each message group maps to one queue across all broker groups, whichever broker receives the
-//! message.
+//! Tests that all messages with the same message group (the FIFO key) go to one queue among all
+//! broker groups, no matter which broker receives them.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ const KEYS: usize = 16;
 /// A broker name and a queue id.
 type QueuePlace = (&'static str, i32);
 
-/// Single masters with access control, and their name server.
+/// Several broker groups and their name server. Each group is a single master with access control
+/// enabled.
 struct BrokerGroups {
     directory: TempDir,
     name_server: NameServer,
@@ -79,8 +80,8 @@ impl BrokerGroups {
         self.brokers.remove(name).unwrap().0.shutdown().await;
     }
 
-    /// Replaces the name server by one without any registrations. Running brokers must be
-    /// restarted, too.
+    /// Replaces the name server with a new one that has no registrations. The caller must also
+    /// restart any running brokers.
     async fn restart_name_server(mut self) -> Self {
         let config = NamesrvConfig {
             listen_port: self.name_server.address().port(),
@@ -108,7 +109,8 @@ impl BrokerGroups {
             .with_ext("writeQueueNums", queues.to_string())
             .with_ext("attributes", attributes);
         self.command(name, request).await;
-        // Wait for the route, because the broker's response waits only briefly for the name server.
+        // Wait until the route lists this broker. The broker waits only briefly for the name server
+        // before it responds, so the route may not be updated yet.
         let admin = self.admin();
         eventually("the route", async || {
             let route = admin.topic_route(TOPIC).await.ok()??;
@@ -133,8 +135,8 @@ impl BrokerGroups {
         lengths
     }
 
-    /// Sends a message with this key to one broker. Returns the queue that stored it, or the error
-    /// code.
+    /// Sends a message with this key to the broker `through`. Returns the queue that stored the
+    /// message, or the error code.
     async fn place(&self, through: &str, key: &str) -> Result<QueuePlace, i32> {
         let before = self.lengths();
         let sent = self.brokers[through].1.send(TOPIC, "m", of_group(key));
@@ -153,8 +155,9 @@ impl BrokerGroups {
         place
     }
 
-    /// Sends one message for each key through this broker, and checks where it is stored. A send is
-    /// retried only while it is rejected because the brokers have not reached each other.
+    /// Sends one message for each key to the broker `through`, and checks where each message is
+    /// stored. A rejected send is retried only if the reason is that the brokers have not reached
+    /// each other yet.
     async fn assert_placed(&self, through: &str, expected: &[Result<QueuePlace, i32>]) {
         for (key, expected) in keys().zip(expected) {
             let found = eventually("the owner", async || {
@@ -166,7 +169,8 @@ impl BrokerGroups {
         }
     }
 
-    /// Waits until a broker has heard of a change on another one.
+    /// Waits until the broker `name` has learned that the broker `other` has `count` queues of the
+    /// test topic.
     async fn until_listed(&self, name: &str, other: &str, count: i32) {
         let topics = &self.brokers[name].0.state.metadata.topics;
         eventually("the number of queues", async || {
@@ -212,7 +216,7 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     groups.assert_placed("b", &expected).await;
     groups.assert_placed("a", &expected).await;
 
-    // One call with messages for both groups.
+    // Send messages for both broker groups in a single call.
     let message = |key: String| Message {
         topic: Some(Resource::named(TOPIC)),
         system_properties: Some(SystemProperties {
@@ -236,7 +240,8 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     }
     assert_eq!(groups.lengths(), lengths);
 
-    // The owner authorizes the client's user, not the broker that has signed the forwarded request.
+    // The broker that owns the queue must check the permissions of the client's user, not those of
+    // the broker that has signed the forwarded request.
     let account = r#"{"accessKey":"somebody","secretKey":"secret-1","topicPerms":["own=SUB"]}"#;
     let update = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
     groups.command("b", update.with_body(account)).await;
@@ -267,7 +272,8 @@ fn failing(
 #[apply(simulated_test!)]
 async fn keys_of_an_unavailable_group_do_not_move_until_the_user_removes_the_group() {
     let mut groups = BrokerGroups::start(&["a", "b"]).await;
-    // Each refusal takes half a second, so the group that leaves has few keys.
+    // Each refused send takes half a second. To keep the test short, give the group that will be
+    // stopped only one queue, and so only a few keys.
     groups.update_topic("b", 7, FIFO).await;
     groups.update_topic("a", 1, FIFO).await;
     groups.until_listed("b", "a", 1).await;
@@ -281,7 +287,8 @@ async fn keys_of_an_unavailable_group_do_not_move_until_the_user_removes_the_gro
     groups.start_broker("a").await;
     groups.assert_placed("b", &expected).await;
 
-    // A group that has never been in contact with the absent group learns of it from the others.
+    // The new group `c` never has contact with the stopped group `a`, but learns about `a` from the
+    // other groups.
     groups.stop_broker("a").await;
     groups.start_broker("c").await;
     groups.update_topic("c", 2, FIFO).await;
@@ -304,7 +311,8 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
     groups.update_topic("a", 4, &copied).await;
     groups.assert_placed("a", &spread(&[("a", 4)])).await;
 
-    // Without `brokerName`, a new container has another name.
+    // Restart the broker on the same directory under a new name. This happens to a new container if
+    // `brokerName` is not set.
     groups.stop_broker("a").await;
     let directory = groups.directory.path();
     std::fs::rename(directory.join("a"), directory.join("b")).unwrap();
@@ -335,8 +343,8 @@ async fn key_placement_follows_the_settings_of_the_broker_groups() {
         .assert_placed("a", &spread(&[("a", 4), ("b", 4)]))
         .await;
 
-    // Wiping the write permission, upstream's way to prepare a restart, does not change the
-    // placement.
+    // Upstream prepares a restart by wiping the broker's write permission. Doing so must not change
+    // the placement of keys.
     let wipe = RemotingCommand::request(request_code::WIPE_WRITE_PERM_OF_BROKER);
     let name_server = groups.name_server.address().to_string();
     let admin = groups.admin();
@@ -346,7 +354,7 @@ async fn key_placement_follows_the_settings_of_the_broker_groups() {
     let both = spread(&[("a", 6), ("b", 4)]);
     groups.assert_placed("a", &both).await;
 
-    // This is how the operator closes a group, and opens it again.
+    // The operator closes a group for sends, and reopens it, by changing `brokerPermission`.
     groups.configure("b", "brokerPermission=4").await;
     for name in ["a", "b"] {
         groups.until_listed(name, "b", 0).await;
@@ -391,7 +399,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     let subscribe = async |client: &GrpcTestClient, name: &str| {
         sync(client, lite_action::PARTIAL_ADD, name).await
     };
-    // Upstream puts order-0 into queue 0 of a, and order-3, order-4 and order-7 on b.
+    // With upstream's placement, `order-0` goes to queue 0 of broker `a`, while `order-3`,
+    // `order-4` and `order-7` go to broker `b`.
     let [a, b, c] = ["a", "b", "c"].map(|name| &groups.brokers[name].1);
     let heartbeat = HeartbeatRequest {
         group: Some(Resource::named("G")),
@@ -435,8 +444,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     .await;
     assert_eq!(Vec::from_iter(got.into_values()), [b"12"; 3]);
 
-    // A group that does not own a lite topic may have missed a subscription, so it trusts a
-    // client's complete set.
+    // A broker group may have missed a subscription to a lite topic that another group owns. So for
+    // such a lite topic, the broker trusts the complete subscription set that a client sends.
     let state = &groups.brokers["a"].0.state;
     let other = GrpcTestClient::connect(state.node.config().grpc_server_port, "other").await;
     let other = other.signed_as("somebody");
@@ -453,8 +462,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
 
     groups.stop_broker("b").await;
     let a = &groups.brokers["a"].1;
-    // Retry, because the outcome of a call is unknown if it is forwarded before the broken
-    // connection is noticed.
+    // A call that is forwarded before the broker notices the broken connection has an unknown
+    // outcome. Retry until the outcome is known.
     let refusal = eventually("a known outcome", async || {
         Some(subscribe(a, "order-7").await).filter(|code| *code != code::INTERNAL_SERVER_ERROR)
     });
@@ -490,8 +499,8 @@ async fn beyond_the_limit_of_links_clients_share_one_link() {
         clients.push(client);
     }
 
-    // Four new connections: one of the four dedicated links was open already, and a fifth link is
-    // shared.
+    // The forwarding broker uses four dedicated links and one shared link. One dedicated link was
+    // already open, so the owner sees four new connections.
     assert_eq!(owner.node.open_connections(), before + 4);
     groups.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Clients of both protocols behind a load balancer that sends the PROXY protocol.
+//! Tests of remoting and gRPC clients behind a load balancer that uses the PROXY protocol.
 
 use harness::{RecordingClient, TestCluster};
 use protocol::message::records;

@@ -1,5 +1,5 @@
-//! Any message that a consumer receives, over either protocol, can be sent again with its
-//! properties.
+//! Tests that any message that a consumer receives, over remoting or gRPC, can be sent again with
+//! the properties that it arrived with.
 
 use std::collections::BTreeMap;
 
@@ -136,7 +136,8 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
     }
 }
 
-/// Sends a message to the topic `next` in one of four ways. Returns why it was refused.
+/// Sends a message to the topic `next`. `way` is `single`, `flagged`, `batch` or `gRPC`. If the
+/// broker refuses the message, the error is the reason.
 async fn send_on(
     (admin, client): (&RecordingClient, &GrpcTestClient),
     way: &str,
@@ -145,7 +146,8 @@ async fn send_on(
     let text = text_of(properties);
     let request = match way {
         "single" => send_request("next", 0, 1, &text, b"x"),
-        // The Java and Go clients derive the flag from the property.
+        // The Java and Go clients set the transaction flag of the request if the message has the
+        // property `TRAN_MSG`.
         "flagged" => {
             let flag = if properties.contains_key("TRAN_MSG") {
                 "4"
@@ -209,7 +211,8 @@ async fn every_received_message_can_be_resent_with_its_properties() {
     for (kind, topic) in topics {
         let pulled = admin.until_pulled("G", &topic, 0, 0).await;
         received.push((kind, "remoting", properties_of(&pulled)));
-        // Lite topics and retries are received under other names.
+        // Skip gRPC for lite topics and retries, because a gRPC consumer receives those messages
+        // under other topic names.
         if kind != "chat" && !topic.starts_with("%RETRY%") {
             let mut messages = client.receive(poll("H", &topic)).await.unwrap();
             received.push((kind, "gRPC", messages.remove(0).user_properties));
@@ -287,7 +290,8 @@ async fn every_received_message_can_be_resent_with_its_properties() {
     send_on((admin, &client), "flagged", &own).await.unwrap();
     assert_eq!(state.store.max_offset("next", 0), offset);
 
-    // A delay that would be ignored is refused.
+    // A batch or a gRPC send would ignore a delay in these properties, so the broker refuses the
+    // send.
     for name in ["DELAY", "TIMER_DELAY_SEC"] {
         let delayed = Properties::from([(name.to_owned(), "9".to_owned())]);
         for way in ["batch", "gRPC"] {

@@ -144,7 +144,8 @@ impl ApplicationMessage {
         }
     }
 
-    /// The type is found as upstream's `TopicMessageType.parseFromMessageProperty` does.
+    /// Determines the message type in the same way as upstream's
+    /// `TopicMessageType.parseFromMessageProperty`.
     fn of_record(record: MessageRecordView<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
         let own = |name| record.property(name).map(text);
@@ -289,7 +290,7 @@ async fn sends_that_wait_for_the_slave_are_limited_per_client() {
     let state = &rig.broker.state;
     state.update_config(|config| config.broker_role = BrokerRole::SyncMaster);
 
-    // A slave that is in sync, and acknowledges nothing.
+    // Add a slave that counts as in sync, but never acknowledges anything.
     let slave = SlaveReplica::new(([127, 0, 0, 1], 1).into(), 0, 0);
     state.replicas.add(Arc::new(slave));
     state
@@ -298,7 +299,8 @@ async fn sends_that_wait_for_the_slave_are_limited_per_client() {
     let client = GrpcTestClient::connect(port, "client").await;
     let other = GrpcTestClient::connect(port, "other").await;
 
-    // The body is also the message's id, so each send has 40 kB.
+    // The test client also uses the body as the message id, so a body of 20 kB makes a request of
+    // 40 kB.
     let body = "a".repeat(20_000);
     let send = async |client: &GrpcTestClient| {
         let sent = client.send("T", &body, SystemProperties::default()).await;
@@ -355,7 +357,7 @@ async fn each_entry_of_an_acknowledgement_has_its_own_outcome_and_all_are_one_re
     let records = || rig.broker.state.store.max_offset(LEASE_TOPIC, 0);
     let before = records();
 
-    // A repetition gets the same response, and changes nothing.
+    // Repeating the request gets the same response, and changes nothing.
     for _ in 0..2 {
         let response: AckMessageResponse = client.call("AckMessage", request.clone()).await;
         assert_eq!(response.status.unwrap().code, code::MULTIPLE_RESULTS);
@@ -392,7 +394,8 @@ async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_anothe
     })
     .await;
 
-    // The disconnect must be noticed before the session's idle timeout of two minutes.
+    // The broker must have noticed the disconnect itself, without waiting for the session's idle
+    // timeout of two minutes.
     assert!(began.elapsed() < Duration::from_secs(110));
     let other = GrpcTestClient::connect(port, "other").await;
     assert_eq!(&*other.receive(poll("G", "T")).await.unwrap()[0].body, b"a");
@@ -493,7 +496,7 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
         ..with_accounts(directories[at].path(), accounts)
     };
 
-    // Only the slave permits the group H.
+    // The slave's permissions allow the consumer group H, but the master's do not.
     let more = PERMISSIONS.replace("G=SUB", "G=SUB, H=SUB");
     let configs = [config(0, PERMISSIONS), config(1, &more)];
     let ports = configs.each_ref().map(|config| config.grpc_server_port);
@@ -504,7 +507,7 @@ async fn a_slave_forwards_an_acknowledgement_and_the_master_authorizes_its_user(
     let send = || administrator.call(send_request("own", 0, 1, "", b"body"));
     eventually("the master takes sends", async || send().await.is_success()).await;
 
-    // HMAC-SHA1 of the date with `secret-1`.
+    // The signature is the HMAC-SHA1 of the request's date, with the key `secret-1`.
     let signed = "MQv2-HMAC-SHA1 Credential=somebody, SignedHeaders=x-mq-date-time, Signature=63706562701C078B8FB0404526A5E5AD2900167C";
     let connect = async |port| GrpcTestClient {
         signed: Some(("20261223T120000Z", signed.to_owned())),

@@ -1,4 +1,5 @@
-//! Command lines of upstream's quick start, with a broker in a process of its own.
+//! Tests the command lines from upstream's quick start. Each test runs the broker as a separate
+//! process.
 
 use std::process::Stdio;
 
@@ -8,7 +9,7 @@ use tokio::process::{Child, Command};
 
 use super::*;
 
-/// Starts `mqbroker`, and waits for a line of its output.
+/// Starts `mqbroker`, and waits until `line` appears in its output.
 async fn start(home: &std::path::Path, args: &str, port: u16, line: &str) -> Child {
     let mut child = Command::new(env!("CARGO_BIN_EXE_mqbroker"))
         .args(args.split(' '))

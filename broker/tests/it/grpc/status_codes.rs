@@ -1,4 +1,4 @@
-//! Requests that upstream's proxy refuses, each with its code.
+//! Requests that upstream's proxy refuses, and the status code that each of them must get.
 
 use super::*;
 

@@ -9,7 +9,7 @@ use protocol::trace::{self, TRACE_TOPIC, TraceRecord, TraceType};
 use super::shared_service::{PERMISSIONS, with_accounts};
 use super::*;
 
-/// Far longer than the broker buffers a trace record.
+/// A wait that is far longer than the time for which the broker buffers a trace record.
 const SETTLED: Duration = Duration::from_secs(2);
 
 fn stored_records(broker: &Broker) -> Vec<TraceRecord> {
@@ -58,8 +58,8 @@ async fn tools_find_each_step_of_a_message_by_its_id_and_by_its_keys() {
     put_off("G", &first[0]).await;
     let second = client.receive(push).await.unwrap();
     assert_eq!(client.acknowledge("G", "T", &second[0]).await, code::OK);
-    // Neither a rejected acknowledgement nor a simple consumer's change of the invisible time is
-    // traced.
+    // The broker writes no trace when it rejects an acknowledgement, or when a simple consumer
+    // changes the invisible time.
     let other = client.receive(poll("H", "T")).await.unwrap();
     put_off("H", &other[0]).await;
     assert_ne!(client.acknowledge("none", "T", &other[0]).await, code::OK);

@@ -1,4 +1,4 @@
-//! A slave gets its master's whole log, wherever it begins.
+//! A slave gets its master's whole log, no matter at which offset that log begins.
 
 use broker::BrokerConfig;
 use broker_core::leadership::Leadership;
@@ -35,8 +35,8 @@ async fn a_slave_copies_the_existing_log_and_later_messages() {
     master.shutdown().await;
 }
 
-/// The master has more files than fit into the tail ring, so it reads them from disk, limited by
-/// the configured rate.
+/// The master's log is larger than the tail ring, so the master reads the older files from disk, no
+/// faster than the configured rate.
 #[apply(simulated_test!)]
 async fn new_and_returning_slaves_catch_up_from_disk() {
     let dir = tempfile::tempdir().unwrap();
@@ -168,7 +168,7 @@ async fn replication_continues_while_the_name_servers_do_not_list_the_master() {
     let link = slave.state.ha_client.status();
     assert_eq!((link.connected, link.connect_count), (true, 1));
 
-    // If the master has another address, the slave must leave the old one.
+    // When the master's address changes, the slave must disconnect from the old address.
     Leadership::of(&slave.state)
         .update_master(|known| known.ha_address = Some("127.0.0.1:1".to_owned()));
     eventually("the stream is left", async || {

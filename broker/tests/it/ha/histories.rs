@@ -9,7 +9,7 @@ use protocol::response_code::SUCCESS;
 use super::support::*;
 use crate::support::*;
 
-/// Runs a master alone with this directory for a while.
+/// Runs a master without a slave, stores `bodies` in it, and stops it.
 async fn alone(config: &BrokerConfig, bodies: impl Iterator<Item = String>) {
     let config = BrokerConfig {
         broker_role: BrokerRole::AsyncMaster,
@@ -99,8 +99,8 @@ async fn a_slave_tail_that_diverges_by_several_files_is_replaced() {
 
 #[apply(simulated_test!)]
 async fn a_slave_with_an_unrelated_log_keeps_it_and_reports_it() {
-    // This does not depend on which log is longer: a master that lost its volume may have accepted
-    // more messages since.
+    // The result must not depend on which log is longer. A master that lost its volume may since
+    // have accepted more messages than its slave has.
     for (by_master, by_slave) in [(30, 40), (40, 30), (1, 60)] {
         let dir = tempfile::tempdir().unwrap();
         let master_config = master(dir.path(), "ASYNC_MASTER");
@@ -177,8 +177,8 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
     master.shutdown().await;
 }
 
-/// A slave with a gap in its log could otherwise replace its master with fewer messages than it
-/// reports.
+/// The slave must fill the gap in its log. Otherwise it could be promoted to master while it has
+/// fewer messages than it reports.
 #[apply(simulated_test!)]
 async fn a_slave_copies_its_missing_log_files_again() {
     let dir = tempfile::tempdir().unwrap();

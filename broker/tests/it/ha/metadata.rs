@@ -129,7 +129,7 @@ async fn a_slave_copies_topics_groups_and_offsets_and_keeps_them_over_a_restart(
     })
     .await;
     let delete = request(request_code::DELETE_TOPIC_IN_BROKER, &[("topic", "Other")]);
-    // Tools send the deletion to slaves, too. It has no effect there.
+    // Tools send the deletion to slaves too, but it has no effect on a slave.
     let response = TestClient::of(&b).call(delete.clone()).await;
     assert_eq!(response.code, response_code::SUCCESS);
     assert!(b.state.metadata.topics.get("Other").is_some());
@@ -267,7 +267,8 @@ async fn a_slave_refuses_what_only_its_master_may_do_and_serves_the_rest() {
         assert_eq!(response.code, code, "{expression}");
         assert_eq!(response.ext("nextBeginOffset"), Some("1"));
     }
-    // The slave has no message at these offsets, but the master may have.
+    // The slave has no messages at these offsets. The master may have some, so the slave tells the
+    // client to retry.
     for offset in [1, 50] {
         let nothing = at.call(pull(offset)).await;
         assert_eq!(nothing.code, response_code::PULL_RETRY_IMMEDIATELY);
@@ -311,7 +312,7 @@ async fn metadata_tables_are_paged_only_on_request() {
         assert_eq!(response.ext("totalTopicNum"), Some(&*total.to_string()));
         let page: serde_json::Value = json::from_slice(&response.body).unwrap();
         let page = page["topicConfigTable"].as_object().unwrap();
-        // A page includes the last row if that row would otherwise be alone on the next page.
+        // The last page may have one extra row, so that no page consists of a single row.
         let is_last = names.len() + page.len() == total;
         assert!(
             page.len() == 3 || is_last && page.len() <= 4,
@@ -329,8 +330,8 @@ async fn metadata_tables_are_paged_only_on_request() {
     };
     assert_eq!(names, expected);
 
-    // With another data version, the listing restarts at the first row. Without paging, the
-    // response has all rows.
+    // If the request has a different data version, the listing restarts at the first row. A request
+    // without paging gets all rows.
     let response = to.call(ask(6, String::new())).await;
     let page: serde_json::Value = json::from_slice(&response.body).unwrap();
     assert!(page["topicConfigTable"].get(&names[0]).is_some());
@@ -341,7 +342,7 @@ async fn metadata_tables_are_paged_only_on_request() {
     a.shutdown().await;
 }
 
-/// Ids and addresses of the group in the name server.
+/// Returns the ids and addresses of the group's brokers, as the name server lists them.
 async fn members(name_server: &NameServer, client: &TestClient) -> Vec<(i64, String)> {
     let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
     let response = client

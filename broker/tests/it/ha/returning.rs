@@ -1,5 +1,5 @@
-//! A synchronous master that lost the end of its log copies it back from its slaves before it
-//! serves.
+//! A synchronous master that has lost the end of its log copies the missing part back from its
+//! slaves before it serves clients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -106,7 +106,8 @@ async fn messages_lost_in_a_power_cut_are_recovered_from_the_slave() {
     names.shutdown().await;
 }
 
-/// Where the log ended when this master began to serve after a loss.
+/// The position at which the master's log ended when the master began to serve again after losing
+/// data.
 fn fork_position(master: &Broker) -> u64 {
     master.state.state_log.forks().newest().unwrap().position
 }
@@ -237,7 +238,8 @@ async fn a_master_copies_nothing_from_another_group_at_the_address_of_its_slave(
     TestClient::of(&other).sent("x", SUCCESS).await;
     let config = with(&names, master(dir.path(), "SYNC_MASTER"));
 
-    // With another cluster name, the two registrations of this address do not replace each other.
+    // Register the address under another cluster name, so that this registration and the broker's
+    // own do not replace each other.
     let outdated = RemotingCommand::request(request_code::REGISTER_BROKER)
         .with_ext("clusterName", "outdated")
         .with_ext("brokerName", &config.broker_name)
@@ -274,8 +276,8 @@ async fn the_master_of_a_new_group_serves_without_waiting_to_catch_up() {
     names.shutdown().await;
 }
 
-/// The slaves connect before clients can find the master, so no send is answered
-/// SLAVE_NOT_AVAILABLE because of the restart.
+/// After a restart, the slaves connect before clients can find the master. So the restart does not
+/// cause any send to fail with SLAVE_NOT_AVAILABLE.
 #[apply(simulated_test!)]
 async fn a_restarted_master_serves_only_after_its_slave_has_connected() {
     let dir = tempfile::tempdir().unwrap();
@@ -361,8 +363,8 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     names.shutdown().await;
 }
 
-/// A master that was only unreachable, or a stock master, does not ask its slaves for offsets, so
-/// the slave sends them.
+/// A master does not ask its slaves for offsets if it was only unreachable, or if it is an Apache
+/// broker. So the slave sends the offsets on its own.
 #[apply(simulated_test!)]
 async fn a_slave_sends_its_master_the_offsets_committed_during_a_partition() {
     let dir = tempfile::tempdir().unwrap();
@@ -439,7 +441,8 @@ async fn an_offset_committed_to_a_slave_for_a_deleted_topic_does_not_reach_the_r
     master.shutdown().await;
 }
 
-/// A slave catches up before it hands offsets back, but a deletion can overtake its request.
+/// A slave catches up with the master's log before it hands offsets back to the master. But the
+/// master may delete a topic while the slave's request is still on its way.
 #[apply(simulated_test!)]
 async fn a_master_refuses_an_offset_that_a_slave_has_handed_back_before_a_deletion() {
     let dir = tempfile::tempdir().unwrap();

@@ -25,7 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::support::*;
 use crate::support::*;
 
-/// One recorded read.
+/// The bytes of one socket read in the recorded replication stream.
 struct RecordedRead {
     from_slave: bool,
     bytes: Vec<u8>,
@@ -69,7 +69,8 @@ fn sent_by_master(recording: &[RecordedRead]) -> Vec<u8> {
         .collect()
 }
 
-/// All chunks with their positions, without heartbeats.
+/// Splits a replication stream into its data chunks, each with its log position. Heartbeats are
+/// left out.
 fn chunks(mut stream: &[u8]) -> Vec<(u64, Vec<u8>)> {
     let mut reader = HaTransferStreamDecoder::default();
     let mut chunks = Vec::new();
@@ -99,7 +100,8 @@ async fn frame(stream: &mut TcpStream) -> Vec<u8> {
     bytes
 }
 
-/// The next frame that is not a heartbeat. Heartbeats must contain the current position.
+/// Reads the next frame that is not a heartbeat. Asserts that every skipped heartbeat contains the
+/// position `at`.
 async fn chunk(stream: &mut TcpStream, at: u64) -> Vec<u8> {
     loop {
         let bytes = frame(stream).await;
@@ -139,7 +141,7 @@ async fn a_master_sends_what_upstream_sent(server: &str) {
         .await;
     }
 
-    // Without new data there are heartbeats with the current end.
+    // When there is no new data, the master sends heartbeats that contain the end of its log.
     assert_eq!(frame(&mut stream).await, encode_header(end, 0));
     master.shutdown().await;
 }
@@ -154,7 +156,8 @@ async fn a_stock_slave_is_sent_what_a_5_3_3_master_sent() {
     a_master_sends_what_upstream_sent("5.3.3").await;
 }
 
-/// The recorded reports, without repetitions that only keep the connection alive.
+/// The positions that the slave reported in the recording, without the repeated reports that only
+/// keep the connection alive.
 fn reports(recording: &[RecordedRead]) -> Vec<u64> {
     let mut reports: Vec<u64> = recording
         .iter()
@@ -174,7 +177,8 @@ async fn report(stream: &mut TcpStream) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// A slave whose master is this test, which accepts its connections and writes the stream.
+/// Starts a slave for which the test plays the master. The test accepts the slave's connections on
+/// the returned listener, and writes the replication stream.
 async fn slave_of_this_test(dir: &Path) -> (TcpListener, Arc<Broker>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = BrokerConfig {
@@ -418,8 +422,8 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     master.shutdown().await;
 }
 
-/// A stock master's log can only be compared by its offset. So the slave checks the first bytes
-/// before it stores them.
+/// A slave can compare its log with a stock master's log only by offset. To detect a diverged log,
+/// the slave therefore checks the first bytes that it receives before it stores them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_master_with_a_diverged_log_is_rejected_with_an_explanation() {
     let log: Vec<u8> = chunks(&sent_by_master(&recording("5.3.3")))
@@ -462,7 +466,7 @@ async fn a_stock_master_with_a_diverged_log_is_rejected_with_an_explanation() {
     slave.shutdown().await;
 }
 
-/// The main port of a master, with a response for each request code.
+/// A fake of a master's main port. The function `F` returns the response for each request code.
 struct MainPort<F>(F);
 
 impl<F: Fn(i32) -> RemotingCommand + Send + Sync + 'static> RemotingService for MainPort<F> {
@@ -480,8 +484,8 @@ impl<F: Fn(i32) -> RemotingCommand + Send + Sync + 'static> RemotingService for 
     }
 }
 
-/// A master played by the test, whose ports are not adjacent, and a real slave that does not know
-/// it yet.
+/// A master that the test plays, together with a real slave. The master's main port and replication
+/// port are not adjacent, and the slave does not know the master's addresses yet.
 struct FakeMaster {
     address: String,
     ha_address: String,
@@ -516,7 +520,7 @@ impl FakeMaster {
         }
     }
 
-    /// Gives the slave both addresses, as a name server would.
+    /// Gives the slave the master's main address and replication address, as a name server would.
     fn register(&self) {
         Leadership::of(&self.slave.state).update_master(|known| {
             *known = MasterAddress {
@@ -554,8 +558,9 @@ async fn await_disconnect_reason(slave: &Broker, part: &str) {
     assert_eq!(slave.state.ha_client.status().connect_count, 0);
 }
 
-/// Without a response the slave must not begin with the last file, because it would never get the
-/// others.
+/// An empty slave asks its master where the log begins. If the master is too busy to say, the slave
+/// must ask again. It must not begin with the master's last file, because it would then never get
+/// the earlier files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     const REFUSED: u32 = 2;
@@ -572,13 +577,14 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     })
     .await;
     master.register();
-    // Position 0 would mean "the last file".
+    // The slave asks for position 1, because position 0 would mean "the last file".
     assert_eq!(master.next_start().await, 1);
     assert!(requests.load(Ordering::Relaxed) > REFUSED);
     master.slave.shutdown().await;
 }
 
-/// A returning stock master registers with the name server only after its slave has connected.
+/// A returning stock master registers with the name server only after its slave has connected. The
+/// slave must therefore use the addresses that the master announces to it directly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_finds_a_returning_stock_master_at_the_address_that_it_announces() {
     let dir = tempfile::tempdir().unwrap();

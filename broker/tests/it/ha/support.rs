@@ -52,8 +52,8 @@ pub(crate) fn points_at(slave: &Broker, master: &Broker) {
     });
 }
 
-/// Whether the master serves and has a slave that is in sync. A synchronous master has its slave a
-/// moment before it serves.
+/// Whether `master` serves as master and has a slave that is in sync. Both are checked, because a
+/// synchronous master gets its slave a moment before it starts to serve.
 pub(crate) fn has_slave(master: &Broker) -> bool {
     master.state.node.is_master()
         && master
@@ -108,7 +108,8 @@ pub(crate) fn bytes(broker: &Broker, from: u64) -> Vec<u8> {
     out
 }
 
-/// Checks that the slave gets everything from this position on and nothing before it. Stops both.
+/// Checks that the slave replicates the log from the position `oldest` on, and nothing before it.
+/// Then stops both brokers.
 pub(crate) async fn begins_at(oldest: u64, master: &Arc<Broker>, slave: &Arc<Broker>) {
     points_at(slave, master);
     eventually("the slave has everything", async || level(master, slave)).await;
@@ -119,7 +120,7 @@ pub(crate) async fn begins_at(oldest: u64, master: &Arc<Broker>, slave: &Arc<Bro
 }
 
 impl TestClient {
-    /// Sends the request to another address.
+    /// Sends the request to `address` instead of this client's own broker.
     pub(crate) async fn ask(&self, address: &str, command: RemotingCommand) -> RemotingCommand {
         self.client.invoke(address, command, TIMEOUT).await.unwrap()
     }

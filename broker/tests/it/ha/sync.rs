@@ -1,4 +1,4 @@
-//! When a synchronous master answers its sends.
+//! Tests of when a synchronous master responds to a send request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use super::support::*;
 use crate::support::*;
 
-/// A slave that receives everything and reports it after a while, or never.
+/// A fake slave that receives the whole replication stream, and acknowledges the data after a
+/// delay, or never.
 struct FakeSlave {
     reading: JoinHandle<()>,
     reports: watch::Sender<bool>,
@@ -105,7 +106,8 @@ async fn sync_master(dir: &std::path::Path, change: impl FnOnce(&mut BrokerConfi
 #[apply(simulated_test!)]
 async fn without_a_slave_a_send_is_stored_and_gets_slave_not_available_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    // A send that waited for a slave would get no response.
+    // The timeout is practically infinite, so a send that wrongly waited for a slave would get no
+    // response.
     let master = sync_master(dir.path(), |c| c.slave_timeout = i32::MAX).await;
     let client = TestClient::of(&master);
     client.sent("alone", SLAVE_NOT_AVAILABLE).await;
@@ -204,8 +206,8 @@ async fn three_in_sync_replicas_require_two_slaves() {
     master.shutdown().await;
 }
 
-/// A slow slave acknowledges many messages. Waiting sends use no thread, so all of them wait at the
-/// same time.
+/// Many sends wait for a slow slave to acknowledge their messages. A waiting send does not occupy a
+/// thread, so all the sends can wait at the same time.
 #[apply(simulated_test!)]
 async fn many_clients_wait_for_a_slow_slave_at_once() {
     const CLIENTS: usize = 512;

@@ -1,4 +1,4 @@
-//! Expired lite topics in a dledger group that gets another leader.
+//! Tests the expiry of lite topics in a dledger group whose leader changes.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,8 @@ async fn until_success(members: &[TestBroker], request: RemotingCommand) {
     .await;
 }
 
-/// Sends the body to both lite topics. Returns what a consumer gets until it has read them all.
+/// Sends `body` to both lite topics, and then consumes until both topics are fully read. Returns
+/// the messages that the consumer has received.
 async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
     for name in ["a", "b"] {
         let properties = format!("__LITE_TOPIC\u{1}{name}\u{2}");
@@ -70,7 +71,8 @@ async fn exchange(members: &[TestBroker], body: &str) -> BTreeSet<String> {
     eventually("all messages", async || {
         let rig = &members[leader(members).await];
         let client = LiteClient::new(rig, "G", "one");
-        // A pop with the same attempt id gets the messages that an unanswered pop has leased.
+        // Always use the same attempt id. If an earlier pop has leased messages but its response
+        // was lost, this pop then gets those messages.
         let response = client.request_pop("0", "same").await;
         if response.is_success() {
             for message in messages_of(&response) {
@@ -128,7 +130,8 @@ async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
     })
     .await;
     eventually("a whole expiry", async || {
-        // An election in between keeps the lite topic for another hour.
+        // If an election happens meanwhile, the lite topic is kept for another hour. In that case,
+        // advance the clock again.
         let store = &members[leader(&members).await].broker.state.store;
         let info = store.light_queue(QUEUES[0]);
         if info.is_some_and(|info| clock.now_ms() - info.last_store_timestamp <= 3_600_000) {

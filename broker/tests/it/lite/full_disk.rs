@@ -1,4 +1,5 @@
-//! Lite topics, the placement of their parent and static topics on a full disk.
+//! Tests what happens on a full disk to lite topics, to the placement of their parent topic, and to
+//! static topics.
 
 use protocol::placement::ORDER_QUEUES;
 
@@ -38,7 +39,7 @@ async fn a_dead_letter_that_does_not_fit_on_the_disk_blocks_no_other_lite_topic(
         state.lite_subscriptions.ready_len() > 0
     })
     .await;
-    // Subscriptions and leases still have room.
+    // At 97% disk usage, producers are refused, but subscriptions and leases can still be stored.
     disk.fill(97);
     until_producers_are_refused(&rig).await;
     client.sync("PARTIAL_ADD", &["b"]).await;
@@ -72,7 +73,8 @@ async fn no_change_is_confirmed_before_the_log_has_room_for_it() {
         let mapping = static_topics::mapping("broker-a", 1, &[4]);
         static_topics::create(&rig.admin, "1", mapping)
     };
-    // In the second round, each request finds its change already in memory, and must still fail.
+    // The first round leaves each change in memory, but not in the log. The requests must still
+    // fail when the second round repeats them.
     for _ in 0..2 {
         let refused = client.change("COMPLETE_ADD", &["a"], Value::Null).await;
         assert!(!refused.is_success());
@@ -90,7 +92,7 @@ async fn no_change_is_confirmed_before_the_log_has_room_for_it() {
     disk.fill(50);
     client.sync("COMPLETE_ADD", &["a"]).await;
     assert!(static_topic().await.is_success());
-    // Only the log is left.
+    // Delete the config files, so that the broker must recover the changes from the log alone.
     let directory = rig.stop().await;
     std::fs::remove_dir_all(directory.path().join("store/config")).unwrap();
     let rig = TestBroker::builder().directory(directory).start().await;

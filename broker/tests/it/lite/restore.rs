@@ -1,4 +1,5 @@
-//! Lite topics, the placement of their parent and static topics in a restored backup.
+//! Checks that a restored backup has the lite topics, the placement of their parent topic, and the
+//! static topics.
 
 use backup::{BackupRepository, BackupSourceStore, restore};
 use broker::BrokerConfig;
@@ -62,7 +63,7 @@ fn listed(rig: &TestBroker, group: &str) -> Option<(i32, String)> {
     Some((queues.queues_of(group), writer.clone()))
 }
 
-/// The settings of the parent, the static topic and the group.
+/// The settings of the parent topic, the static topic and the consumer group.
 fn settings(rig: &TestBroker) -> Value {
     let metadata = &rig.broker.state.metadata;
     let topics = ["chat", "S"].map(|name| metadata.topics.get(name).unwrap().config.clone());
@@ -74,7 +75,8 @@ fn settings(rig: &TestBroker) -> Value {
 async fn until_expiry_has_run(rig: &TestBroker) {
     let state = &rig.broker.state;
     state.pop_leases.wait_loaded().await;
-    // The expiry thread also logs offsets, so each logged offset shows that it has run.
+    // The expiry thread also writes offsets to the state log. So each offset that appears in the
+    // log shows that the thread has run.
     for offset in [0, 1, 0] {
         let end = state.state_log.end_offset();
         state.metadata.offsets.commit("other", "chat", 0, offset);
@@ -189,8 +191,9 @@ async fn a_read_only_restore_next_to_its_original_takes_no_queue_from_it() {
 
     let copy = builder("broker-b", 4).directory(backups.restore(None).await);
     let copy = copy.start().await;
-    // The copy must write the list under its own name. Under the original's name, the list would
-    // lose the original group whenever that group restarts.
+    // The restored broker must write the list of queues under its own group name. If it used the
+    // original group's name, the original group would drop out of the list whenever that group
+    // restarts.
     eventually("the copy has a list of its own", async || {
         listed(&copy, "broker-a") == Some((2, "broker-b".to_owned()))
     })

@@ -133,8 +133,9 @@ struct OwnersHandles {
     recall: String,
 }
 
-/// Returns each method with a request for these names. The flag is `false` for methods that are
-/// served for any name, because they only look up a route or announce that the client leaves.
+/// Returns a request for each gRPC method, for this topic and group. Each entry has the method's
+/// name, a flag and the request. The flag is `false` for methods that are served for any topic or
+/// group, because they only look up a route or announce that the client leaves.
 fn calls(topic: &str, group: &str, handles: &OwnersHandles) -> Vec<(&'static str, bool, Vec<u8>)> {
     let both = [resource(1, group), resource(2, topic)].concat();
     let all = [integer(1, 1), text(2, "*")].concat();
@@ -304,7 +305,7 @@ async fn grpc_calls_of_a_user_cannot_reach_another_tenant() {
     check_grpc(AccessControl::Users).await;
 }
 
-/// Checks that the neighbour cannot receive from these topics.
+/// Checks that the neighbouring tenant cannot receive messages from these topics.
 pub(super) async fn assert_nothing_is_received(rig: &TenantBroker, topics: &[&str]) {
     let mut client = GrpcUser::connect(rig, NEIGHBOUR).await;
     for topic in topics {

@@ -1,8 +1,12 @@
-//! Seeded histories of a group in controller mode, and the hard cases one by one.
+//! Tests a group in controller mode, with seeded random histories and with hand-written tests for
+//! the hard cases.
 //!
-//! [`world::World`] checks after every step that an epoch has one master, that no master lacks a
-//! message which was confirmed unless all its copies were destroyed, that a send has the required
-//! copies, and that a former master acknowledges nothing on its own.
+//! [`world::World`] checks after every step that:
+//!
+//! - Each epoch has one master.
+//! - A master has every confirmed message, unless all copies of the message were destroyed.
+//! - A sent message has the required number of copies.
+//! - A former master acknowledges nothing on its own.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
 
@@ -288,7 +292,8 @@ fn an_administrator_must_choose_between_logs_of_different_origin() {
     let (mut world, master, slave) = settled(PREFERRED);
     world.kill(slave);
     world.run(SECOND);
-    // The master has run with a fixed role, and has acknowledged messages that belong to no epoch.
+    // Simulate that the master has run with a fixed role in the meantime, and has acknowledged
+    // messages that belong to no epoch.
     world.replace_volume(master, Volume::restored(&world.volumes[master].log));
     world.heal();
     world.run(5 * SECOND);

@@ -1,5 +1,5 @@
-//! A group and its controller. The decisions are the real ones; a log is a list of numbers, and a
-//! position is an index into it.
+//! A simulated broker group and its controller. All decisions are made by the production code. A
+//! log is modelled as a list of numbers, and a position is an index into that list.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -47,7 +47,7 @@ impl Volume {
         (self.epochs, self.stored) = (member.epochs().clone(), member.stored());
     }
 
-    /// What a backup contains.
+    /// Returns a volume that was restored from a backup of `log`.
     pub(crate) fn restored(log: &[u64]) -> Self {
         Self {
             log: log.to_vec(),
@@ -69,7 +69,7 @@ pub(crate) struct Process {
     connection: u64,
     heartbeat: Option<Heartbeat>,
     assignment: AssignedReplicaRole,
-    /// Whether the process has appended, or may append, in its epoch.
+    /// Whether the process has begun to serve as master in its epoch, which allows it to append.
     is_serving: bool,
     wants_heartbeat: bool,
     pub(crate) is_frozen: bool,
@@ -101,8 +101,8 @@ pub(crate) struct World {
     pub(crate) processes: Vec<Option<Process>>,
     /// Links that drop all traffic. Each pair has the smaller index first.
     pub(crate) cut: BTreeSet<(usize, usize)>,
-    /// Each step of a member, message or commit is delayed with a chance of one in this number; 0
-    /// disables delays.
+    /// Controls random delays. Each step of a member, each message and each commit is delayed with
+    /// a probability of 1 in `delays`. 0 disables delays.
     pub(crate) delays: u32,
     pub(crate) acknowledged: usize,
     table: BrokerGroupStateTable,
@@ -112,7 +112,8 @@ pub(crate) struct World {
     /// A change whose outcome is unknown.
     uncommitted: Option<GroupStateChange>,
     streams: Vec<Stream>,
-    /// Messages that a consumer could read, or that a synchronous master has acknowledged.
+    /// The messages that must not be lost, by log position. These are the messages that were
+    /// visible to consumers, or that a synchronous master has acknowledged.
     promised: BTreeMap<u64, u64>,
     /// The members that have ever had each message.
     copies: BTreeMap<u64, BTreeSet<usize>>,
@@ -246,7 +247,7 @@ impl World {
         }
     }
 
-    /// Cuts a machine's power. It stays silent until the links are healed.
+    /// Cuts a machine's power. The machine sends nothing until its network links are restored.
     pub(crate) fn cut_power(&mut self, at: usize) {
         self.isolate(at);
         self.kill(at);
@@ -283,8 +284,8 @@ impl World {
     pub(crate) fn lose_controller_volumes(&mut self) {
         self.stop_controller();
         self.table = BrokerGroupStateTable::default();
-        // Drop the heartbeats in flight: no response is delayed for as long as three name servers
-        // take to restart.
+        // Drop the heartbeats in flight. Restarting three name servers takes longer than any
+        // response can be delayed.
         for process in self.processes.iter_mut().flatten() {
             process.heartbeat = None;
         }
@@ -333,7 +334,7 @@ impl World {
         let election = self.state().election.reason;
         let epoch = self.state().epoch;
         if before.is_none() {
-            // An epoch may be reused if no volume has a trace of it.
+            // The controller may reuse an epoch number only if no volume has recorded that epoch.
             assert!(self.volumes.iter().all(|v| v.epochs.highest() < epoch));
             self.masters.retain(|former, _| *former < epoch);
         }
@@ -342,8 +343,8 @@ impl World {
             return;
         }
 
-        // Only messages that no member has reported may be lost, unless an administrator has
-        // accepted a larger loss.
+        // A promised message may be lost only if no member has reported having it. The exception is
+        // a forced election, in which an administrator has accepted a larger loss.
         let controller = self.controller.as_ref();
         let status = controller.map(|controller| controller.status(&self.table, self.now));
         let has = |at: usize, position: u64, message: u64| {
@@ -381,7 +382,8 @@ impl World {
                 let mut process = self.processes[at].take().unwrap();
                 self.send_heartbeat(at, &mut process);
                 self.act(at, &mut process);
-                // A broker reports a new proposal without waiting for its interval.
+                // A broker sends a new proposal at once, without waiting for its next regular
+                // heartbeat.
                 if std::mem::take(&mut process.wants_heartbeat) {
                     self.send_heartbeat(at, &mut process);
                     self.act(at, &mut process);
@@ -530,8 +532,8 @@ impl World {
         self.streams = streams;
         let is_deposed = self.state().epoch > epoch;
 
-        // After an election that does not fence it, a former master continues until it learns of
-        // the election.
+        // If the election has not fenced the former master, that master keeps serving until it
+        // learns of the election.
         if is_deposed && !self.is_fenced(epoch) {
             return;
         }
@@ -580,15 +582,16 @@ impl World {
         }
         if process.member.last_report().activity == ReplicaActivityInEpoch::Resigned && !is_deposed
         {
-            // A planned change also keeps what an asynchronous master has acknowledged.
+            // A planned change of master must keep all acknowledged messages, even with
+            // asynchronous replication.
             let acknowledged = 0..process.acknowledged_end;
             self.promised
                 .extend(acknowledged.map(|at| (at, log[at as usize])));
         }
     }
 
-    /// Whether the election after this epoch chose a member whose acknowledgement the epoch's
-    /// master needs, which fences that master.
+    /// Whether the master of `epoch` is fenced. It is fenced if the next election chose a member
+    /// without whose acknowledgement the old master cannot confirm messages.
     fn is_fenced(&self, epoch: u64) -> bool {
         self.state().epoch == epoch + 1 && self.state().election.reason.is_clean()
     }
@@ -678,7 +681,8 @@ impl World {
         self.heal();
         self.run(Duration::from_secs(8));
 
-        // Apply the remedy for members whose log the group has abandoned.
+        // If the group has abandoned a member's log, do what the member's status recommends: empty
+        // its volume.
         for at in 0..self.mode.members {
             let process = self.processes[at].as_ref().unwrap();
             if process

@@ -1,8 +1,8 @@
 //! The account that signs requests to the controller.
 //!
-//! It is derived from the brokers' account by a one-way function. Brokers and tools therefore need
-//! no second secret, and a name server that has only the derived account cannot sign in to a
-//! broker.
+//! This account is derived from the brokers' account by a one-way function. Brokers and tools
+//! therefore need no second secret. A name server that has only the derived account cannot sign in
+//! to a broker.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
@@ -24,7 +24,8 @@ pub const SIGNED_REQUESTS: [i32; 4] = [
 /// unchanged.
 ///
 /// The new access key is the given one with `@controller` appended. The new secret key is the
-/// HMAC-SHA256 (RFC 2104) of that name under the given secret key, in hexadecimal.
+/// HMAC-SHA256 (RFC 2104) of the new access key, keyed with the given secret key and written in
+/// hexadecimal.
 pub fn derive(access_key: &str, secret_key: &str) -> (String, String) {
     if access_key.ends_with(SUFFIX) {
         return (access_key.to_owned(), secret_key.to_owned());

@@ -15,9 +15,11 @@ pub struct ElectMasterRequestHeader {
     pub cluster_name: String,
     /// The name of the broker group.
     pub broker_name: String,
-    /// The member that shall be master. Without one, or with -1, the controller chooses.
+    /// The member that should become master. If the value is `None` or -1, the controller chooses a
+    /// member.
     pub broker_id: Option<i64>,
-    /// Our own field [`super::ACCEPT_LOSS`].
+    /// Whether the controller may elect a member that could lack acknowledged messages. Upstream
+    /// does not have this field; see [`super::ACCEPT_LOSS`].
     pub accept_loss: bool,
 }
 
@@ -31,9 +33,10 @@ pub struct ElectMasterResponseHeader {
     pub master_address: String,
     /// [`super::BrokerGroupState::epoch`].
     pub master_epoch: u64,
-    /// [`super::BrokerGroupState::version`], as far as it fits into an `int`.
+    /// The group's [`super::BrokerGroupState::version`], capped at `i32::MAX`.
     pub sync_state_set_epoch: i32,
-    /// Our own field: what a forced election may have lost, in words.
+    /// A text that describes which messages a forced election may have lost. Upstream does not have
+    /// this field.
     pub estimated_loss: Option<String>,
 }
 
@@ -41,7 +44,7 @@ pub struct ElectMasterResponseHeader {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ElectMasterResponseBody {
-    /// All members.
+    /// All members of the broker group.
     pub broker_member_group: BrokerMemberGroup,
     /// The members that are in sync.
     pub sync_state_set: BTreeSet<ReplicaId>,
@@ -61,7 +64,7 @@ pub struct SyncStateSet {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GetMetaDataResponseHeader {
-    /// `controllerDLegerGroup`.
+    /// The name of the controller's Raft group, from the config key `controllerDLegerGroup`.
     pub group: String,
     /// The leader's id in `controllerDLegerPeers`, if there is a leader.
     pub controller_leader_id: Option<String>,
@@ -69,7 +72,7 @@ pub struct GetMetaDataResponseHeader {
     pub controller_leader_address: Option<String>,
     /// Whether the responding server is the leader.
     pub is_leader: bool,
-    /// `id:host:port;` for each server of the controller.
+    /// The controller's servers, as a concatenation of `id:host:port;` entries.
     pub peers: String,
 }
 
@@ -81,7 +84,7 @@ pub struct CleanControllerBrokerDataRequestHeader {
     pub cluster_name: String,
     /// The name of the broker group.
     pub broker_name: String,
-    /// Member ids, separated by `;`. Empty: the whole group.
+    /// The ids of the members to remove, separated by `;`. An empty string selects the whole group.
     pub broker_controller_ids_to_clean: String,
 }
 

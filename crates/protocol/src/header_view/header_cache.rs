@@ -1,5 +1,5 @@
-//! Caches the last headers of a connection. A client repeats most of its header in each request,
-//! and comparing costs a tenth of parsing.
+//! Caches the latest headers of a connection. A client repeats most of its header in each request,
+//! and comparing a header with a cached one takes a tenth of the time of parsing it.
 //!
 //! If a JSON header has the same length as a cached one, and differs only inside ext values and in
 //! the digits of the opaque, then all fields are at the same positions.
@@ -30,7 +30,7 @@ pub struct RemotingHeaderCache {
     cached_send_count: u32,
 }
 
-/// A parsed header, and which bytes of it may change.
+/// A parsed header, with a mask of the bytes in which a later header may differ and still match.
 #[derive(Debug, Default)]
 struct CachedRemotingHeader {
     /// The cached header's bytes. Empty until two headers in a row have had the same length,
@@ -47,7 +47,8 @@ struct CachedRemotingHeader {
     send_header: Option<Box<CachedSendHeader>>,
     /// How many headers in a row had the structure of `header` but did not match `send_header`.
     consecutive_misses: u32,
-    /// How many such misses are tolerated before `send_header` is replaced.
+    /// How many consecutive headers may fail to match `send_header` before `send_header` is
+    /// replaced.
     max_misses: u32,
 }
 
@@ -133,18 +134,20 @@ impl RemotingHeaderCache {
     }
 }
 
-/// Returns a new layout id for the properties of the send header in `slot`, or `None` in the rare
-/// case that the counter wraps to the id 0. The id modulo [`CACHE_CAPACITY`] is the slot, so
-/// headers that are cached at the same time never share that remainder.
+/// Returns a new layout id for the properties of the send header in `slot`. Returns `None` in the
+/// rare case that the counter wraps around to the id 0.
+///
+/// The id modulo [`CACHE_CAPACITY`] equals `slot`. Two headers that are cached at the same time
+/// therefore have ids with different remainders.
 fn next_layout_id(cached_send_count: &mut u32, slot: usize) -> Option<NonZeroU32> {
     *cached_send_count = cached_send_count.wrapping_add(1);
     NonZeroU32::new(cached_send_count.wrapping_mul(CACHE_CAPACITY as u32) + slot as u32)
 }
 
 impl CachedRemotingHeader {
-    /// Counts a miss of the cached send header, and returns whether to replace it with the current
-    /// header. The number of tolerated misses doubles with each replacement, so that a client whose
-    /// headers always differ costs little.
+    /// Counts a miss of the cached send header, and returns whether the current header should
+    /// replace the cached one. The number of tolerated misses doubles with each replacement, so
+    /// that little time is wasted on a client whose headers always differ.
     fn count_send_miss(&mut self) -> bool {
         if self.send_header.is_none() {
             return false;
@@ -182,7 +185,7 @@ impl CachedRemotingHeader {
             return None;
         }
         // The comparison has no branches, so that the compiler can vectorize it. A new quote or
-        // backslash would change where a text ends, so it counts as a difference.
+        // backslash would change where a JSON string ends, so such a byte counts as a difference.
         let bytes = header.iter().zip(&self.header).zip(&self.fixed_byte_mask);
         let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
             let ends_text = if new == b'"' || new == b'\\' { 0xFF } else { 0 };
@@ -306,11 +309,13 @@ mod tests {
             (first.clone(), true),
             (send("1000002", "0", r"KEY\u0001xyz\u0002"), true),
             (send("1000002", "0", r"KEY\u0002xyz\u0001"), true),
-            // The number of digits differs, in the whole header or only in parts.
+            // These headers have other numbers of digits. Either the total length changes, or only
+            // the lengths of individual fields.
             (send("10000020", "0", r"KEY\u0001xyz\u0002"), false),
             (send("100000", "10", r"KEY\u0001xyz\u0002"), false),
             (send("-100001", "0", r"KEY\u0001xyz\u0002"), false),
-            // The length is equal, but a text ends at another position or has other escapes.
+            // The header has the same length, but a JSON string ends at another position or has
+            // other escapes.
             (send("1000002", "0", r"KEY\u0001x\tz\u002"), false),
             (send("1000002", "0", r#"KEY\u0001","q":"1"#), false),
             (first.replace("310", "320"), false),
@@ -352,8 +357,8 @@ mod tests {
         format!("{header:?} {:?}", String::from_utf8(properties).unwrap())
     }
 
-    /// Parses a header on a connection that has cached others. Returns what is read from it, and
-    /// the layout id of its properties.
+    /// Parses the header `second` on a connection that has already received the headers in `first`.
+    /// Returns the values that are read from `second`, and the layout id of its properties.
     fn repeat(first: &[String], second: &str) -> (String, Option<NonZeroU32>) {
         let mut memory = RemotingHeaderCache::default();
         let mut strict = Vec::new();
@@ -377,7 +382,7 @@ mod tests {
         view.map_or("no header".to_owned(), |view| sent(&view))
     }
 
-    /// A send as Java producers write it, with a signature.
+    /// Builds the header of a signed send request, as Java producers write it.
     fn whole(opaque: u32, queue: u32, time: u64, wait: bool, key: &str, signature: &str) -> String {
         format!(
             r#"{{"code":310,"extFields":{{"a":"group","b":"topic","c":"TBW102","d":"4","e":"{queue}","f":"0","g":"{time}","h":"0","i":"KEYS\u0001o-{key}\u0002UNIQ_KEY\u0001{key}\u0002WAIT\u0001{wait}\u0002own\u0001caf\u00e9 \t\u0002TAGS\u0001A","j":"0","k":"false","m":"false","Signature":"{signature}"}},"flag":0,"language":"JAVA","opaque":{opaque},"serializeTypeCurrentRPC":"JSON","version":409}}"#

@@ -14,8 +14,8 @@ use crate::frame::{
 use crate::text::{EscapedHeaderText, int_field};
 use crate::{LanguageCode, RemotingHeaderView, VERSION, request_code};
 
-/// Header of a send. Requests 310, 320 and 325 have single letters as field names, 10 and 324 full
-/// names.
+/// The header of a send request. Requests 310, 320 and 325 use single letters as field names.
+/// Requests 10 and 324 use full names.
 #[derive(Clone, Debug, Default)]
 pub struct SendHeader<'a> {
     /// Name of the sender's group, not yet unescaped.
@@ -34,13 +34,15 @@ pub struct SendHeader<'a> {
     pub born_timestamp: i64,
     /// Application-defined value that the broker does not interpret.
     pub flag: i32,
-    /// Not decoded yet: [`EscapedHeaderText::append_to`] decodes it directly into the record.
+    /// The message's properties, still with their JSON escapes. [`EscapedHeaderText::append_to`]
+    /// decodes them directly into the record.
     pub properties: EscapedHeaderText<'a>,
     /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
     /// The client's `unitMode` setting.
     pub unit_mode: bool,
-    /// The client's limit of retries before the dead-letter queue.
+    /// The maximum number of retries that the client allows before the message goes to the
+    /// dead-letter queue.
     pub max_reconsume_times: Option<i32>,
     /// Whether the body holds several messages.
     pub batch: bool,
@@ -50,7 +52,7 @@ pub struct SendHeader<'a> {
     pub(super) cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
-/// Whether requests with this code name their fields by letters.
+/// Whether requests with this code use single letters as field names.
 pub(super) fn uses_short_field_names(code: i32) -> bool {
     matches!(
         code,
@@ -139,10 +141,11 @@ impl<'a> SendHeader<'a> {
         Ok(header)
     }
 
-    /// Appends the properties as UTF-8 text, and returns their layout id if the header was cached.
+    /// Appends the message's properties to `out` as UTF-8 text. If the header matched one in the
+    /// connection's cache, returns the layout id of the properties.
     ///
-    /// Messages of one connection with the same layout id have the same properties at the same
-    /// positions. Their values are equal too, except those of UNIQ_KEY, KEYS and TAGS.
+    /// If two messages of one connection have the same layout id, they have the same properties at
+    /// the same positions. The values are equal too, except those of UNIQ_KEY, KEYS and TAGS.
     pub fn append_properties(&self, out: &mut Vec<u8>) -> Option<NonZeroU32> {
         match self.cache_hit {
             Some(hit) => Some(hit.append_properties(out)),
@@ -173,7 +176,8 @@ pub struct SendResponse<'a> {
     pub queue_offset: i64,
     /// Id by which the producer refers to the transaction; omitted if `None`.
     pub transaction_id: Option<&'a str>,
-    /// The handle to recall a message with a delivery time.
+    /// The handle with which the producer can recall the message. Only a message with a delivery
+    /// time has one.
     pub recall_handle: Option<&'a str>,
     /// The broker's `regionId`.
     pub region: &'a str,
@@ -181,8 +185,8 @@ pub struct SendResponse<'a> {
     pub trace_on: bool,
 }
 
-/// Appends a response to a send. Region and trace switch are always included, because Java clients
-/// fail without them.
+/// Encodes the response to a send, and appends it to `out`. The fields `region` and `trace_on` are
+/// always included, because Java clients fail without them.
 pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     let mut frame = FrameHeaderWriter::begin(
         out,
@@ -216,9 +220,11 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
 /// equal in all responses of a broker are encoded only once.
 #[derive(Clone, Debug)]
 pub struct SendResponseTemplate {
-    /// The start of the frame up to the opaque, beginning with room for the length fields.
+    /// The bytes of the frame before the value of `opaque`. They begin with room for the length
+    /// fields.
     bytes_before_opaque: Vec<u8>,
-    /// The text from after the opaque up to the log position, which is the end of the message id.
+    /// The bytes of the frame between the value of `opaque` and the message's log position. That
+    /// position is the last part of the message id.
     bytes_before_offset: Vec<u8>,
 }
 
@@ -230,7 +236,8 @@ struct SendResponseSuffixBuffer {
 }
 
 impl SendResponseSuffixBuffer {
-    /// 16 hexadecimal digits, two numbers, and the text around them.
+    /// The maximum length of the end of a response: 16 hexadecimal digits, two numbers, and the
+    /// text around them.
     const LONGEST: usize = 96;
 
     #[inline]
@@ -241,8 +248,8 @@ impl SendResponseSuffixBuffer {
 }
 
 impl SendResponseTemplate {
-    /// Creates the template of a broker. `host` is the beginning of each of its message ids: its
-    /// address and port in upper-case hexadecimal digits.
+    /// Creates the response template of a broker. `host` is the broker's address and port in
+    /// upper-case hexadecimal digits, with which every message id begins.
     pub fn new(host: &str, region: &str, trace_on: bool) -> Self {
         let mut before_offset = BytesMut::new();
         before_offset.put_slice(b",\"serializeTypeCurrentRPC\":\"JSON\",\"version\":");

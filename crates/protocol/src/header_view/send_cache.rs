@@ -1,7 +1,8 @@
 //! Caches the header of a producer's send request.
 //!
-//! The next request usually differs in only a few values: the opaque, the queue, the time and the
-//! unique key. The rest is not parsed again, and the properties are not unescaped again.
+//! A producer's next request usually differs in only a few values: `opaque`, the queue id, the born
+//! timestamp and the unique key. With the cache, the other fields are not parsed again, and the
+//! properties are not unescaped again.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -17,20 +18,23 @@ use crate::text::EscapedHeaderText;
 /// these values.
 const CHANGING_PROPERTIES: [&str; 3] = ["UNIQ_KEY", "KEYS", "TAGS"];
 
-/// A parsed send header, and which of its bytes may differ in a later header that repeats it.
+/// A parsed send header, with a record of which bytes may change. A later header is a cache hit
+/// only if all its other bytes are the same.
 #[derive(Debug)]
 pub(super) struct CachedSendHeader {
-    /// 0xFF for each byte that must be equal, 0 for the others.
+    /// One mask byte for each header byte: 0xFF if a later header must have the same byte to match,
+    /// and 0 if the byte may differ.
     fixed_byte_mask: Vec<u8>,
-    /// Values that may change to other plain text.
+    /// The spans of the values that may differ in a later header, as long as the new text needs no
+    /// JSON escaping.
     variable_fields: Vec<HeaderTextSpan>,
     queue_id: HeaderTextSpan,
     born_timestamp: HeaderTextSpan,
     producer_group: HeaderTextSpan,
     default_topic: HeaderTextSpan,
     raw_properties: HeaderTextSpan,
-    /// The fields that do not change. Texts that are read from each request's header are empty
-    /// here.
+    /// The parsed fields that are the same in every matching request. The string fields that are
+    /// read anew from each request's header are left empty here.
     fixed_fields: SendHeader<'static>,
     /// The properties with their escapes resolved.
     unescaped_properties: Vec<u8>,
@@ -40,7 +44,7 @@ pub(super) struct CachedSendHeader {
     layout_id: NonZeroU32,
 }
 
-/// A header that repeats a [`CachedSendHeader`].
+/// The header of a request that matches a [`CachedSendHeader`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendHeaderCacheHit<'a> {
     cached: &'a CachedSendHeader,
@@ -49,8 +53,8 @@ pub(super) struct SendHeaderCacheHit<'a> {
     born_timestamp: i64,
 }
 
-/// The positions of those values in a send header that are not stored in the cache: they are either
-/// read from each request, or ignored.
+/// The positions of the uncached values in a send header. These values are either read anew from
+/// each request, or ignored.
 #[derive(Default)]
 struct SendFieldSpans {
     queue_id: Option<HeaderTextSpan>,
@@ -58,13 +62,15 @@ struct SendFieldSpans {
     producer_group: Option<HeaderTextSpan>,
     default_topic: Option<HeaderTextSpan>,
     raw_properties: Option<HeaderTextSpan>,
-    /// The plain, quoted values of fields that [`SendHeader`] does not have, such as a signature.
+    /// The spans of the values of fields that [`SendHeader`] does not have, such as a signature.
+    /// Only quoted values that need no escaping are included.
     unknown_fields: Vec<HeaderTextSpan>,
 }
 
 impl SendFieldSpans {
-    /// Locates the values among the `fields` of a request with this `code`. Returns `None` if one
-    /// of the named fields occurs twice.
+    /// Finds the spans of the uncached values among the `fields` of a request with this `code`.
+    /// Returns `None` if a field that has its own span in this struct, such as the queue id, occurs
+    /// twice.
     #[inline]
     fn locate(header: &[u8], code: i32, fields: &[[HeaderTextSpan; 2]]) -> Option<Self> {
         let has_short_names = uses_short_field_names(code);
@@ -173,8 +179,8 @@ impl CachedSendHeader {
         })
     }
 
-    /// Returns the queue id and born timestamp of `header`, if it repeats this cached header.
-    /// `cached_header` holds the bytes to compare with.
+    /// Returns the queue id and born timestamp of `header`, if `header` matches this cache entry.
+    /// `cached_header` holds the raw bytes of the cached header.
     pub(super) fn match_header(&self, cached_header: &[u8], header: &[u8]) -> Option<(i32, i64)> {
         if header.len() != self.fixed_byte_mask.len()
             || cached_header.len() != self.fixed_byte_mask.len()
@@ -192,7 +198,8 @@ impl CachedSendHeader {
             return None;
         }
 
-        // The variable values are used without unescaping, and must not end early at a quote.
+        // The variable values are used without unescaping, so they must contain no escapes. They
+        // must contain no quote either, because a quote would end the JSON string early.
         let has_plain_values = self
             .variable_fields
             .iter()
@@ -243,7 +250,8 @@ impl<'a> SendHeaderCacheHit<'a> {
         })
     }
 
-    /// Appends the unescaped properties, and returns their layout id.
+    /// Appends the unescaped properties to `out`, and returns their layout id. On one connection,
+    /// messages with the same layout id have the same properties at the same positions.
     pub(super) fn append_properties(self, out: &mut Vec<u8>) -> NonZeroU32 {
         let start = out.len();
         out.extend_from_slice(&self.cached.unescaped_properties);
@@ -255,8 +263,8 @@ impl<'a> SendHeaderCacheHit<'a> {
     }
 }
 
-/// Whether these bytes are ASCII that needs no escaping in JSON, which also excludes the separators
-/// of properties.
+/// Whether these bytes are ASCII characters that need no escaping in JSON. The property separators
+/// need escaping, so they are not plain.
 fn is_plain(bytes: &[u8]) -> bool {
     let is_special = |byte: u8| !(b' '..0x80).contains(&byte) || byte == b'"' || byte == b'\\';
     !bytes
@@ -324,8 +332,8 @@ fn changing_values(
     values
 }
 
-/// Whether `text` ends with the whole name of one of the [`CHANGING_PROPERTIES`] and the separator
-/// that precedes its value.
+/// Whether `text` ends with the complete name of one of the [`CHANGING_PROPERTIES`], followed by
+/// the separator between name and value.
 fn ends_with_changing_name(text: &[u8]) -> bool {
     let name = text
         .strip_suffix(&[NAME_VALUE_SEPARATOR])

@@ -131,8 +131,8 @@ fn told<T: DeserializeOwned + Serialize>(text: &str) -> Result<Value, String> {
     Ok(serde_json::to_value(body).unwrap())
 }
 
-/// Checks the result of parsing `text`. `wanted` has the JSON members that differ from those of an
-/// empty body.
+/// Checks the result of parsing `text`. `wanted` lists only the JSON members whose values differ
+/// from the result of parsing an empty body.
 #[track_caller]
 fn reads<T: DeserializeOwned + Serialize>(text: &str, wanted: Value) {
     let mut whole = told::<T>("{}").unwrap();
@@ -142,8 +142,8 @@ fn reads<T: DeserializeOwned + Serialize>(text: &str, wanted: Value) {
     assert_eq!(told::<T>(text).as_ref(), Ok(&whole), "{text}");
 }
 
-// Expected values are those of fastjson 1.2.69 and 1.2.83 with the classes of 4.9.7 and 5.3.3.
-// Comments mark texts that fastjson refuses and we accept.
+// The expected values are what fastjson 1.2.69 and 1.2.83 produce with the classes of RocketMQ
+// 4.9.7 and 5.3.3. Where our parser accepts a text that fastjson refuses, a comment says so.
 
 #[test]
 fn enums_are_read_by_name_and_by_ordinal() {
@@ -172,7 +172,7 @@ fn enums_are_read_by_name_and_by_ordinal() {
             r#"{"consumeType":"consume_actively","messageModel":"","consumeFromWhere":null}"#,
             ["CONSUME_ACTIVELY", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET"],
         ),
-        // fastjson refuses these, or reads null.
+        // fastjson either refuses these values, or reads them as null.
         (
             r#"{"consumeType":"2","messageModel":9,"consumeFromWhere":"SOMEWHERE"}"#,
             ["CONSUME_POP", "UNKNOWN", "UNKNOWN"],
@@ -326,14 +326,15 @@ fn lists_are_read_from_single_values_and_without_nulls() {
         json!({"tagsSet": ["1", "b", "true"]}),
     );
 
-    // fastjson refuses this.
+    // fastjson refuses this text, but our parser accepts it.
     reads::<SubscriptionData>(
         r#"{"tagsSet":"a","codeSet":7}"#,
         json!({"tagsSet": ["a"], "codeSet": [7]}),
     );
 }
 
-/// The C++ client writes objects as keys over several lines.
+/// The C++ client uses JSON objects as map keys, and spreads each of these objects over several
+/// lines.
 #[test]
 fn the_running_info_of_a_cpp_consumer_is_read() {
     let text = br#"{"mqTable":{{

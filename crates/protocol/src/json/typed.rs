@@ -25,9 +25,10 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    // First pass: only the target type knows whether a blank string is a value or stands for a
-    // missing one. Such strings are recorded and read as placeholders, so the result is valid only
-    // if none was recorded.
+    // First pass: a blank string may be a real value or stand for a missing one, and only the
+    // target type can tell which. Each string that stands for a missing value is recorded, and a
+    // placeholder is used instead. So the result of this pass is valid only if nothing was
+    // recorded.
     let missing_values = MissingValues::default();
     let deserializer = CoercingJsonDeserializer {
         value,
@@ -160,8 +161,8 @@ impl<'a> CoercingJsonDeserializer<'a> {
         visitor.visit_f64(number.ok_or_else(|| self.type_error("a number"))?)
     }
 
-    /// Returns the value as an object. Returns `None` for a blank string and for an empty array,
-    /// which PHP and Lua write for an empty object.
+    /// Returns the value as an object. Returns `None` for a blank string or an empty array. PHP and
+    /// Lua encode an empty object as an empty array.
     fn as_object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
         match self.value {
             Value::Object(object) => Ok(Some(object)),
@@ -171,8 +172,8 @@ impl<'a> CoercingJsonDeserializer<'a> {
         }
     }
 
-    /// Pairs each of a struct's `fields` with the member of the object that matches it. An exact
-    /// name has priority over a similar one.
+    /// Pairs each of a struct's `fields` with the matching member of the JSON object. A member with
+    /// the exact field name takes priority over a member with a similar name.
     ///
     /// A blank string or an empty array has no members, and is recorded as missing.
     fn members(self, fields: &'static [&'static str]) -> Result<JsonObjectAccess<'a>, Error> {
@@ -348,7 +349,8 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
 struct JsonArrayAccess<'a> {
     parent: CoercingJsonDeserializer<'a>,
     items: std::slice::Iter<'a, Value>,
-    /// Whether null items are kept, which is the case when the target accepts any type of value.
+    /// Whether null items of the list are kept. They are kept when the target type accepts any JSON
+    /// value.
     keeps_nulls: bool,
 }
 

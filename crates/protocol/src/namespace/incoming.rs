@@ -1,4 +1,4 @@
-//! Qualifies the names in a request of a remoting client.
+//! Qualifies the topic and group names in a remoting client's request with the client's namespace.
 
 use serde_json::Value;
 
@@ -138,7 +138,8 @@ impl RequestQualifier<'_> {
             return Err(NamespaceError::TooManyNames);
         }
 
-        // All namespaces share the reply topic of a cluster, so a reply keeps that topic's name.
+        // All namespaces share the reply topic of a cluster, so the topic name in a reply message
+        // is not qualified.
         let is_reply = matches!(
             self.request,
             code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2
@@ -202,8 +203,8 @@ impl RequestQualifier<'_> {
     /// parser limits the depth of `value`.
     ///
     /// `kind` is the kind of name that the value's key implies, or `None` if the key implies no
-    /// name. `group` is the consumer group that the nearest enclosing object names, which
-    /// [`Namespace::qualify_topic`] needs for POP retry topics.
+    /// name. `group` is the consumer group named by the nearest enclosing object.
+    /// [`Namespace::qualify_topic`] needs that group for POP retry topics.
     fn qualify_json(
         &mut self,
         value: &mut Value,

@@ -1,7 +1,8 @@
-//! Removes the namespace from the responses and requests that are sent to a remoting client. The
-//! Java client compares these names with its own unqualified names: the retry topic of a pulled
-//! message, the producer group of a transaction, the queues of a lock or an assignment, and the
-//! topic of a message that was found by key.
+//! Removes the namespace from the responses and requests that are sent to a remoting client. This
+//! is needed because the Java client compares some names with its own names, which have no
+//! namespace. It does so for the retry topic of a pulled message, the producer group of a
+//! transaction, the queues of a lock or an assignment, and the topic of a message that was found by
+//! key.
 
 use std::convert::Infallible;
 
@@ -20,7 +21,8 @@ const RECORD_RESPONSES: [i32; 7] = [
     code::VIEW_MESSAGE_BY_ID,
 ];
 
-/// Requests about single topics or groups whose response names them in JSON.
+/// The requests that concern single topics or groups, and whose JSON response contains the names of
+/// those topics or groups.
 const JSON_RESPONSES: [i32; 19] = [
     code::LOCK_BATCH_MQ,
     code::QUERY_ASSIGNMENT,
@@ -44,8 +46,9 @@ const JSON_RESPONSES: [i32; 19] = [
 ];
 
 impl Namespace {
-    /// Removes the namespace from the response to a request with the code `request`. A lookup by
-    /// message id fails if the message belongs to another namespace.
+    /// Removes the namespace from `response`. `request` is the code of the request that it answers.
+    /// The response to a lookup by message id becomes an error if the message belongs to another
+    /// namespace.
     #[must_use]
     pub fn strip_response(&self, request: i32, response: RemotingCommand) -> RemotingCommand {
         if request == code::VIEW_MESSAGE_BY_ID
@@ -67,7 +70,8 @@ impl Namespace {
     }
 
     /// Whether a client in this namespace may see the record. Delayed messages and half messages
-    /// wait in shared system topics, so their real topic decides.
+    /// are stored in system topics that all namespaces share, so for these messages the real topic
+    /// is checked.
     fn may_see(&self, record: &MessageRecordView<'_>) -> bool {
         let stored_topic = record.topic_str();
         let topic = match record.property(property::REAL_TOPIC) {
@@ -144,9 +148,9 @@ impl Namespace {
         out
     }
 
-    /// Removes the namespace from the strings in a JSON body. It edits the text without parsing it,
-    /// because fastjson writes a queue as an object even where it is a map key, and the client
-    /// expects that form.
+    /// Removes the namespace from the strings in a JSON body. The text is edited without being
+    /// parsed, so that map keys keep their form: fastjson writes a queue as an object even if the
+    /// queue is a map key, and the client expects that.
     fn strip_json(&self, text: &[u8]) -> Vec<u8> {
         let text = String::from_utf8_lossy(text);
         let parts: Vec<_> = text.split('"').map(|part| self.strip(part)).collect();

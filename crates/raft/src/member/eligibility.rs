@@ -6,21 +6,22 @@ use std::time::Duration;
 use super::{RaftMember, RaftMemberError, ticks_in};
 use crate::entry::{HardStateStore, RaftEntryLog};
 
-/// A log must have had room for this many ticks before its member may lead again: 2 s.
+/// After its log was full, a member may lead again only when the log has had free space for this
+/// many ticks (2 s).
 const FREE_SPACE_TICKS: u64 = 100;
 /// A member whose log is full waits this many ticks (3 s) beyond its election timeout before it
-/// campaigns, so that a member with room is elected if there is one. If all logs are full, one
-/// member still becomes the leader after this delay, so that consumers can read.
+/// campaigns. The delay lets a member with free space win the election. If all logs are full, one
+/// member still becomes the leader after the delay, so that consumers can read.
 const DISK_FULL_DELAY_TICKS: usize = 150;
 
 /// Returns the time without progress after which a disk is considered stalled: 3 s by default. A
-/// disk that is merely slow finishes a round of writes sooner.
+/// disk that is merely slow finishes a round of writes within this time.
 pub fn stall_timeout(election_timeout: Duration) -> Duration {
     election_timeout * 3 / 2
 }
 
-/// Why a member must not lead now, whatever its log holds. Every message tells the other members
-/// whether the sender is ineligible.
+/// Why a member must not lead now, even if its log is up to date. Every Raft message tells its
+/// receiver whether the sender is ineligible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaderIneligibility {
     /// The member is about to stop. This reason does not go away.
@@ -29,7 +30,8 @@ pub enum LeaderIneligibility {
     /// The log has recently had no room for entries, usually because the disk is full.
     #[error("its log has no room")]
     NoRoom,
-    /// There are entries to persist, and none was persisted for [`stall_timeout`].
+    /// Entries are waiting to be persisted, but no entry has been persisted within
+    /// [`stall_timeout`].
     #[error("its disk does not answer")]
     Stalled,
 }
@@ -43,7 +45,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.run_follow_ups()
     }
 
-    /// Tells the member whether its log has room. The caller does this with every tick.
+    /// Tells the member whether its log has space for new entries. Call this on every tick.
     pub fn set_has_space(&mut self, has_room: bool) {
         if !has_room {
             self.log_full_until_tick = self.ticks_since_start + FREE_SPACE_TICKS;
@@ -84,8 +86,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.track_eligibility();
     }
 
-    /// Records when this member becomes ineligible to lead, which makes a leadership transfer due
-    /// at once, and when it becomes eligible again.
+    /// Records whether this member has become ineligible to lead, or eligible again. When the
+    /// member becomes ineligible, a leadership transfer is due immediately.
     fn track_eligibility(&mut self) {
         match (self.ineligibility(), self.ineligible_to_lead_since_tick) {
             (Some(_), None) => {
@@ -115,8 +117,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Steps down if this leader is ineligible and has failed to transfer the leadership for an
-    /// election timeout, provided that enough other members can elect a new leader.
+    /// Steps down if this leader has been ineligible for an election timeout and has still not
+    /// transferred the leadership. The leader stays if too few other voters are eligible to form a
+    /// majority.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
         let (Some(_), Some(ineligible_since_tick)) =
             (self.leadership, self.ineligible_to_lead_since_tick)

@@ -8,7 +8,8 @@ use crate::gate::RaftProposalRejection;
 use crate::message::{MAX_ENTRIES, RaftSnapshotMetadata};
 use crate::storage::to_entry;
 
-/// The entries, frames and snapshot of a message that are not yet in the log.
+/// The entries, frames and snapshot that were received in a Raft message, and are not yet in the
+/// log.
 pub(super) struct ReceivedRaftEntries<'a> {
     pub(super) entries: &'a [RaftEntryDescriptor],
     pub(super) frames: &'a [u8],
@@ -79,8 +80,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Truncates frames that have an index but will not become entries: `frames`, and all frames
-    /// that still wait in the gate. The gate must be closed.
+    /// Truncates from the log the frames that were assigned an index but will not become entries.
+    /// These are `frames`, and all frames that still wait in the proposal gate. The gate must be
+    /// closed.
     pub(super) fn drop_frames(
         &mut self,
         frames: &[RaftEntryDescriptor],
@@ -88,7 +90,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let mut waiting_frames = Vec::new();
         self.gate.take(&mut waiting_frames);
 
-        // The log truncates only entries, so it has to adopt the frames first.
+        // The log can truncate only frames that it has adopted as entries, so let it adopt these
+        // frames first.
         let log = &mut self.raw_node.mut_store().log;
         let mut first_dropped = None;
         for frame in frames.iter().chain(&waiting_frames) {
@@ -219,7 +222,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 }
 
-/// Returns how many of the leading `frames` fit into one message, but at least one.
+/// Returns how many frames from the start of `frames` fit into one message. The result is at least
+/// one.
 #[inline]
 fn batch_len(frames: &[RaftEntryDescriptor]) -> usize {
     let mut bytes = 0;
@@ -234,7 +238,8 @@ fn batch_len(frames: &[RaftEntryDescriptor]) -> usize {
         .max(1)
 }
 
-/// Where the committed part of the log ends; `None` if its last entry cannot be read.
+/// Returns where the committed part of the log ends, or `None` if the entry at the index
+/// `committed` cannot be read.
 pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> Option<RaftCommitWatermark> {
     let base_offset_if_compacted = || {
         let base = log.base();

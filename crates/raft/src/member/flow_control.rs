@@ -1,22 +1,23 @@
-//! Limits how much a leader reads and sends for a lagging member. The thread that reads those
-//! entries also commits new ones and sends the heartbeats, so all producers wait in the meantime.
+//! Limits how many log entries a leader reads and sends for a lagging member. The thread that reads
+//! these entries also commits new entries and sends the heartbeats. So all producers have to wait
+//! while that thread is reading.
 
 use raft::eraftpb::Message;
 
 use super::{APPEND_BYTES, MAX_INFLIGHT, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 
-/// The maximum number of messages in flight to a follower that lags so far that every message is
-/// full.
+/// The maximum number of append messages in flight to a follower that is catching up. A follower is
+/// catching up if it lags so far behind that every append message has the maximum size.
 pub const MAX_INFLIGHT_CATCHING_UP: usize = 8;
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Passes a follower's heartbeat response to the library, unless the follower has already
+    /// Passes a follower's heartbeat response to the Raft library, unless the follower has already
     /// responded since the last heartbeat.
     ///
     /// The library takes each response as a sign that the entries it last sent were lost, and
-    /// resends them. A follower that was frozen responds to all heartbeats of that period at once,
-    /// which would cause a burst of resends.
+    /// resends them. When a frozen follower resumes, it responds to all the heartbeats that it
+    /// missed at once. Passing on all these responses would cause a burst of resends.
     pub(super) fn step_heartbeat_response(
         &mut self,
         response: Message,
@@ -26,8 +27,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
 
-        // Widen the window for this step, so that the library can send one more message even if the
-        // narrow window is full: the messages in flight may all be lost.
+        // The messages in flight may all have been lost, so the library must be able to send one
+        // more message even if the follower's in-flight limit is reached. Raise the limit while the
+        // library handles this response.
         self.raw_node
             .raft
             .adjust_max_inflight_msgs(from, MAX_INFLIGHT);

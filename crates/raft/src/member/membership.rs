@@ -161,7 +161,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Puts the membership change at `index` into force, and saves it in the hard state.
+    /// Applies the membership change at `index`, and saves the result in the hard state.
     fn apply_change(&mut self, index: u64) -> Result<(), RaftMemberError> {
         let log = self.log();
         let descriptor = log.entry(index).ok_or(RaftMemberError::State(
@@ -193,7 +193,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 }
 
-/// Converts a membership change to the library's type.
+/// Converts a membership change to the `ConfChange` of raft-rs.
 fn to_conf_change(change: &RaftMembershipChange) -> ConfChange {
     let mut conf_change = ConfChange::default();
     conf_change.set_node_id(change.id());

@@ -1,5 +1,5 @@
-//! Messages between members: checks of incoming ones, and conversion from and to the library's
-//! type.
+//! Checks incoming messages from other members, and converts messages to and from the message type
+//! of the Raft library.
 
 use std::io;
 
@@ -147,16 +147,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.peers_ineligible_to_lead.remove(&sender);
         }
 
-        // Followers normally learn the commit index with the next entries or the next heartbeat,
-        // which halves the number of messages. Recovering members ignore the commit index of
-        // heartbeats, so while any peer is recovering, each new commit index is broadcast at once.
+        // Followers normally learn a new commit index from the next append or heartbeat. Not
+        // broadcasting it separately halves the number of messages. But a recovering member ignores
+        // the commit index in heartbeats. So while any peer is recovering, each new commit index is
+        // broadcast at once.
         self.raw_node
             .skip_bcast_commit(self.recovering_peers.is_empty());
     }
 
-    /// Whether the sender of an append lacks an entry that this member has committed. No correct
-    /// group has such a leader. The library would not notice, and would tell the leader that the
-    /// logs match up to the commit index.
+    /// Whether the leader that sent `append` lacks an entry that this member has committed. This
+    /// never happens in a correct group. The Raft library would not notice the problem, and would
+    /// tell the leader that the logs match up to the commit index.
     ///
     /// # Errors
     ///

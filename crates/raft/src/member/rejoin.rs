@@ -1,5 +1,5 @@
-//! Recovery of a member that has lost its votes or the tail of its log, until it may vote and
-//! acknowledge again.
+//! Recovers a member that has lost its votes or the tail of its log. When the recovery is complete,
+//! the member may vote and acknowledge entries again.
 
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 
@@ -14,7 +14,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let raft = &mut self.raw_node.raft;
         if raft.vote == 0 && raft.leader_id != 0 {
             // The member may have voted in this term before its volume was emptied. Record a vote
-            // for the leader, so that it cannot vote for another candidate in this term.
+            // for the leader, so that the member cannot vote for another candidate in this term.
             raft.vote = raft.leader_id;
         }
         self.raw_node.mut_store().hard_state.data_loss_state = RaftMemberDataLossState::Recovered;
@@ -22,9 +22,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Raises this member's incarnation above `earlier_incarnation`, which a peer remembers from a
-    /// session before the volume was emptied. That number can be higher than the current one if the
-    /// clock was set back, and the peer would then drop the messages of the current session.
+    /// Raises this member's incarnation above `earlier_incarnation`. A peer remembers that number
+    /// from a session that this member had before its volume was emptied. If the clock was set
+    /// back, the earlier incarnation can be higher than the current one. The peer would then drop
+    /// the messages of the current session.
     pub(super) fn bump_incarnation(
         &mut self,
         earlier_incarnation: u64,
@@ -33,22 +34,24 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.save()
     }
 
-    /// Returns the context that matches a rejoin response to this member and session.
+    /// Returns the context of a rejoin request: this member's id and incarnation. The context
+    /// identifies the member and the session for which a rejoin response is meant.
     pub(super) fn rejoin_context(&self) -> Vec<u8> {
         let mut context = self.id.to_be_bytes().to_vec();
         context.extend_from_slice(&self.incarnation().to_be_bytes());
         context
     }
 
-    /// Tells the leader that this member may have lost entries or votes, and asks for the index
-    /// that it must reach. Does nothing if the member has recovered, has the response of the
-    /// current leader, or has asked very recently.
+    /// Tells the leader that this member may have lost entries or votes, and asks which log index
+    /// the member must reach to recover. Does nothing if the member has already recovered, already
+    /// has a response from the current leader, or has asked very recently.
     pub(super) fn request_rejoin(&mut self) {
         let has_response = self.knows_log_start
             && self
                 .recovery_target
                 .is_some_and(|(_, term)| term == self.raw_node.raft.term);
-        // The leader needs a round of heartbeats for its response, so ask at most once per round.
+        // The leader needs a round of heartbeats before it can respond, so ask at most once per
+        // round.
         let has_asked_recently =
             self.ticks_since_start < self.last_rejoin_request_tick + HEARTBEAT_TICKS as u64;
         if self.is_recovered() || has_response || has_asked_recently {
@@ -63,7 +66,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         );
         request.term = self.raw_node.raft.term;
 
-        // The leader resumes sending after `index`. 0 asks for the log from its start.
+        // The leader resumes sending entries after `index`. An index of 0 asks for the whole log.
         request.index = if self.knows_log_start {
             self.log().last_index()
         } else {
@@ -143,8 +146,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.step_raft(read_index_request)
     }
 
-    /// Sends the group's first configuration to a follower with an empty log. If the leader's log
-    /// has been compacted, the library sends a snapshot instead.
+    /// Sends the group's initial membership to a follower whose log is empty. Does nothing if the
+    /// leader's log has been compacted, because the Raft library then sends a snapshot.
     fn send_first_membership(&mut self, follower: u64) {
         let base = self.log().base();
         if base.index == 0
@@ -200,8 +203,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Proposes an empty entry after all frames that already have an index. Returns its index, or
-    /// `None` if the library drops the proposal.
+    /// Proposes all frames that already have an index, and then an empty entry. Returns the index
+    /// of the empty entry, or `None` if the Raft library drops the proposal.
     fn propose_empty_entry(&mut self) -> Result<Option<u64>, RaftMemberError> {
         self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;

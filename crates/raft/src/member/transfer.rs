@@ -4,8 +4,8 @@ use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
-/// The ticks (1 s) between an election and the first offer of the leadership to the preferred
-/// member.
+/// The number of ticks (1 s) after an election until the new leader first offers the leadership to
+/// the preferred member.
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
 /// The ticks until the leadership is offered again after a member was not ready for it: 140 ms.
 pub(super) const OFFER_RETRY_TICKS: u64 = 7;
@@ -15,19 +15,19 @@ pub(super) const FAILED_TAKEOVER_RETRY_TICKS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaderTransferState {
-    /// The gate is closed. The leader waits, up to the tick `until`, for all entries to be
-    /// committed and to reach the successor `to`.
+    /// The proposal gate is closed, so no new entries are accepted. The leader waits for all
+    /// entries to be committed and to reach the successor `to`, but at most until the tick `until`.
     Draining { to: u64, until: u64 },
     /// The successor was asked to take over, and has until the tick `until` to do so.
     Asked { until: u64 },
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Starts a leadership transfer: closes the gate, waits until all entries are committed, and
-    /// asks the member `to` to take over. The wait times out after a quarter of the election
-    /// timeout, and the takeover after half of it.
-    /// [`RaftPendingActions::new_role`](super::RaftPendingActions::new_role) reports the
-    /// completion.
+    /// Starts a leadership transfer: closes the proposal gate, waits until all entries are
+    /// committed, and asks the member `to` to take over. The wait may take a quarter of the
+    /// election timeout, and the takeover may take half of the election timeout.
+    /// [`RaftPendingActions::new_role`](super::RaftPendingActions::new_role) reports when the
+    /// transfer is complete.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftAdminRequestError> {
         if self.leadership.is_none() || !self.has_enabled_proposals {
             return Err(RaftAdminRequestError::NotLeader);
@@ -64,9 +64,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.election_ticks() / 4
     }
 
-    /// The ticks for which the gate stays closed after the successor was asked to take over. The
-    /// request to take over cannot be withdrawn: if the successor acts on it after the gate has
-    /// reopened, the send requests accepted since then have an unknown outcome.
+    /// The number of ticks for which the proposal gate stays closed after the successor was asked
+    /// to take over. That request cannot be withdrawn. If the successor takes over after the gate
+    /// has reopened, the sends that were accepted since the reopening have an unknown outcome.
     pub(super) fn takeover_ticks(&self) -> u64 {
         self.election_ticks() / 2
     }
@@ -85,8 +85,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .map(|(&id, _)| id)
     }
 
-    /// The member to which a leader offers the leadership by itself: the preferred leader, or any
-    /// successor if this member must not lead.
+    /// Returns the member to which this leader offers the leadership on its own initiative.
+    /// Normally this is the preferred leader. If this member is not eligible to lead, it is the
+    /// default successor.
     pub(super) fn transferee(&self) -> Option<u64> {
         match self.ineligible_to_lead_since_tick {
             Some(_) => self.successor(),

@@ -10,8 +10,9 @@ use super::{LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 
-/// If too few voters may acknowledge, the leader steps down after this many ticks (1 s). The
-/// recovering voters can still take part in the next election.
+/// A voter that is still recovering may not acknowledge entries. If the other voters are not a
+/// majority, the leader steps down after this many ticks (1 s). Recovering voters can still take
+/// part in the next election.
 const UNRECOVERED_TICKS: u64 = 50;
 /// A member that loses the connection to its leader campaigns after a random delay of up to this
 /// many ticks, so that two members rarely campaign at once.
@@ -38,19 +39,22 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.report_unreachable(id);
             self.last_heard_tick_by_peer.remove(&id);
         } else if raft.leader_id == id && raft.election_elapsed < election_ticks {
-            // Treat the minimum timeout as elapsed, so that only the jitter remains.
+            // Treat the minimum election timeout as elapsed, so that this member campaigns after
+            // only the random jitter.
             raft.election_elapsed = election_ticks;
             self.random_election_timeout_ticks = election_ticks + jitter as usize;
             raft.set_randomized_election_timeout(self.random_election_timeout_ticks);
         }
     }
 
-    /// Draws a new election timeout when the role, term or leader has changed, or when a campaign
-    /// begins (`has_timer_fired`). The library's own timeout is overwritten, because its generator
-    /// has no seed and it does not draw for each campaign.
+    /// Draws a new random election timeout when the role, term or leader has changed, or when a
+    /// campaign begins (`has_timer_fired`). This overwrites the timeout that the Raft library drew,
+    /// because the library's generator cannot be seeded, and because the library does not draw a
+    /// new timeout for each campaign.
     ///
     /// While no leader is known, the minimum timeout should be only [`LEADERLESS_ELECTION_TICKS`].
-    /// The library has just one minimum, so the difference is treated as already elapsed.
+    /// The library supports just one minimum timeout, so the difference between the two is treated
+    /// as already elapsed.
     pub(super) fn randomize_election_timeout(&mut self, has_timer_fired: bool) {
         let election_ticks = self.election_ticks() as usize;
         let raft = &self.raw_node.raft;
@@ -141,11 +145,12 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Steps down if too few voters have been allowed to acknowledge for [`UNRECOVERED_TICKS`].
+    /// Makes the leader step down if, for [`UNRECOVERED_TICKS`], so many voters have been
+    /// recovering that the others are not a majority.
     ///
-    /// Such a leader can commit nothing, so no voter can recover under it. A new election resolves
-    /// this: a candidate for which all voters vote has the best log, and its voters can then
-    /// recover.
+    /// Recovering voters may not acknowledge entries, so such a leader can commit nothing, and no
+    /// voter can recover under it. A new election resolves this. A candidate that gets the votes of
+    /// all voters has the best log, so the voters can then recover.
     pub(super) fn step_down_without_recovered_quorum(&mut self) -> Result<(), RaftMemberError> {
         let voters = &self.conf().voters;
         let recovered_count = voters

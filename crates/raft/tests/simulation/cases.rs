@@ -56,8 +56,8 @@ fn two_survivors_do_not_split_the_vote_forever() {
     }
 }
 
-/// openraft 0.10 alpha (issue 2118): a new leader counted the end of its log as flushed while it
-/// was still being written.
+/// openraft 0.10 alpha (issue 2118): a new leader counted the last entries of its log as flushed
+/// while they were still being written.
 #[test]
 fn an_unflushed_tail_does_not_count_as_flushed() {
     let (mut world, leader) = group(3, true);
@@ -92,8 +92,8 @@ fn followers_can_commit_a_record_that_the_leader_has_not_flushed() {
     assert!(disk.flushed < disk.adopted);
 }
 
-/// openraft 0.10.0-alpha.2: a higher term in a vote counted as a granted vote, so the old leader
-/// continued and data was lost.
+/// openraft 0.10.0-alpha.2: a vote response with a higher term was counted as a granted vote, so
+/// the old leader continued and data was lost.
 #[test]
 fn a_partitioned_leader_is_not_followed_and_its_uncommitted_entries_are_truncated() {
     let (mut world, old) = group(3, true);
@@ -136,7 +136,8 @@ fn a_disk_that_stalls_leaves_nothing_in_the_librarys_memory() {
     world.heal();
 }
 
-/// raft-rs reads all entries that are not applied when a member campaigns (tikv issue 15770).
+/// When a member campaigns, raft-rs reads all entries that have not been applied yet (tikv issue
+/// 15770).
 #[test]
 fn an_election_does_not_read_the_log_again() {
     let (mut world, leader) = group(3, true);
@@ -166,7 +167,7 @@ fn a_stopped_leaders_late_writes_are_refused() {
     world.freeze(old, 8_000);
     assert!(world.until(7_900, move |w| w.leader().is_some_and(|now| now != old)));
     let before = world.acknowledged.len();
-    // The paused leader continues, and a sender reaches it before its first tick.
+    // The paused leader resumes, and receives messages before its first tick.
     for _ in 0..3 {
         world.send_to(old);
     }
@@ -195,7 +196,8 @@ fn a_member_with_an_empty_volume_rejoins_and_votes_only_after_catching_up() {
     world.isolate(lost);
     world.start(lost);
 
-    // Without the leader there is no quorum, because one of the two remaining members may not vote.
+    // Without the leader there is no quorum, because the member with the empty volume is not
+    // allowed to vote yet.
     world.kill(leader);
     world.reconnect();
     world.for_ms(5_000);
@@ -215,7 +217,8 @@ fn a_member_with_an_empty_volume_rejoins_and_votes_only_after_catching_up() {
         world.nodes[&third].disk.borrow().base.index
     );
 
-    // Now this member may vote and is needed for the quorum.
+    // The recovered member is now allowed to vote. Once the third member is killed, the quorum
+    // depends on it.
     world.kill(third);
     world.resting = false;
     let before = world.acknowledged.len();
@@ -230,8 +233,8 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
         panic!()
     };
 
-    // The third member gets none of the following messages. The first two acknowledge them from
-    // their page caches.
+    // The third member gets none of the following messages. The other two members acknowledge the
+    // messages while these are only in their page caches.
     world.isolate(third);
     for id in [leader, lost] {
         let mut disk = world.nodes[&id].disk.borrow_mut();
@@ -374,7 +377,7 @@ fn a_follower_that_cannot_read_a_term_stops_and_keeps_its_entries() {
             let frame = frame(entry.index, term, entry.phy_offset, entry.kind, &[]);
             (message, frame)
         };
-        // The follower does not learn that these two are committed.
+        // The follower does not learn that these two entries are committed.
         let [first, last] = [previous + 1, previous + 2].map(|index| {
             let entry = RaftEntryDescriptor {
                 index,
@@ -387,7 +390,8 @@ fn a_follower_that_cannot_read_a_term_stops_and_keeps_its_entries() {
             member.step(message, &frame).unwrap();
             entry
         });
-        // Only entries that the library no longer has in memory are read from the log.
+        // The library reads an entry from the log only if it no longer has the entry in memory.
+        // Mark the entries as flushed, so that the library releases them.
         {
             let mut disk = disk.borrow_mut();
             (disk.written, disk.flushed) = (last.index, last.index);
@@ -448,7 +452,8 @@ fn a_group_grows_to_five_and_shrinks_to_three_one_step_at_a_time() {
             done
         };
 
-        // The request is refused while the member is copying and may not vote.
+        // The promotion is refused while the member is still copying the log and is not allowed to
+        // vote.
         assert!(!promoted(&mut world));
         let tries = 200;
         assert!((0..tries).any(|_| {
@@ -548,7 +553,7 @@ fn a_successor_that_is_late_leaves_no_record_in_doubt() {
 fn a_handover_to_an_unresponsive_member_is_aborted() {
     let (mut world, leader) = group(3, true);
     let to = others(&world, leader)[0];
-    // The leader accepts the request as soon as it knows that the member is ready.
+    // The leader accepts the transfer request as soon as it knows that the target member is ready.
     assert!((0..100).any(|_| {
         world.for_ms(20);
         world.member(leader).transfer(to).is_ok()
@@ -574,8 +579,8 @@ fn the_preferred_member_takes_the_leadership_back_when_it_has_caught_up() {
     world.heal();
 }
 
-/// With the library's priorities, the preferred member refused to vote for a shorter but newer log,
-/// and nobody was elected.
+/// Regression test: with the election priorities of the Raft library, the preferred member refused
+/// to vote for a member whose log was shorter but newer. As a result, no leader was elected.
 #[test]
 fn a_preferred_member_does_not_block_the_election_of_a_newer_log() {
     let mut plan = SimConfig::quiet(3, true);
@@ -628,8 +633,8 @@ fn a_follower_campaigns_immediately_when_the_leaders_connection_closes() {
     assert!(quick as u64 >= GROUPS * 3 / 4, "{quick} of {GROUPS}");
 }
 
-/// A member with an empty volume does not know where the log begins, and refuses entries before it
-/// has learned that.
+/// A member with an empty volume does not know where the log begins. It refuses entries until a
+/// snapshot message has told it, so a lost snapshot message must be sent again.
 #[test]
 fn a_lost_snapshot_message_is_resent() {
     let (mut world, leader) = group(3, true);
@@ -643,9 +648,9 @@ fn a_lost_snapshot_message_is_resent() {
     world.heal();
 }
 
-/// The member's clock showed a later time in its previous session than it does now. As a
-/// regression, members that knew the previous session ignored its messages, although it was the
-/// leader.
+/// Regression test: a member's clock shows an earlier time than it did in the member's previous
+/// session. Members that knew the previous session used to ignore that member's messages, even when
+/// it was the leader.
 #[test]
 fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_not_ignored() {
     let mut plan = SimConfig::quiet(3, true);

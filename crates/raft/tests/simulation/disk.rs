@@ -1,4 +1,5 @@
-//! A simulated disk with the log of one member. It can lose everything that was not synced.
+//! A simulated disk that holds the log of one Raft member. The disk can lose everything that was
+//! not synced.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,11 +20,12 @@ const HEADER: usize = 25;
 #[derive(Debug, Default)]
 pub(crate) struct SimDisk {
     pub(crate) base: RaftLogCompactionPoint,
-    /// Frames from `base.index + 1` on, including those that are not entries yet.
+    /// The frames, starting at index `base.index + 1`. This includes frames that the member has not
+    /// yet adopted as Raft entries.
     pub(crate) frames: Vec<(RaftEntryDescriptor, Vec<u8>)>,
-    /// Index of the last entry that the member knows.
+    /// The index of the last frame that the member has adopted as a Raft entry.
     pub(crate) adopted: u64,
-    /// Position up to which this log was compared with those of the others.
+    /// The index up to which this log has been compared with the logs of the other members.
     pub(crate) compared: u64,
     /// The last index that survives a crash of the process (`written`) or of the machine
     /// (`flushed`).
@@ -33,7 +35,7 @@ pub(crate) struct SimDisk {
     /// Whether the member uses SYNC_FLUSH, with which only flushed entries are reported as
     /// persisted.
     pub(crate) sync: bool,
-    /// The disk is full, so nothing is accepted and nothing written.
+    /// Whether the disk is full. A full disk accepts no appends and writes nothing.
     pub(crate) full: bool,
     /// Every operation fails from now on.
     pub(crate) broken: bool,
@@ -41,10 +43,11 @@ pub(crate) struct SimDisk {
     pub(crate) unreadable: Option<u64>,
     /// The index of an entry whose term cannot be read.
     pub(crate) unreadable_term: Option<u64>,
-    /// The number of calls since the last check, to detect excessive calls.
+    /// The number of lookups in this log. Tests use it to detect a member that reads the log
+    /// excessively.
     pub(crate) looked: std::cell::Cell<u64>,
-    /// For each index, including those before `base`, the hash of the log up to it. This allows
-    /// comparing whole logs.
+    /// For each index, the hash of the log up to that index. Indexes before `base` are included, so
+    /// that whole logs can be compared.
     pub(crate) chains: BTreeMap<u64, u64>,
 }
 
@@ -167,7 +170,7 @@ pub(crate) fn payload(frame: &[u8]) -> &[u8] {
     &frame[HEADER..]
 }
 
-/// The id of the send from which this frame comes.
+/// Returns the id of the send that produced this frame.
 pub(crate) fn record(frame: &[u8]) -> u64 {
     let id = payload(frame).first_chunk().expect("a record of a sender");
     u64::from_be_bytes(*id)

@@ -1,5 +1,5 @@
-//! Members that must not lead, because they have no room, their disk hangs, or they are about to
-//! stop.
+//! Tests of members that must not lead, because their disk is full, their disk hangs, or they are
+//! about to stop.
 
 use broker_raft::entry::RaftMembershipChange;
 use broker_raft::member::{LeaderIneligibility, RaftAdminRequestError, RaftRole};
@@ -30,7 +30,8 @@ fn elected(world: &Simulation) -> Option<u64> {
     world.nodes.iter().find(|(_, n)| is(n)).map(|(&id, _)| id)
 }
 
-/// Checks for `ms` that `who` does not become leader.
+/// Runs the simulation for `ms` milliseconds, and checks that the member `who` does not become
+/// leader.
 fn never_leads(world: &mut Simulation, who: u64, ms: u64) {
     let end = world.now + ms;
     while world.now < end {
@@ -202,7 +203,7 @@ fn a_preferred_leader_that_retires_is_not_offered_the_leadership_again() {
     assert!(world.until(500, |w| w.leader().is_some_and(|l| l != 3)));
     assert_eq!(world.count.doubtful, doubtful);
     never_leads(&mut world, 3, 15_000);
-    // It must not become leader either when it is alone with one other member.
+    // The retired member must not become leader even when only one other member is left.
     let leader = world.leader().unwrap();
     world.kill(leader);
     assert!(world.until(10_000, |w| w.leader().is_some()));

@@ -1,5 +1,5 @@
-//! Limits on what a leader reads and sends for a returning member. Producers wait while the leader
-//! does so.
+//! Tests the limits on how much a leader reads and sends to catch up a returning member. The limits
+//! matter because producers have to wait while the leader does this work.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -27,8 +27,8 @@ fn log_end(world: &Simulation, id: u64) -> u64 {
     world.nodes[&id].disk.borrow().place(0)
 }
 
-/// When the old leader resumes, it answers all queued heartbeats at once. The new leader used to
-/// resend the missing entries for each of these responses.
+/// When a frozen former leader resumes, it answers all queued heartbeats at once. The new leader
+/// must not resend the missing entries for each of these responses, as it once did.
 #[test]
 fn a_leader_that_was_frozen_is_not_sent_the_same_entries_again_and_again() {
     const FROZEN_MS: u64 = 20_000;
@@ -66,8 +66,8 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
         world.resting = true;
         world.padding = 1_800;
 
-        // Deliver in order, as TCP does. Otherwise each rejection of an early message would open a
-        // new window.
+        // Deliver messages in order, as TCP does. Otherwise the member would reject each message
+        // that overtakes another, and each rejection would let the leader send a whole new window.
         world.plan.max_delay = 1;
         while log_end(&world, leader) < 2 * window {
             for _ in 0..8 {
@@ -83,7 +83,8 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
         while log_end(&world, late) < log_end(&world, leader) {
             assert!(world.now < returns_at + 2_000, "it does not catch up");
             world.for_ms(1);
-            // A heartbeat makes room for one more message.
+            // A burst may exceed the window by one message, because a heartbeat lets the leader
+            // send one more.
             let burst = sent.take();
             assert!(burst <= window + APPEND_BYTES, "{burst} bytes at once");
         }

@@ -1,8 +1,9 @@
 //! A deterministic simulation of a dledger group: the real `RaftMember` with a simulated disk,
 //! network and clock.
 //!
-//! `SIMULATION_SEEDS=0..100000` runs more random histories. `SIMULATION_SEEDS=17..18` runs one and
-//! prints its events. The hand-written cases take their order of events from the first seed.
+//! `SIMULATION_SEEDS=0..100000` runs more random histories. `SIMULATION_SEEDS=17..18` runs one
+//! history and prints its events. The hand-written test cases use the first seed of the range to
+//! order their events.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
@@ -65,7 +66,8 @@ fn random_faults_lose_no_acknowledged_record_and_the_group_recovers() {
     let told = told.into_inner().unwrap();
     println!("seeds {seeds:?}: {told:?}");
     if seeds.start == 0 && seeds.end >= SEEDS {
-        // A simulation without faults would prove nothing.
+        // Check that the histories included enough faults, because a simulation without faults
+        // would prove nothing.
         told.assert_rich();
     }
 }

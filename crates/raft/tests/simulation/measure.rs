@@ -14,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 const FRAME: u32 = 1200;
 const SECONDS: f64 = 2.0;
 
-/// A log of descriptors in memory, which are persisted at once.
+/// An in-memory log of entry descriptors. An appended entry counts as persisted at once.
 #[derive(Default)]
 pub(crate) struct InMemoryLog(Vec<RaftEntryDescriptor>);
 

@@ -1,5 +1,5 @@
-//! Votes that a member forgot because it lost its volume. These cases are too rare for random
-//! histories, so they are built message by message.
+//! Tests cases in which a member loses its volume, and so forgets how it voted. Random simulations
+//! hit these cases too rarely, so the tests build them message by message.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -62,8 +62,8 @@ impl InMemoryRaftGroup {
         self.messages.extend(out.messages);
     }
 
-    /// Delivers messages for which `passes` is true, until there are none left. The others stay in
-    /// flight.
+    /// Delivers the messages for which `passes` returns true, until no such message is left. The
+    /// other messages stay in flight.
     fn deliver(&mut self, passes: impl Fn(&RaftPeerMessage) -> bool) {
         let mut kept = VecDeque::new();
         while let Some(m) = self.messages.pop_front() {
@@ -102,8 +102,9 @@ impl InMemoryRaftGroup {
     }
 }
 
-/// A member voted for a candidate, lost its volume, and now follows the leader of the earlier term.
-/// If it voted again in the candidate's term, that term could have two leaders.
+/// A member votes for a candidate in a new term, and then loses its volume. It rejoins as a
+/// follower of the leader of the earlier term. The member must not vote again in the candidate's
+/// term, or that term could have two leaders.
 #[test]
 fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     let mut group = InMemoryRaftGroup::new(5);
@@ -139,7 +140,8 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     assert_eq!(group.at(forgetful).hard_state().vote, early);
     group.messages.clear();
 
-    // The member loses its volume. The leader was only slow, and the member joins its group again.
+    // The member `forgetful` loses its volume. The leader has not failed, but was only slow, so
+    // `forgetful` rejoins the group under that leader.
     *group.at(forgetful) = member(forgetful, 5, 2);
     let connected = [leader, forgetful, x, late];
     for _ in 0..60 {
@@ -154,8 +156,8 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
         RaftMemberDataLossState::Recovered
     );
 
-    // The leader has failed. The old request for a vote arrives, and another candidate sends one,
-    // too.
+    // Now the leader fails. The delayed vote request of the first candidate arrives, and a second
+    // candidate also requests votes.
     group.tick(x, ELECTION_TICKS);
     group.messages.clear();
     group.step(request);

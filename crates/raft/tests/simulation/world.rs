@@ -1,5 +1,5 @@
-//! Simulates members, network, clocks, faults and clients, one event at a time. After each event it
-//! checks the guarantees.
+//! Simulates members, network, clocks, faults and clients, one event at a time. The guarantees of
+//! the Raft group are checked after each event.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +22,9 @@ use crate::disk::{self, SEGMENT, SimDisk, SimLog, SimStateFile};
 
 /// Limit of uncommitted bytes in the simulation.
 const MAX_UNCOMMITTED: u64 = 64 * 1024;
-/// Limit of events in one run, far above what is needed.
+/// The maximum number of events in one run. It is far above what a run needs.
 const MAX_EVENTS: u64 = 200_000;
-/// Within this time (ms) after the last fault the group must work again.
+/// The group must work again within this many milliseconds after the last fault.
 const HEALED_WITHIN: u64 = 60_000;
 
 pub(crate) type SimMember = RaftMember<SimLog, SimStateFile>;
@@ -45,7 +45,7 @@ impl SimRng {
         self.next() % n.max(1)
     }
 
-    /// True in `n` of 1000 cases.
+    /// Returns true with a probability of `n` in 1000.
     pub(crate) fn permille(&mut self, n: u64) -> bool {
         self.below(1000) < n
     }
@@ -183,14 +183,15 @@ impl SimStats {
     }
 }
 
-/// A message in flight. It is acknowledged when its frame is committed by the leader to which it
-/// was appended, in the same term.
+/// A producer's message that awaits its acknowledgement. The message is acknowledged when the
+/// leader that appended it commits its frame, still in the same term.
 #[derive(Clone, Copy)]
 struct InFlightSend {
     id: u64,
     index: u64,
     end: u64,
-    /// The highest acknowledged index at the time of sending. The message must get a higher index.
+    /// The highest index that had been acknowledged when this message was sent. This message must
+    /// get a higher index.
     after: u64,
 }
 
@@ -199,13 +200,14 @@ pub(crate) struct SimNode {
     pub(crate) member: Option<SimMember>,
     pub(crate) gate: Arc<RaftProposalGate>,
     pub(crate) life: u64,
-    /// The process is paused until then (SIGSTOP).
+    /// The time until which the member's process is paused, as by SIGSTOP.
     paused_until: u64,
     stalled_until: u64,
-    /// The disk is too full for messages of clients, but entries of the leader can still be
-    /// written.
+    /// Whether the disk is crowded: it is too full to accept messages from clients, but the member
+    /// can still write entries that it receives from the leader.
     crowded: bool,
-    /// Entries that the member acknowledged in its last session may be lost.
+    /// Whether the member's last session ended uncleanly, so that entries that it acknowledged in
+    /// that session may be lost.
     unclean: bool,
     waiting: Vec<InFlightSend>,
     checked: u64,
@@ -238,20 +240,24 @@ pub(crate) struct Simulation {
     /// A separate generator for decisions that must not affect the rest of the run.
     aside: SimRng,
     pub(crate) now: u64,
-    /// How far the clock of a newly started member lags.
+    /// How far the clock of a newly started member lags behind the simulated time, in milliseconds.
     pub(crate) late: u64,
     seq: u64,
     events: BTreeMap<(u64, u64), SimEvent>,
     pub(crate) nodes: BTreeMap<u64, SimNode>,
     blocked: BTreeSet<(u64, u64)>,
-    /// Messages that are always lost, in addition to random losses.
+    /// A predicate that selects the messages that the network always drops, in addition to its
+    /// random losses.
     pub(crate) swallowed: Box<dyn Fn(&RaftPeerMessage) -> bool>,
-    /// All committed entries from index 1 on, each as its term and the hash of the log up to it.
+    /// All committed entries from index 1 on. Each element is the entry's term and the hash of the
+    /// log up to that entry.
     pub(crate) committed: Vec<(u64, u64)>,
-    /// The acknowledged messages, each as its index and the hash of the log up to it.
+    /// The acknowledged messages. Each element is the message's index and the hash of the log up to
+    /// that index.
     pub(crate) acknowledged: Vec<(u64, u64)>,
-    /// Maps the index and term of an entry to the hash of the log up to it. Two logs with the same
-    /// entry must be equal before it.
+    /// Maps the index and term of an entry to the hash of the log up to that entry. This checks
+    /// Raft's log matching property: two logs that contain the same entry must be equal up to that
+    /// entry.
     matching: BTreeMap<(u64, u64), u64>,
     pub(crate) leaders: BTreeMap<u64, u64>,
     /// Ids of the sends that are committed.
@@ -261,7 +267,7 @@ pub(crate) struct Simulation {
     healed: bool,
     /// Whether clients have stopped sending.
     pub(crate) resting: bool,
-    /// Each record is longer by this many bytes.
+    /// The number of padding bytes that are added to each record.
     pub(crate) padding: usize,
     pub(crate) count: SimStats,
 }
@@ -320,9 +326,10 @@ impl Simulation {
         self.events.insert((self.now + after, self.seq), event);
     }
 
-    /// The members according to the property file: the last known group, and the member itself. The
-    /// tool that changes a group also updates these files, because a member with an empty volume
-    /// knows nothing else.
+    /// Returns the membership in the property file of the member `id`: the last known members of
+    /// the group, plus `id` itself. The tool that changes a group's membership also updates the
+    /// property files, because a member with an empty volume has no other source for the
+    /// membership.
     fn configured(&self, id: u64) -> Membership {
         let mut ids: BTreeSet<u64> = match self.newest_conf() {
             Some(conf) => conf.voters.into_iter().chain(conf.learners).collect(),
@@ -398,7 +405,7 @@ impl Simulation {
         self.settle(id);
     }
 
-    /// Ends the process. `keep` decides how much of the log is left.
+    /// Ends the member's process. `keep` decides how much of the member's log survives.
     fn stop(&mut self, id: u64, keep: impl FnOnce(&mut SimRng, &SimDisk) -> u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -479,14 +486,14 @@ impl Simulation {
         }
     }
 
-    /// Writes of this member do not reach the disk for this long.
+    /// Stalls the member's disk, so that no write reaches the disk for `ms` milliseconds.
     pub(crate) fn stall_disk(&mut self, id: u64, ms: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.stalled_until = self.now + ms;
         }
     }
 
-    /// Makes the member's disk full, or empties it.
+    /// Sets whether the member's disk is full.
     pub(crate) fn fill_disk(&mut self, id: u64, full: bool) {
         self.node(id).disk.borrow_mut().full = full;
     }
@@ -506,7 +513,8 @@ impl Simulation {
             .map(|(&id, _)| id)
     }
 
-    /// Whether all members may vote and acknowledge. Only then may a group lose a member.
+    /// Whether all members are running and may vote and acknowledge. The group can afford to lose a
+    /// member only in that state.
     pub(crate) fn all_sound(&self) -> bool {
         let sound =
             |m: &SimMember| m.hard_state().data_loss_state == RaftMemberDataLossState::Recovered;
@@ -524,7 +532,8 @@ impl Simulation {
         node.member.as_mut().expect("a running member")
     }
 
-    /// Runs until `done` returns true, but at most for `ms`. Returns whether it did.
+    /// Runs the simulation until `done` returns true, but for at most `ms` milliseconds. Returns
+    /// whether `done` returned true.
     pub(crate) fn until(&mut self, ms: u64, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + ms;
         while !done(self) {
@@ -549,8 +558,8 @@ impl Simulation {
         self.count
     }
 
-    /// Removes all faults. Within a limited time the group must work again, with all acknowledged
-    /// messages.
+    /// Removes all faults. Then checks that the group works again within a limited time, and that
+    /// it still has all acknowledged messages.
     pub(crate) fn heal(&mut self) {
         self.say(|_| "everything works again".into());
         self.healed = true;
@@ -742,7 +751,8 @@ impl Simulation {
                 self.at(wait, SimEvent::Read);
                 let mut whom = self.up();
                 if self.aside.permille(700) {
-                    // Keep all members that consider themselves leader; one of them may be stale.
+                    // Choose only among the members that consider themselves the leader. One of
+                    // them may already have been replaced.
                     whom.retain(|id| {
                         self.nodes[id]
                             .role
@@ -841,7 +851,7 @@ impl Simulation {
         }
     }
 
-    /// Processes the output of a call.
+    /// Processes the actions that a call to the member `id` has produced.
     fn settle(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -957,7 +967,7 @@ impl Simulation {
         self.on(id, SimMember::persisted);
     }
 
-    /// Handles a member's report that everything up to this position is committed.
+    /// Handles a member's report that its log is committed up to `commit`.
     fn committed_on(&mut self, id: u64, commit: RaftCommitWatermark) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -1015,9 +1025,10 @@ impl Simulation {
         self.acknowledged.sort_unstable();
     }
 
-    /// Checks that this log contains every message that was acknowledged by leaders before this
-    /// term, at its place. (A leader that lost contact may still learn that its first entry is
-    /// committed, long after others have become leader.)
+    /// Checks that the log of the member `id` contains every message that was acknowledged in a
+    /// term earlier than `before`, at the original index. Later terms are left out, because a
+    /// leader that has lost contact may learn that its first entry is committed long after other
+    /// members have become leader.
     fn check_acknowledged(&self, id: u64, before: u64) {
         let disk = self.nodes[&id].disk.borrow();
         for &(index, chain) in &self.acknowledged {
@@ -1036,9 +1047,10 @@ impl Simulation {
         }
     }
 
-    /// Asks a member how far its log can be read. The leader must show everything that was
-    /// acknowledged up to its term. An earlier leader that does not know that it was replaced may
-    /// lack only what later leaders acknowledged.
+    /// Checks how far the log of a member can be read. A leader must expose every message that was
+    /// acknowledged in its own term or an earlier one. This also holds for a leader that does not
+    /// know yet that it was replaced: it may lack only the messages that later leaders
+    /// acknowledged.
     fn read(&mut self, id: u64) {
         let node = &self.nodes[&id];
         self.count.reads += 1;
@@ -1152,7 +1164,8 @@ impl Simulation {
         self.check_order(to);
     }
 
-    /// Lets a producer send to a member that it believes to be the leader.
+    /// Simulates a producer that sends a message to the member that the producer believes to be the
+    /// leader.
     fn send(&mut self) {
         let up = self.up();
         let Some(id) = self.random.pick(&up) else {
@@ -1235,8 +1248,9 @@ impl Simulation {
         standing != Some(RaftMemberDataLossState::Recovered) || node.unclean
     }
 
-    /// Whether one more voter may lose acknowledged entries. This is allowed only for a minority at
-    /// a time, and only while all members agree on the voters.
+    /// Whether a fault may make the member `id` lose acknowledged entries. Only a minority of the
+    /// voters may have lost entries at any time, and such a fault is allowed only while all members
+    /// agree on who the voters are.
     fn may_lose(&self, id: u64) -> bool {
         let Some(conf) = self.newest_conf() else {
             return false;
@@ -1293,7 +1307,7 @@ impl Simulation {
         match self.random.below(100) {
             0..20 if running => {
                 self.kill(id);
-                // The system closes the connections of a process that ends.
+                // The operating system closes the connections of a process that ends.
                 for other in self.up() {
                     self.lose_connection(other, id);
                 }
@@ -1359,9 +1373,9 @@ impl Simulation {
                         let id = self.leader().unwrap_or(id);
                         self.say(|_| format!("n{id} is cut off"));
                         self.isolate(id);
-                        // If the others notice immediately, they elect a new leader while this one
-                        // still considers itself leader. Without this, few histories would have two
-                        // such members.
+                        // If the other members notice the isolation immediately, they elect a new
+                        // leader while the isolated member still considers itself the leader.
+                        // Without this step, few runs would have two such leaders at once.
                         if self.aside.permille(800) {
                             for other in self.up().into_iter().filter(|&other| other != id) {
                                 self.lose_connection(other, id);
@@ -1438,8 +1452,9 @@ impl Simulation {
         if let RaftMembershipChange::Promote { id } = change
             && self.shaky(id)
         {
-            // The member lost its volume after its last contact with the leader, so the change
-            // would begin with one voter too few.
+            // The learner has lost its volume since its last contact with the leader. Skip the
+            // promotion, because the new configuration would start out with a voter that cannot
+            // vote.
             return;
         }
 

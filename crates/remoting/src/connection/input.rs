@@ -1,4 +1,4 @@
-//! The read buffer of a connection, whose memory is charged to the budget.
+//! The read buffer of a connection. Its memory counts against the server's memory budget.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,17 +13,18 @@ use super::MAX_RETAINED_BUFFER;
 /// Initial size of a read buffer. It is enough for a pull or a heartbeat.
 const READ_BUFFER: usize = 8 * 1024;
 
-/// A buffer that was filled by one read grows up to this size, so that a busy sender needs fewer
-/// reads.
+/// When a single read fills the read buffer, the buffer grows, so that fewer reads are needed for a
+/// busy sender. This is the limit of that growth.
 const READ_BUFFER_BUSY: usize = 128 * 1024;
 
 /// The read buffer of a connection. For a frame that does not fit, memory for the whole frame is
 /// reserved at once, so that a partly read frame can always be completed.
 pub(super) struct ConnectionReadBuffer {
-    /// The unhandled input, which begins with a frame. It is never advanced, so its capacity is the
-    /// size of its allocation.
+    /// The input that has not been handled yet. It starts at a frame boundary. `advance` is never
+    /// called on this buffer, so its capacity equals the size of its allocation.
     pub(super) bytes: BytesMut,
-    /// `None` while the buffer is small.
+    /// The memory reserved for the buffer. `None` while the buffer is too small to need a
+    /// reservation.
     memory: Option<MemoryReservation>,
     pending_reservation: Option<MemoryReservationFuture>,
     forwarded_response_budget: Option<ForwardingBudget>,
@@ -34,8 +35,8 @@ pub(super) struct ConnectionReadBuffer {
 #[derive(Clone)]
 struct ForwardingBudget {
     pool: MemoryPool,
-    /// Ensures that a large frame is read only after the previous one has been forwarded, so that a
-    /// slow receiver takes only a small part of the pool.
+    /// Ensures that a large frame is read only after the previous large frame has been forwarded.
+    /// This way, the frames for a slow receiver occupy only a small part of the pool.
     large_frame_lock: Arc<Mutex<()>>,
 }
 
@@ -80,9 +81,9 @@ impl ConnectionReadBuffer {
         self.memory.is_some()
     }
 
-    /// Returns the pool whose memory this buffer holds until the peer sends the rest of a frame.
-    /// Returns `None` if the buffer is empty, is not charged to a pool, or is itself waiting for
-    /// memory.
+    /// If this buffer holds reserved memory while it waits for the peer to send the rest of a
+    /// frame, returns the pool of that memory. Returns `None` if the buffer is empty, is not
+    /// charged to a pool, or is itself waiting for memory.
     pub(super) fn blocked_pool(&self) -> Option<&MemoryPool> {
         let is_blocked = !self.bytes.is_empty() && self.pending_reservation.is_none();
         if is_blocked {
@@ -172,7 +173,8 @@ impl ConnectionReadBuffer {
         }
     }
 
-    /// Frees an empty buffer that should not be kept, or doubles a buffer that a read has filled.
+    /// Shrinks or grows the buffer. An empty buffer is shrunk if its memory should be released.
+    /// Otherwise, a buffer that the last read has filled (`was_full`) is doubled, up to a limit.
     fn adjust_capacity(&mut self, was_full: bool, pool: &MemoryPool) {
         let capacity = self.bytes.capacity();
         let is_needed_elsewhere = |memory: &MemoryReservation| !memory.pool().has_spare();
@@ -191,7 +193,7 @@ impl ConnectionReadBuffer {
         }
     }
 
-    /// Goes back to a small buffer if this one is empty.
+    /// If the buffer is empty, replaces it with a small one and releases its reserved memory.
     pub(super) fn release_spare(&mut self) {
         if self.holds_memory() && self.bytes.is_empty() {
             self.reallocate(SMALL_BYTES, None);

@@ -1,4 +1,4 @@
-//! The write queue of a connection, whose memory is charged to the budget.
+//! The write queue of a connection. The queue's memory is charged to the memory budget.
 
 use std::collections::VecDeque;
 
@@ -8,15 +8,15 @@ use memory::{MemoryPool, MemoryReservation, SMALL_BYTES};
 use super::MAX_RETAINED_BUFFER;
 
 /// A queue of finished chunks, followed by a tail buffer to which frames are appended. As long as
-/// the socket accepts each write in full, only the tail is used, and it is reused.
+/// the socket accepts each write in full, no chunks are created and the same tail buffer is reused.
 pub(super) struct ConnectionWriteQueue {
     /// The chunks that precede `tail`. Each is charged to the budget until it is dropped.
     finished_chunks: VecDeque<Bytes>,
     finished_chunk_bytes: usize,
-    /// The buffer to which frames are appended. It is never advanced, so its capacity is the size
-    /// of its allocation.
+    /// The buffer to which frames are appended. `advance` is never called on this buffer, so its
+    /// capacity equals the size of its allocation.
     pub(super) tail: BytesMut,
-    /// The capacity of `tail` when its charge was last updated.
+    /// The capacity that `tail` had when its charge to the memory budget was last updated.
     accounted_tail_capacity: usize,
     memory: MemoryReservation,
 }
@@ -79,7 +79,8 @@ impl ConnectionWriteQueue {
         }
     }
 
-    /// Updates the charge for `tail`. Call this after writing to `tail`.
+    /// Updates how much of the memory budget is charged for `tail`. Call this after writing to
+    /// `tail`.
     #[inline]
     pub(super) fn update_charge(&mut self) {
         if self.tail.capacity() != self.accounted_tail_capacity {
@@ -87,7 +88,9 @@ impl ConnectionWriteQueue {
         }
     }
 
-    /// Frees an empty `tail` that should not be kept, and charges its capacity unless it is small.
+    /// Frees `tail` if it is empty and not worth keeping, because it is very large or memory is
+    /// scarce. Then charges the capacity of `tail` to the memory budget. A capacity of up to
+    /// `SMALL_BYTES` is neither freed nor charged.
     fn trim_and_charge_tail(&mut self) {
         let is_spare = self.tail.is_empty() && self.tail.capacity() > SMALL_BYTES;
         if is_spare
@@ -113,7 +116,8 @@ impl ConnectionWriteQueue {
         }
     }
 
-    /// Appends bytes that carry their own reservation, without a copy.
+    /// Appends `chunk` without copying it. The chunk must already carry its own reservation in the
+    /// memory budget.
     pub(super) fn push(&mut self, chunk: Bytes) {
         self.seal();
         if !chunk.is_empty() {
@@ -139,7 +143,8 @@ impl ConnectionWriteQueue {
             return std::mem::swap(self, other);
         }
 
-        // Move a large tail as a chunk. Only a small one is copied.
+        // If the tail of `other` is large, turn it into a chunk, so that it is moved instead of
+        // copied.
         if other.accounted_tail_capacity > SMALL_BYTES {
             other.seal();
         }

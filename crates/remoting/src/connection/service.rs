@@ -23,12 +23,14 @@ pub struct ServerConfig {
     /// Largest value of a frame's length field; a longer frame closes its connection. Default: 16
     /// MiB, upstream's limit.
     pub max_frame_bytes: usize,
-    /// The maximum number of open connections. A further connection replaces the oldest one whose
-    /// peer has not identified itself, or is closed at once if there is none. Default: 10,000.
+    /// The maximum number of open connections. At this limit, a new connection replaces the oldest
+    /// connection whose peer has not identified itself. If all peers have identified themselves,
+    /// the new connection is closed at once. Default: 10,000.
     pub max_connections: usize,
     /// Recognizes the request codes that other servers or administrators send. When clients have
-    /// used up their share of file descriptors, a few more connections are accepted, and stay open
-    /// only if their first request has such a code. Default: no extra connections are accepted.
+    /// used up their share of file descriptors, a few extra connections are still accepted. An
+    /// extra connection stays open only if its first request has such a code. Default: no extra
+    /// connections are accepted.
     pub is_server_request: Option<fn(i32) -> bool>,
     /// A connection is closed if no byte was transferred for this long, or if a frame is still
     /// incomplete after this time. Default: 120 s, as upstream.
@@ -36,18 +38,19 @@ pub struct ServerConfig {
     /// The memory for requests and unsent output, which all ports of a process share. Default: a
     /// separate budget of 256 MiB.
     pub memory: MemoryBudget,
-    /// Runs the accepted connections. All ports of a process share it. Default: a separate event
-    /// loop.
+    /// The event loop that runs the accepted connections. All ports of a process share it. Default:
+    /// a separate event loop.
     pub event_loop: EventLoop,
-    /// The memory pool of a connection whose responses are forwarded with [`Connection::relay`]. A
-    /// long frame waits for memory from this pool before it is read, and the response body keeps
-    /// that memory. Default: none.
+    /// The memory pool for responses that are forwarded with [`Connection::relay`]. A long response
+    /// is read only once memory for it has been reserved from this pool. The response body then
+    /// holds that reservation. Default: none.
     pub forwarded_response_pool: Option<MemoryPool>,
-    /// Whether a peer must be identified by a certificate or through
-    /// [`Connection::set_identified`]. Otherwise any request identifies it. Default: false.
+    /// Whether a peer counts as identified only after it has presented a certificate, or after
+    /// [`Connection::set_identified`] is called. If false, a peer counts as identified after any
+    /// request. Default: false.
     pub requires_authentication: bool,
-    /// The amount of unsent output above which the task stops reading from the connection. Default:
-    /// 1 MiB.
+    /// When a connection has more unsent output than this, the server stops reading from it.
+    /// Default: 1 MiB.
     pub outbox_backpressure_bytes: usize,
     /// The amount of unsent output above which the connection is closed. Default: 64 MiB.
     pub outbox_hard_limit_bytes: usize,
@@ -85,7 +88,8 @@ impl Default for ServerConfig {
     }
 }
 
-/// Handles the requests of a server. All calls for one connection come from its own task, in order.
+/// Handles the requests of a server. All calls for one connection are made in order, by that
+/// connection's task.
 pub trait RemotingService: Send + Sync + 'static {
     /// State of a connection, owned by its task.
     type ConnectionState: Default + Send;
@@ -93,9 +97,12 @@ pub trait RemotingService: Send + Sync + 'static {
     /// Called once for each connection, before its first request.
     fn opened(&self, _connection: &Arc<Connection>) {}
 
-    /// Handles one request. (Responses complete [`Connection::invoke`] instead.) The encoded
-    /// response is appended to `out`, or sent later with [`Connection::send`]. This must be short
-    /// and must not block. For oneway requests the output is dropped.
+    /// Handles one request. Either append the encoded response to `out`, or send it later with
+    /// [`Connection::send`]. For oneway requests the output is dropped. This method must be quick
+    /// and must not block.
+    ///
+    /// Incoming responses are not passed to this method. They complete the matching
+    /// [`Connection::invoke`] call.
     fn request(
         &self,
         connection: &Arc<Connection>,
@@ -120,9 +127,9 @@ pub trait RemotingService: Send + Sync + 'static {
         None
     }
 
-    /// Called when [`Self::timer`] is due. It may write responses like [`Self::request`], and is
-    /// followed by [`Self::batch_end`]. As long as a timer is set, it is also called after
-    /// [`Self::closed`], until the server stops.
+    /// Called when the time that [`Self::timer`] returned has come. This method may write
+    /// responses, as [`Self::request`] does, and [`Self::batch_end`] is called after it. As long as
+    /// a timer is set, this method is called even after [`Self::closed`], until the server stops.
     fn on_timer(
         &self,
         _connection: &Arc<Connection>,

@@ -130,7 +130,7 @@ async fn read_frame(io: &mut (impl AsyncReadExt + Unpin)) -> RemotingCommand {
     RemotingCommand::decode(&frame).unwrap()
 }
 
-/// Checks that the peer gets the end of the stream and nothing before it.
+/// Checks that the peer reads the end of the stream, with no data before it.
 async fn expect_end(peer: &mut DuplexStream) {
     assert_eq!(
         peer.read_u8().await.unwrap_err().kind(),
@@ -440,7 +440,8 @@ async fn a_peer_that_does_not_read_gets_backpressure() {
     }
     rig.peer.write_all(&frames[..frames.len()]).await.unwrap();
 
-    // Waits until the service has stopped by itself, well before it has handled all requests.
+    // Wait until the service has stopped handling requests by itself. That must happen well before
+    // it has handled all of them.
     let mut seen = 0;
     loop {
         tokio::task::yield_now().await;
@@ -682,7 +683,8 @@ async fn frames_from_other_threads_bypass_a_parked_task_without_interleaving() {
         async move { run(&connection, socket, &config, &*service).await }
     });
 
-    // After its first response the task sleeps. Frames are now in the socket when `send` returns.
+    // After its first response, the connection's task goes to sleep. While it sleeps, `send` writes
+    // a frame to the socket directly, before returning.
     let mut frame = BytesMut::new();
     request(ECHO, 1, b"first").encode(&mut frame);
     peer.write_all(&frame).await.unwrap();
@@ -694,7 +696,8 @@ async fn frames_from_other_threads_bypass_a_parked_task_without_interleaving() {
     assert!(connection.outbox.lock().was_written_by_other_thread);
     assert_eq!(read_frame(&mut peer).await.opaque, 2);
 
-    // Several threads send more than the socket accepts, while the task answers other requests.
+    // Several threads send more than the socket accepts, while the connection's task answers other
+    // requests.
     let senders: Vec<_> = (0..SENDERS)
         .map(|sender| {
             let connection = Arc::clone(&connection);

@@ -173,8 +173,8 @@ fn peer_verifiers(
     Ok(PeerVerifiers { clients, servers })
 }
 
-/// Whether a certificate chain that a connecting peer presented is also valid for a server. It is
-/// not if its extended key usage allows only client authentication.
+/// Whether the certificate chain of a connecting peer would also be valid as a server's chain.
+/// Returns false if the certificate's extended key usage allows only client authentication.
 pub(super) fn is_server_certificate(
     verifier: Arc<WebPkiServerVerifier>,
     chain: &[CertificateDer<'_>],
@@ -586,8 +586,8 @@ fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
         .supported_schemes()
 }
 
-/// Checks the chain of a server's certificate but not the name in it, as Java's clients do: brokers
-/// are reached by addresses that change.
+/// Verifies the chain of a server's certificate, but not the host name in the certificate. Java's
+/// clients do the same, because brokers are reached at addresses that change.
 #[derive(Debug)]
 struct SkipHostnameVerification(Arc<WebPkiServerVerifier>);
 

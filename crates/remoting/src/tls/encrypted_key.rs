@@ -1,5 +1,5 @@
-//! Private keys with a password (PKCS #8): PBES2, which OpenSSL uses by default, and
-//! `PBE-SHA1-RC4-128`, which upstream's guide asks for.
+//! Decrypts password-protected private keys (PKCS #8). Two schemes are supported: PBES2, which
+//! OpenSSL uses by default, and `PBE-SHA1-RC4-128`, which upstream's guide asks for.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

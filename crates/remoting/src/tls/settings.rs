@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use config::key::RedactedString;
 use config::properties::{self, Properties, PropertiesParseError};
 
-/// The file that is read if none is specified, as for Apache's servers.
+/// The settings file that is read if none is specified. Apache's servers use the same default.
 const DEFAULT_FILE: &str = "/etc/rocketmq/tls.properties";
 /// The option that specifies the settings file.
 const FILE_KEY: &str = "tls.config.file";
 
-/// The security checks, each as its key and the value that enables it. If the file enables a check,
-/// no `-D` option can disable it. This matches upstream, where the file overrides options for these
-/// keys (`TlsHelper.extractTlsConfigFromFile`).
+/// The settings that are security checks, each as its key and the value that enables the check. If
+/// the settings file enables a check, no `-D` option can disable it. This matches upstream, where
+/// the file overrides options for these keys (`TlsHelper.extractTlsConfigFromFile`).
 const CHECKS: [(&str, &str); 4] = [
     ("tls.test.mode.enable", "false"),
     ("tls.server.need.client.auth", "require"),
@@ -75,7 +75,7 @@ pub struct TlsCertificateSettings {
     pub key_password: RedactedString,
     /// The certificate chain in PEM format, leaf first.
     pub certificate: Option<PathBuf>,
-    /// Certificates of the authorities that sign certificates of the other side.
+    /// The file with the CA certificates against which the other side's certificate is verified.
     pub trusted_ca_file: Option<PathBuf>,
     /// Additional CA certificates to trust while one CA replaces another. This setting is specific
     /// to RocketCluster.
@@ -103,9 +103,10 @@ impl TlsCertificateSettings {
 pub struct TlsSettings {
     /// Whether the server accepts plain text, TLS or both (`tls.server.mode`).
     pub mode: TlsMode,
-    /// Connections to other servers use TLS.
+    /// Whether connections to other servers use TLS.
     pub connects_with_tls: bool,
-    /// The server generates a self-signed certificate, which no client can verify.
+    /// Whether the server generates a self-signed certificate for testing. No client can verify
+    /// such a certificate.
     pub test_mode: bool,
     /// Whether clients need a certificate (`tls.server.need.client.auth`).
     pub client_auth: ClientAuth,
@@ -113,9 +114,10 @@ pub struct TlsSettings {
     /// members of a replica group, and brokers that register with a name server. This setting is
     /// specific to RocketCluster.
     pub requires_cert_from_servers: bool,
-    /// The permitted versions, such as `TLSv1.3`. Empty for both 1.2 and 1.3.
+    /// The permitted TLS versions, such as `TLSv1.3`. An empty list permits both 1.2 and 1.3.
     pub protocols: Vec<String>,
-    /// The permitted cipher suites by their IANA names. Empty for all that rustls has.
+    /// The permitted cipher suites, by their IANA names. An empty list permits all suites that
+    /// rustls supports.
     pub ciphers: Vec<String>,
     /// Files for accepted connections (`tls.server.*`).
     pub server: TlsCertificateSettings,
@@ -156,7 +158,7 @@ pub enum TlsSetupError {
         /// Description of what would have been accepted.
         expected: &'static str,
     },
-    /// A key that is not set, and the setting that requires it.
+    /// A required key is not set. The fields are the missing key, and the setting that requires it.
     #[error("{0} is not set, but {1} needs it")]
     Missing(&'static str, &'static str),
     /// None of the configured cipher suites is usable; the text lists the supported ones.
@@ -164,7 +166,8 @@ pub enum TlsSetupError {
         "tls.protocols and tls.ciphers leave no cipher suite: TLSv1.2 and TLSv1.3 are supported, with {0}"
     )]
     NoCipherSuite(String),
-    /// The key cannot be decrypted. Neither the password nor the key is kept.
+    /// The private key cannot be decrypted. This error contains neither the password nor the
+    /// private key.
     #[error(
         "{path} is encrypted: {password} is missing or wrong, or the key is not in PKCS #8 with PBES2 or PBE-SHA1-RC4-128. This command decrypts other schemes: openssl pkcs8 -provider legacy -provider default -in {path} -out plain.key (OpenSSL 1.1: without the two -provider options). Then set {key}=plain.key, and let only the server's user read that file"
     )]
@@ -173,7 +176,7 @@ pub enum TlsSetupError {
         path: PathBuf,
         /// The setting that names the file.
         key: &'static str,
-        /// The setting for its password.
+        /// The name of the setting for the private key's password.
         password: &'static str,
     },
     /// A file was read, but its content cannot be used.
@@ -189,7 +192,7 @@ pub enum TlsSetupError {
     Setup(#[from] tokio_rustls::rustls::Error),
 }
 
-/// A setting that is not parsed yet, and where it came from.
+/// A setting that has not been parsed yet, together with its source.
 struct RawTlsSetting {
     key: String,
     value: String,
@@ -259,7 +262,8 @@ impl RawTlsSetting {
     }
 }
 
-/// Reads the settings in `file`, or else those in the default file if it exists.
+/// Reads the settings in `file`. If `file` is `None`, reads the default file, provided that it
+/// exists.
 fn read_settings_file(file: Option<&Path>) -> Result<Vec<RawTlsSetting>, TlsSetupError> {
     let path = file.unwrap_or(Path::new(DEFAULT_FILE));
     let text = match std::fs::read(path) {
@@ -416,7 +420,7 @@ impl TlsSettings {
         Ok((settings, warnings))
     }
 
-    /// All files that are in use.
+    /// The paths of all certificate and key files that these settings use.
     pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
         let server = (self.mode != TlsMode::Disabled && !self.test_mode).then_some(&self.server);
         let client = self.connects_with_tls.then_some(&self.client);

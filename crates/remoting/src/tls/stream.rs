@@ -8,8 +8,9 @@ use std::time::Duration;
 use runtime::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-/// The socket below TLS. rustls always uses vectored writes, mostly with a single record. This
-/// wrapper turns those into plain writes, which cost the kernel less.
+/// The TCP socket underneath a TLS connection. rustls always uses vectored writes, mostly with a
+/// single record. This wrapper turns single-record writes into plain writes, which are cheaper for
+/// the kernel.
 pub(super) struct TcpStreamUnderTls(pub(super) TcpStream);
 
 impl AsyncRead for TcpStreamUnderTls {
@@ -55,8 +56,8 @@ impl AsyncWrite for TcpStreamUnderTls {
     }
 }
 
-/// An encrypted connection. Buffered output is also flushed while the owner only reads, so the
-/// owner need not flush it.
+/// An encrypted connection. Each read also flushes buffered output, so the owner does not have to
+/// flush explicitly.
 pub struct AutoFlushTlsStream {
     stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
     unflushed: bool,
@@ -129,8 +130,8 @@ pub enum MaybeTlsStream {
 }
 
 impl MaybeTlsStream {
-    /// Whether this is an accepted connection whose other side has shown a verified certificate
-    /// that is valid for a server.
+    /// Whether this is an incoming connection whose peer has presented a verified certificate that
+    /// is valid for server authentication.
     pub fn is_certified(&self) -> bool {
         match self {
             Self::Plain(_) => false,

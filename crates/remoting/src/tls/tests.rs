@@ -123,7 +123,7 @@ async fn one_port_serves_tls_and_plaintext_by_default() {
         assert!(echoes(&encrypted, &address, size).await, "{size}");
     }
     assert_eq!((tls.rejected_count(), tls.expires()), (0, None));
-    // The connections end with the server.
+    // Stopping the server also closes its connections.
     stop.cancel();
     encrypted.shutdown().await;
 }
@@ -212,7 +212,8 @@ async fn both_sides_check_certificates() {
         assert_eq!(echoes(&client, &address, 9).await, welcome, "{text}");
     }
 
-    // A server that the client's authority has not signed.
+    // The client rejects a server whose certificate was not signed by the authority that the client
+    // trusts.
     let text = "tls.client.certPath=@/client.pem\ntls.client.keyPath=@/client.key\ntls.client.authServer=true\ntls.client.trustCertPath=@/other/ca.pem\n";
     assert!(!echoes(&client_with(directory.path(), text), &address, 9).await);
 }
@@ -262,7 +263,7 @@ async fn a_peer_needs_a_certificate_even_if_clients_need_none() {
         let (_connection, accepted) = tokio::join!(connect, accept);
         assert_eq!(accepted, welcome);
 
-        // Even a client port recognizes which peers are servers.
+        // Even on a port for clients, the server recognizes whether a peer is another server.
         let connect = async {
             let stream = TcpStream::connect(address.parse().unwrap()).await.unwrap();
             let mut stream = side.connect(&address, stream).await.unwrap();
@@ -292,7 +293,7 @@ async fn certificates_are_reloaded_without_closing_connections() {
     let connection = before.connection(&address).await.unwrap().id();
     assert!(!tls.refresh().unwrap(), "nothing has changed");
 
-    // Only one file of the new certificate and key pair has been written.
+    // Simulate a rotation in progress: the new certificate has been written, but its key has not.
     let key = fs::read(directory.path().join("server.key")).unwrap();
     authority.sign(directory.path(), "server", 2090);
     let new_key = fs::read(directory.path().join("server.key")).unwrap();
@@ -365,7 +366,8 @@ fn files_that_cannot_be_used_are_refused_with_a_remedy() {
     assert!(error.contains("openssl pkcs8 -provider legacy"), "{error}");
     assert!(!error.contains("654321"), "{error}");
 
-    // The certificate of upstream's guide has version 1.
+    // The certificate from upstream's guide is an X.509 version 1 certificate, and must be
+    // accepted.
     assert_eq!(load(&format!("{files}@/plain.key\n")), "");
     for (text, expected) in [
         (

@@ -1,8 +1,9 @@
 //! Simulated processes on `turmoil` hosts.
 //!
-//! `turmoil` simulates time and the network, but no threads. Here each thread and each task of a
-//! [`Process`] is a coroutine with its own stack. Where a thread would block, its coroutine is
-//! suspended, and the others go on. Random choices come from the thread's `fastrand` generator.
+//! `turmoil` simulates time and the network, but not threads. In this module, each thread and each
+//! task of a [`Process`] is therefore a coroutine with its own stack. Where a thread would block,
+//! its coroutine is suspended, and the other coroutines continue. Random choices come from the
+//! thread's `fastrand` generator.
 
 pub(crate) mod handle;
 pub mod mpsc;
@@ -20,8 +21,9 @@ use tokio::task::JoinHandle;
 use self::process::ProcessState;
 use self::scheduler::Executor;
 
-/// A machine that runs processes. It is never crashed in `turmoil`'s sense, so its clock goes on,
-/// and it refuses connections to ports on which nobody listens.
+/// A simulated machine that runs processes. The simulation never crashes the `turmoil` host itself.
+/// So the machine's clock keeps running, and the machine refuses connections to ports on which no
+/// process listens.
 #[derive(Clone, Debug)]
 pub struct Host(tokio::runtime::Handle);
 
@@ -72,13 +74,14 @@ impl Process {
         self.0.process.resume();
     }
 
-    /// Simulates a firewall that closes the connections to exactly these hosts, and refuses new
-    /// ones.
+    /// Simulates a firewall that closes this process's connections to `peers`, and refuses new
+    /// connections to them. The list replaces that of an earlier call.
     pub fn reject(&self, peers: Vec<IpAddr>) {
         self.0.process.reject(peers);
     }
 
-    /// Limits each connection to exactly these hosts to the given number of bytes per millisecond.
+    /// Limits the bandwidth of each connection to a host in `peers` to the given number of bytes
+    /// per millisecond. The limits replace those of an earlier call.
     pub fn limit_bandwidth(&self, peers: BTreeMap<IpAddr, usize>) {
         *self.0.process.bandwidths.lock() = peers;
     }

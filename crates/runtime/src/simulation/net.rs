@@ -1,5 +1,5 @@
-//! Wraps `turmoil` sockets as descriptors of a process. Handshakes are tasks of the host, so they
-//! continue while the process is paused.
+//! Wraps `turmoil` sockets as descriptors of a simulated process. TCP handshakes run as tasks of
+//! the simulated host, so they continue while the process is paused.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
@@ -19,7 +19,8 @@ use turmoil::net::{TcpListener, TcpStream};
 use super::process::{ProcessSocket, ProcessState};
 use super::scheduler::{block_on, current_process};
 
-/// With limited bandwidth, one write accepts at most as many bytes as can be sent in this time.
+/// When bandwidth is limited, one write accepts at most as many bytes as can be transmitted in this
+/// many milliseconds.
 const SEGMENT_MS: usize = 10;
 
 #[derive(Debug)]
@@ -89,7 +90,7 @@ impl ProcessSocket for Mutex<Option<TcpStream>> {
     }
 }
 
-/// The connection is closed when the last clone is dropped.
+/// A simulated TCP stream. The connection is closed when the last clone of the stream is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct SimulatedStream {
     socket: Arc<Mutex<Option<TcpStream>>>,
@@ -119,7 +120,7 @@ impl SimulatedStream {
         }
         let target = *process.redirects.lock().get(&target).unwrap_or(&target);
         let handshake = tokio::spawn(async move {
-            // The text of turmoil's error is only the address.
+            // Keep only the kind of the error, because turmoil's error text is just the address.
             let socket = TcpStream::connect(target)
                 .await
                 .map_err(|error| error.kind())?;

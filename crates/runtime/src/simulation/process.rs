@@ -26,7 +26,8 @@ enum RunState {
 #[derive(Debug)]
 pub(crate) struct ProcessState {
     pub(super) host: tokio::runtime::Handle,
-    /// Tasks that wait for a lock. They try again whenever another task has run.
+    /// The wakers of the tasks that wait for a lock. These tasks retry the lock whenever another
+    /// task has run.
     pub(super) lock_waiters: Mutex<Vec<Waker>>,
     pub(super) rejected_peers: Mutex<Vec<IpAddr>>,
     /// The bandwidth limit for each peer, in bytes per millisecond.
@@ -49,7 +50,8 @@ impl ProcessState {
         }
     }
 
-    /// Whether a task may run now. If not, it is woken when it may.
+    /// Returns whether a task may run now. If it may not, `task` is woken as soon as the task may
+    /// run.
     pub(super) fn admit(&self, task: &Waker) -> bool {
         match &mut *self.state.lock() {
             RunState::Running => return true,
@@ -95,7 +97,8 @@ impl ProcessState {
         *self.rejected_peers.lock() = peers;
     }
 
-    /// A socket can be used only during a step of its host, so this takes effect in the next one.
+    /// Calls `apply` on each socket of the process. A socket can be used only during a simulation
+    /// step of its host, so the calls happen in the next step.
     fn for_each_descriptor(self: &Arc<Self>, apply: impl Fn(&dyn ProcessSocket) + Send + 'static) {
         let process = Arc::clone(self);
         self.host.spawn(async move {

@@ -1,4 +1,5 @@
-//! Runs tasks and threads as coroutines, each of which is a task of its host's runtime.
+//! Runs simulated tasks and threads as coroutines. Each coroutine is a task on the runtime of its
+//! simulated host.
 
 use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
@@ -18,9 +19,10 @@ use super::process::ProcessState;
 
 /// The stack size of a coroutine, the same as for threads of the standard library and of tokio.
 const STACK_BYTES: usize = 2 << 20;
-/// Simulated time stands still while anything can run, so every wait lasts at least this long.
+/// The minimum duration of a wait. Simulated time stands still while any task can run, so shorter
+/// waits could keep it from advancing.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// A woken task yields to the others first with a chance of one in this number.
+/// With a chance of one in this number, a woken task lets the other tasks run first.
 const REORDER_ODDS: u8 = 8;
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -56,7 +58,7 @@ pub(super) fn current_process() -> Arc<ProcessState> {
     Arc::clone(&expect_current().executor.borrow().process)
 }
 
-/// An id that is unique among the live tasks and threads.
+/// Returns the id of the current task or thread. It is unique among the live tasks and threads.
 pub(super) fn current_id() -> Option<usize> {
     current().map(|task| Rc::as_ptr(&task).addr())
 }
@@ -91,7 +93,7 @@ impl Executor {
         })
     }
 
-    /// Lets the shutdown abort this task.
+    /// Registers a task, so that it is aborted when this executor shuts down.
     pub(crate) fn track(&self, task: AbortHandle) {
         let mut tasks = self.tasks.lock();
         let Some(tasks) = &mut *tasks else {
@@ -107,7 +109,7 @@ impl Executor {
         task
     }
 
-    /// Starts a thread, which outlives the shutdown.
+    /// Starts a simulated thread, which keeps running after this executor has shut down.
     pub(crate) fn spawn_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce() -> T + Send + 'static,
@@ -147,7 +149,7 @@ struct TaskContext {
 }
 
 impl TaskContext {
-    /// Only the task itself may call this.
+    /// Suspends the task's coroutine. Only the task itself may call this.
     fn suspend(&self, progress: TaskProgress) {
         self.suspensions.update(|count| count + 1);
         let may_block = crate::context::MAY_BLOCK.replace(true);
@@ -166,7 +168,8 @@ impl TaskContext {
         if let Poll::Ready(output) = future.poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
-        // A poll that blocked may have consumed a wake-up that was meant for the future.
+        // Suspend only if the poll did not block. A poll that blocked may have consumed a wake-up
+        // that was meant for the future, so the future must be polled again at once.
         if self.suspensions.get() == suspensions {
             self.suspend(TaskProgress::Made);
         }
@@ -211,7 +214,8 @@ pub(super) fn acquire<G>(try_lock: impl Fn() -> Option<G>) -> G {
 
 /// Polls a future on a stack of its own, so that a poll may block.
 struct SimulatedTask {
-    /// `None` once the task has ended. Dropping a suspended coroutine would run its destructors.
+    /// `None` once the task has ended. `ManuallyDrop` is used because dropping a suspended
+    /// coroutine would run the destructors on its stack.
     running: Option<ManuallyDrop<RunningTask>>,
     thread: ThreadId,
     /// Whether this value exists only to finish a task that was aborted.
@@ -300,8 +304,8 @@ impl Future for SimulatedTask {
 }
 
 impl Drop for SimulatedTask {
-    /// An aborted task finishes the poll in which it blocks, and then drops its future. At the end
-    /// of the simulation it is leaked.
+    /// If an aborted task is blocked inside a poll, it first finishes that poll, and then drops its
+    /// future. At the end of the simulation, the task is leaked instead.
     fn drop(&mut self) {
         if self.running.is_none() || self.is_orphan || !turmoil::in_simulation() {
             return;

@@ -1,5 +1,5 @@
-//! The locks of `parking_lot`, with the same semantics. A simulated thread that waits for one is
-//! suspended.
+//! Wrappers for the locks of `parking_lot`, with the same semantics. A simulated thread that has to
+//! wait for a lock is suspended.
 
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use super::scheduler::{self, is_simulated};
 
-/// Acquires a lock. This is a macro because tests are built without optimization and acquire many
-/// locks.
+/// Acquires a lock. This is a macro to avoid the cost of function calls: tests are built without
+/// optimization, and they acquire many locks.
 macro_rules! acquire {
     ($lock:expr, $try_lock:ident, $block:ident) => {
         match $lock.$try_lock() {
@@ -70,7 +70,8 @@ impl<T> RwLock<T> {
 #[derive(Debug)]
 pub struct SimulatedThreadId;
 
-// SAFETY: both kinds of id are the address of a value that lives as long as its thread.
+// SAFETY: the id of a simulated thread and the id of a real thread are both the address of a value
+// that lives as long as that thread.
 unsafe impl GetThreadId for SimulatedThreadId {
     const INIT: Self = Self;
 

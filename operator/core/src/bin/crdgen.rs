@@ -1,5 +1,6 @@
-//! Writes the CRDs (one file for each kind) to `crds/` and to the Helm chart, their schemas to
-//! `rocketctl`, and their reference page to `docs/`.
+//! Generates the CRDs and the files that are derived from them. The CRDs, one file for each kind,
+//! go to `crds/` and to the Helm chart. Their schemas go to `rocketctl`, and their reference page
+//! goes to `docs/`.
 //!
 //! Run it with `cargo run -p operator-core --bin crdgen`.
 

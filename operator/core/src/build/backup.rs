@@ -18,7 +18,7 @@ use crate::validate::ValidatedClusterSpec;
 
 /// Where the init container mounts [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
-/// The ConfigMap key whose presence says that the restore is done.
+/// If the ConfigMap contains this key, the restore is done.
 const RESTORED_KEY: &str = "done";
 /// The ConfigMap key that lists the numbers of the broker groups, separated by commas.
 pub const GROUPS_KEY: &str = "groups";
@@ -27,13 +27,15 @@ pub const MEMBERS_KEY: &str = "members";
 /// Where the sidecar and the init container mount the Secret for the object store.
 const SECRET_DIR: &str = "/etc/s3";
 const SECRET_DIR_VARIABLE: &str = "ROCKETCTL_S3_DIR";
-/// The directory into which a drill restores.
+/// The directory into which a restore drill writes the restored store.
 const DRILL_DIR: &str = "/drill";
 /// Name of the sidecar's port.
 const PORT_NAME: &str = "backup";
-/// The default memory limit, which is twice what transferring a large log needs.
+/// The sidecar's default memory limit. It is twice the memory that is needed to transfer a large
+/// log.
 const MEMORY_LIMIT_MIB: u64 = 512;
-/// The default memory limit with drills, which also run a broker in the sidecar's container.
+/// The sidecar's default memory limit if restore drills are enabled. It is higher because a drill
+/// also runs a broker in the sidecar's container.
 const DRILL_MEMORY_LIMIT_MIB: u64 = 1_024;
 
 /// Returns the backup sidecar, or `None` if backups are not configured.
@@ -202,8 +204,8 @@ pub(super) fn volumes(cluster: &ValidatedClusterSpec) -> Vec<Volume> {
     volumes
 }
 
-/// Returns the volume for an object store Secret. The Secret is optional, because a volume that
-/// cannot be mounted would keep the broker from starting.
+/// Returns the volume for an object store Secret. The volume marks the Secret as optional, because
+/// otherwise a missing Secret would keep the broker from starting.
 fn secret_volume(name: &str, secret: Option<&SecretReference>) -> Option<Volume> {
     Some(Volume {
         name: name.to_owned(),

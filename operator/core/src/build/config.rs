@@ -209,8 +209,9 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
 
 /// Returns the names in `scaleIn.lostBrokerGroups` whose groups have already been removed.
 ///
-/// The other brokers learn of a lost broker group only after its removal. Until then, they do not
-/// take over its message groups (ordering keys), which keep waiting for it.
+/// The remaining brokers are told about a lost broker group only after that group has been removed.
+/// Until then, they do not take over the lost group's message groups (ordering keys), so messages
+/// with these keys keep waiting.
 fn removed_lost_groups(cluster: &ValidatedClusterSpec) -> Vec<&str> {
     let broker = &cluster.broker;
     let exists = |name: &str| {
@@ -263,8 +264,8 @@ pub fn raft_address(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) ->
     format!("{host}:{BROKER_RAFT_PORT}")
 }
 
-/// Formats the pairs as Java properties, with one `key=value` line each. Any character is escaped
-/// so that both Java's parser and ours read the same pairs back.
+/// Formats the pairs as Java properties, with one `key=value` line each. Characters are escaped
+/// where necessary, so that both Java's parser and ours read the same pairs back.
 pub fn write_properties(pairs: &[(String, String)]) -> String {
     let mut out = String::new();
     for (key, value) in pairs {

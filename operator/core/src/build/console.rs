@@ -12,11 +12,12 @@ use super::{CONSOLE_PORT, ClusterComponent, NAME_SERVER_PORT, meta, names, pod, 
 use crate::api;
 use crate::validate::{ValidatedClusterSpec, ValidatedConsoleSpec};
 
-/// The termination grace period of the console. It only has to close its connections.
+/// The termination grace period of the console. It is short, because the console only has to close
+/// its connections.
 const GRACE_SECONDS: i64 = 10;
 const MEMORY_LIMIT_MIB: u64 = 256;
-/// The name of the console's port. It is not `http`, because metrics scrapers select ports by that
-/// name and the console has no metrics.
+/// The name of the console's port. The name is not `http`, because metrics scrapers select ports
+/// that are named `http`, and the console has no metrics.
 pub(super) const PORT_NAME: &str = "console";
 
 /// Adds the console's Kubernetes objects, if the spec enables the console.
@@ -108,7 +109,7 @@ fn arguments(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> 
     arguments
 }
 
-/// Returns the console's path without a trailing slash, which is empty for the root.
+/// Returns the console's path without a trailing slash. For the root path, the result is empty.
 fn base_path(ingress: &api::ConsoleIngressSpec) -> &str {
     ingress.path.trim_end_matches('/')
 }

@@ -1,13 +1,14 @@
-//! The PodDisruptionBudgets. They ensure that a node drain leaves one name server running, and one
-//! broker group that accepts messages.
+//! Builds the PodDisruptionBudgets. They ensure that, during a node drain, one name server keeps
+//! running and one broker group keeps accepting messages.
 //!
 //! A pod that has not caught up is not ready, so it counts as unavailable. As a result, a dledger
 //! group keeps its majority, and a master's node is not drained before its slave can serve the
 //! consumers.
 //!
-//! Kubernetes never evicts a pod that two budgets select, so "only one broker of a group" and "not
-//! all groups at once" must be expressed in a single budget. Groups that stop accepting messages
-//! when one of their brokers is down therefore share a budget, two or three groups at a time.
+//! A drain must evict only one broker of a group at a time, and must not interrupt all groups at
+//! once. A single budget has to express both rules, because Kubernetes never evicts a pod that two
+//! budgets select. So if groups stop accepting messages when one of their brokers is down, two or
+//! three groups share each budget.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +36,9 @@ pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
 
     let groups = cluster.broker.group_numbers();
     match groups.binary_search(&group) {
-        // Assign the groups round-robin to half as many budgets. Adjacent groups thus get different
-        // budgets, which lets a rolling restart evict them together.
+        // There are half as many budgets as groups, and the groups are assigned to them
+        // round-robin. Adjacent groups thus get different budgets, which lets a rolling restart
+        // evict pods of adjacent groups at the same time.
         Ok(position) if !groups.iter().all(survives_eviction) => {
             groups[position % (groups.len() / 2).max(1)]
         }
@@ -81,7 +83,8 @@ pub(crate) fn build(
     budgets
 }
 
-/// Builds the budget of the name servers, of which `limit` may be unavailable.
+/// Builds the PodDisruptionBudget of the name servers. It allows `limit` name servers to be
+/// unavailable.
 fn name_server_budget(
     cluster: &ValidatedClusterSpec,
     limit: i32,
@@ -165,11 +168,12 @@ fn stateful_set_budget(
     }
 }
 
-/// Adjusts the budget of one StatefulSet so that pods which are given up do not use up its `limit`
-/// of unavailable pods. `given_up` has one entry for each pod of the StatefulSet.
+/// Adjusts the budget of one StatefulSet, so that pods that have been given up do not count towards
+/// the `limit` of unavailable pods. `given_up` says for each pod of the StatefulSet whether it has
+/// been given up.
 ///
-/// With `needs_majority`, the budget still protects a majority of the full size, because giving up
-/// a pod does not lower the quorum.
+/// If `needs_majority` is set, the budget still protects a majority of all pods, including those
+/// that were given up. Giving up a pod does not lower the quorum.
 fn exclude_given_up(
     budget: &mut PodDisruptionBudget,
     given_up: impl Iterator<Item = bool>,
@@ -193,8 +197,8 @@ fn exclude_given_up(
     spec.min_available = Some(IntOrString::Int(min_available.max(0)));
 }
 
-/// Builds an additional budget that keeps Kubernetes from evicting `pod`, whether it is ready or
-/// not. It does not affect the other pods of the group.
+/// Builds an additional budget that keeps Kubernetes from evicting `pod`, whether the pod is ready
+/// or not. The budget does not affect the other pods of the group.
 pub(crate) fn single_pod_budget(
     cluster: &ValidatedClusterSpec,
     pod: &str,

@@ -43,8 +43,9 @@ pub(super) fn name_server_keys(
         ("controllerDLegerGroup", cluster.name.clone()),
         (CONTROLLER_PEERS, Vec::from_iter(peers).join(";")),
         ("controllerDLegerSelfId", names::member_id(ordinal)),
-        // Failover may be enabled again with a different number of name servers. They form a new
-        // Raft group, which must not continue the old group's log.
+        // The path contains the number of name servers, because failover may be enabled again with
+        // a different number. The name servers then form a new Raft group, which must not continue
+        // the old group's log.
         (
             "controllerStorePath",
             format!("{DATA_DIR}/controller-{count}"),
@@ -90,12 +91,12 @@ pub(super) fn broker_dynamic(
     ]))
 }
 
-/// Returns a string that identifies the failover stage of a group, or of the name servers if
-/// `group` is `None`. Returns `None` if they do not use failover.
+/// Returns a string that identifies the failover stage of a broker group, or of the name servers if
+/// `group` is `None`. Returns `None` if these servers do not use failover.
 ///
-/// The string is recorded with the pod settings, so it changes with each step of turning failover
-/// on or off. The step is then treated as a change that the user requested, and is not deferred
-/// like a change from a new operator version.
+/// The string is recorded with the pod settings, so the recorded settings change with each step of
+/// turning failover on or off. The operator then treats the step as a change that the user
+/// requested. It does not defer the step, as it would a change from a new operator version.
 pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
     match group.map(|group| cluster.failover.stage(group)) {
         Some(FailoverStage::Off) => None,

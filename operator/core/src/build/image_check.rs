@@ -16,15 +16,15 @@ use crate::record::{RevertibleSettings, is_tool};
 use crate::validate::ValidatedClusterSpec;
 
 /// The value of [`LABEL_COMPONENT`] for the test pods, and the prefix of their container names. No
-/// Service or budget selects these pods.
+/// Service or PodDisruptionBudget selects these pods.
 pub const IMAGE_CHECK: &str = "image-check";
 const MEMORY_LIMIT_MIB: u64 = 128;
 
 /// Builds a pod that tests the images of a StatefulSet by running the server and the backup tool
 /// with `--version`.
 ///
-/// The pod has the placement and the permissions of the StatefulSet's pods. Its name contains a
-/// hash of its content.
+/// The test pod has the same placement and permissions as the StatefulSet's pods. The name of the
+/// test pod contains a hash of the pod's content.
 pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet) -> Pod {
     let template = set.spec.clone().unwrap_or_default().template;
     check_pod(cluster, &template, image_check_spec(cluster, &template))
@@ -130,8 +130,8 @@ fn start_check_mount(volume: &Volume) -> VolumeMount {
     }
 }
 
-/// Gives `container` all variables of `pod` and its additional containers that come from Secrets
-/// or ConfigMaps.
+/// Copies into `container` the environment variables that refer to Secrets or ConfigMaps. The
+/// variables are taken from `pod` and from the additional containers of `pod`.
 fn copy_env_references(container: &mut Container, pod: &PodOverrides) {
     let extra_containers = || pod.init_containers.iter().chain(&pod.sidecars);
     let is_reference = |env: &&EnvVar| {
@@ -215,10 +215,11 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
     }
 }
 
-/// Builds a test pod from `spec` and the metadata of `template`, and names it after its content.
+/// Builds a test pod from `spec` and the metadata of `template`. The pod's name contains a hash of
+/// the pod's content.
 fn check_pod(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec, spec: PodSpec) -> Pod {
-    // Keep the servers' labels, but change the component and drop the group, so that no Service or
-    // budget selects the test pod.
+    // Keep the servers' labels, but change the component label and drop the group label, so that no
+    // Service or PodDisruptionBudget selects the test pod.
     let metadata_template = template.metadata.clone().unwrap_or_default();
     let mut labels = metadata_template.labels.unwrap_or_default();
     labels.remove(LABEL_GROUP);

@@ -1,5 +1,5 @@
-//! What listeners add to a cluster: container ports, the servers' key `externalListeners`, and
-//! Services.
+//! Builds the parts that listeners add to a cluster: container ports, the servers' config key
+//! `externalListeners`, and Services.
 
 use ::config::listeners::{ExternalListener, ExternalListeners};
 use ::config::properties::environment_name;
@@ -68,8 +68,9 @@ pub(super) fn ports(
 
 /// Returns the listener ports that a NetworkPolicy must allow.
 ///
-/// These are the ports of all positions that `spec.listeners` can have, not only of those in use.
-/// If a listener moves in the list, a pod keeps serving it on the old ports until the pod restarts.
+/// A listener's ports depend on its position in `spec.listeners`. The result has the ports of all
+/// possible positions, even unused ones. The reason is that a listener may move in the list, and a
+/// pod then keeps serving the listener on the old ports until the pod restarts.
 pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<Item = i32> {
     let count = if cluster.listeners.is_empty() {
         0
@@ -82,11 +83,12 @@ pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<It
         .flat_map(|ports| [ports.fast, ports.grpc, ports.main])
 }
 
-/// Returns the environment variable for a server's key `externalListeners`, if the cluster has
-/// listeners.
+/// Returns the environment variable that sets a server's config key `externalListeners`, if the
+/// cluster has listeners.
 ///
-/// The key must match the ports of the pod, so it is part of the pod spec. In the configuration
-/// file it could change under an existing pod, whose container would read it after a crash.
+/// The value must match the ports of the pod, so it is set in the pod spec rather than in the
+/// configuration file. The file can change while a pod exists, and a container that restarts after
+/// a crash would then read the new value.
 pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,

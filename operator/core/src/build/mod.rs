@@ -59,10 +59,10 @@ pub const NAME_SERVER_PORT: i32 = 9876;
 pub const CONTROLLER_PORT: i32 = 9879;
 /// Main port of a broker.
 pub const BROKER_PORT: i32 = 10911;
-/// Fast port of a broker, which serves everything but pulls.
+/// The VIP port of a broker, which serves all requests except pulls.
 pub const BROKER_VIP_PORT: i32 = 10909;
-/// Port of a broker for gRPC clients. Clients rely on its offset from the main port being the same
-/// on all brokers.
+/// The port of a broker for gRPC clients. The difference between this port and the main port must
+/// be the same on all brokers, because clients rely on that.
 pub const BROKER_GRPC_PORT: i32 = 8081;
 /// Port for replication to slaves.
 pub const BROKER_HA_PORT: i32 = 10912;
@@ -83,8 +83,8 @@ pub const LABEL_CLUSTER: &str = "rocketcluster.io/cluster";
 pub const LABEL_GROUP: &str = "rocketcluster.io/group";
 /// The listener to which a Service belongs.
 pub const LABEL_LISTENER: &str = "rocketcluster.io/listener";
-/// The type of a listener's Service, for watches that read only metadata. It accompanies
-/// [`LABEL_LISTENER`].
+/// The type of a listener's Service. It is repeated in a label, so that watches that read only
+/// metadata can see it. This label is always set together with [`LABEL_LISTENER`].
 pub const LABEL_LISTENER_TYPE: &str = "rocketcluster.io/listener-type";
 /// The kind of pod to which an object belongs: `namesrv`, `broker` or `console`.
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
@@ -116,8 +116,8 @@ pub const ANNOTATION_IGNORE: &str = "rocketcluster.io/ignore";
 /// Requests the rebuild of a broker pod. With `true`, the broker gets an empty volume and copies
 /// all data from its master or leader.
 pub const ANNOTATION_REBUILD: &str = "rocketcluster.io/rebuild";
-/// The value of [`ANNOTATION_REBUILD`] that also discards an unreachable volume, even if no master
-/// has its messages.
+/// A value for [`ANNOTATION_REBUILD`] that forces the rebuild. An unreachable volume is then
+/// discarded even if no master has a copy of its messages.
 pub const REBUILD_ACCEPT_LOSS: &str = "accept-loss";
 
 /// Path of the configuration files in a pod.
@@ -156,14 +156,15 @@ pub struct DesiredKubeObjects {
     pub services: Vec<Service>,
     pub pod_disruption_budgets: Vec<PodDisruptionBudget>,
     pub network_policies: Vec<NetworkPolicy>,
-    /// The StatefulSets are applied after the objects above, because their pods need those objects.
+    /// The StatefulSets. They are applied after the objects in the preceding fields, because their
+    /// pods need those objects.
     pub stateful_sets: Vec<StatefulSet>,
     /// The console's Deployment. The console's objects come last, so that a problem with them does
     /// not block other changes.
     pub deployments: Vec<Deployment>,
     pub ingresses: Vec<Ingress>,
-    /// One record for each StatefulSet. [`crate::plan`] also stores each record in its StatefulSet
-    /// and ConfigMap, where the next reconcile reads it.
+    /// The operator's record of each StatefulSet. [`crate::plan`] also stores each record in the
+    /// StatefulSet and in its ConfigMap, where the next reconcile reads it.
     pub records: StatefulSetRecords,
 }
 
@@ -410,8 +411,9 @@ fn meta(
                 name: cluster.name.clone(),
                 uid: uid.clone(),
                 controller: Some(true),
-                // Blocking would require the permission to set finalizers on RocketClusters, and
-                // the deletion does not have to wait for any of these objects.
+                // `blockOwnerDeletion` would require the permission to set finalizers on
+                // RocketClusters. It is not needed, because the deletion of a cluster does not have
+                // to wait for any of these objects.
                 block_owner_deletion: None,
             }]
         }),

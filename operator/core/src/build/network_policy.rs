@@ -16,10 +16,11 @@ use super::{
 use crate::api;
 use crate::validate::ValidatedClusterSpec;
 
-/// The label with which Kubernetes marks every namespace.
+/// The label that Kubernetes sets on every namespace. Its value is the namespace's name.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 const DNS_PORT: i32 = 53;
-/// A policy applies to a Service's target port, and the DNS pods of OpenShift listen on this port.
+/// The port on which OpenShift's DNS pods listen. It must be allowed explicitly, because a
+/// NetworkPolicy applies to the target port of a Service.
 const OPENSHIFT_DNS_PORT: i32 = 5353;
 
 /// Builds the NetworkPolicy, if the spec requests one.

@@ -175,8 +175,9 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
         env: Some(environment(pod)),
         ports: Some(container_ports(pod)),
         resources: Some(pod.resources.clone()),
-        // The last output of a failed process becomes part of the pod's status, and the operator
-        // shows it in a condition. This helps above all with an invalid value in `config`.
+        // With this policy, the last output of a failed process becomes part of the pod's status,
+        // and the operator shows that output in a condition. This is most useful for diagnosing an
+        // invalid value in `config`.
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         startup_probe: (!is_console).then(|| probe(probe_port, "/startupz", 1, STARTUP_SECONDS)),
         readiness_probe: Some(probe(probe_port, readiness_path, 2, 2)),

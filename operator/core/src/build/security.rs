@@ -1,4 +1,5 @@
-//! What users, permissions and TLS add to the pods. Passwords and keys come from Secrets only.
+//! The environment variables and volumes that pods need for users, permissions and TLS. Passwords
+//! and keys come from Secrets only.
 
 use k8s_openapi::api::core::v1::{
     EnvVar, EnvVarSource, KeyToPath, PodSpec, SecretKeySelector, SecretVolumeSource, Volume,
@@ -22,21 +23,23 @@ const PERMISSIVE: &str = "-Dtls.server.mode=permissive";
 const VERIFY_CLIENTS: &str = "-Dtls.server.authClient=true";
 const VERIFY_PEERS: &str = "-Dtls.server.authPeers=true";
 
-/// With these variables, a broker rejects requests that are not authenticated or not authorized.
+/// The environment variables that make a broker reject requests that are not authenticated or not
+/// authorized.
 const ENFORCE_AUTH_ENV: [&str; 2] = [
     "ROCKETMQ_AUTHENTICATION_ENABLED",
     "ROCKETMQ_AUTHORIZATION_ENABLED",
 ];
 
-/// The variable with the credentials with which a server signs its requests.
+/// The environment variable that holds the credentials that a server uses to sign its requests.
 const ENV_SIGNING_CREDENTIALS: &str = "ROCKETMQ_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 /// The variable with a second set of credentials that a server accepts during a password renewal.
 const ENV_ACCEPTED_CREDENTIALS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATION_CREDENTIALS";
 
 /// Returns the TLS settings for a pod, or `None` if it needs no certificates.
 ///
-/// Servers need them whenever TLS is configured. The console needs them if the servers reject
-/// plaintext, or if it may make changes and the servers verify their peers.
+/// Servers need certificates whenever TLS is configured. The console needs certificates in two
+/// cases: if the servers reject plaintext, or if the console may change the cluster and the servers
+/// verify their peers.
 fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&ValidatedTlsSpec> {
     let tls = cluster.security.tls.as_ref()?;
     let console_needs_tls =
@@ -44,8 +47,9 @@ fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&V
     (component != ClusterComponent::Console || console_needs_tls).then_some(tls)
 }
 
-/// Returns whether the console may change the cluster. It then needs a certificate, because name
-/// servers that verify their peers accept changes only from clients that have one.
+/// Returns whether the console may change the cluster. If so, the console needs a certificate,
+/// because name servers that verify their peers accept changes only from clients with a
+/// certificate.
 fn console_allows_changes(cluster: &ValidatedClusterSpec) -> bool {
     cluster
         .console
@@ -200,8 +204,8 @@ fn plain_variable(name: &str, value: &str) -> EnvVar {
     }
 }
 
-/// Returns the variable with the secret key with which the operator signs its requests to the
-/// backup sidecars.
+/// Returns the environment variable that gives the backup sidecars the operator's secret key. The
+/// operator signs its requests to the sidecars with that key.
 pub(super) fn operator_secret_env(cluster: &ValidatedClusterSpec) -> Option<EnvVar> {
     let has_users = cluster.security.authentication.is_some();
     has_users.then(|| {
@@ -296,7 +300,7 @@ pub fn requires_client_certificates(pod: &PodSpec) -> bool {
     arguments.any(|argument| argument == VERIFY_CLIENTS)
 }
 
-/// Returns the password generations that the server in this pod signs with and accepts.
+/// Returns which password generation the server in this pod signs with, and which it accepts.
 pub fn password_rotation_of(pod: &PodSpec) -> Option<PasswordRotation> {
     let generation_in = |name: &str| {
         let mut variables = pod.containers.iter().flat_map(|c| c.env.iter().flatten());

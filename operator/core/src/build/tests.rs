@@ -138,7 +138,7 @@ fn config_files_of_a_master_and_its_slave() {
          traceOn=false\n";
     assert_eq!(objects.config_of("demo-broker-1-1").unwrap(), slave);
 
-    // Among the keys that need a restart, only those of the master differ.
+    // Between the two modes, the keys that need a restart differ only in the master's file.
     let with_size = |file: &str| file.replace("traceOn", "totalReplicas=2\ntraceOn");
     assert_eq!(
         sync.config_of("demo-broker-1-0").unwrap(),
@@ -253,7 +253,7 @@ fn the_objects_of_replicated_groups() {
 }
 
 /// A mode change must not change the pod template, because that would restart all pods. Only the
-/// master's file may differ.
+/// master's config file may differ between the modes.
 #[test]
 fn modes_that_change_into_each_other_share_their_pod_template() {
     let template = |spec: serde_json::Value| {
@@ -499,7 +499,8 @@ fn property_files_escape_special_characters() {
 
 #[test]
 fn the_config_hash_matches_that_of_the_servers() {
-    // `config::properties` has a test with the same two lines.
+    // `config::properties` has a test with the same two assertions, so the operator and the servers
+    // compute the same hash.
     assert_eq!(config_hash(b""), "cbf29ce484222325");
     assert_eq!(config_hash(b"foobar"), "85944171f73967e8");
     assert_eq!(
@@ -675,7 +676,8 @@ fn a_network_policy_admits_clients_members_the_operator_and_metrics() {
         json!({"rocketcluster.io/cluster": "demo"})
     );
 
-    // Members reach each other on all ports, everybody else only the ports for clients and metrics.
+    // The cluster's own pods may reach each other on all ports. Everybody else may reach only the
+    // client ports and the metrics ports.
     let ports = |rule: usize| -> Vec<i64> {
         let ports = open["ingress"][rule]["ports"].as_array();
         ports
@@ -885,8 +887,8 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     assert_eq!(policy["ingress"][3]["ports"][0]["port"], 8090);
 }
 
-/// Follows each Service port through the pod and the NetworkPolicy to the config key of the
-/// process.
+/// Checks that each Service port leads to the port that the process is configured to listen on. The
+/// test follows the port through the pod spec and the NetworkPolicy to the config key.
 #[test]
 fn the_services_of_a_listener_lead_to_its_own_ports() {
     let listeners = json!([

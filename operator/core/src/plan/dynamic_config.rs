@@ -1,4 +1,5 @@
-//! Decides which config values to set in which running brokers, for keys that need no restart.
+//! Decides which config values to set in which running brokers. This covers only the keys that take
+//! effect without a restart.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +88,8 @@ pub(super) fn configure(
     updates
 }
 
-/// Keeps keys that the spec no longer has in the record of a StatefulSet, because a broker may
-/// still have their old values.
+/// Keeps `removed_keys` in the record of a StatefulSet. The spec no longer has these keys, but a
+/// running broker may still have their old values.
 fn keep_recorded<'a>(
     objects: &mut DesiredKubeObjects,
     stateful_set: &str,
@@ -101,8 +102,9 @@ fn keep_recorded<'a>(
     }
 }
 
-/// Removes from `updates` each change that would stop a broker from accepting messages, if the gate
-/// does not allow that yet. Returns what the first such change waits for.
+/// Holds back fences that the safety gate does not allow yet, by removing them from `updates`. A
+/// fence is a change that stops a broker from accepting messages. Returns why the first held fence
+/// has to wait.
 pub(super) fn hold_fences(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

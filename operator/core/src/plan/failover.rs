@@ -1,16 +1,17 @@
-//! Turns failover on and off in a running cluster, and decides when a master hands over.
+//! Turns failover on and off in a running cluster, and decides when a master hands its role over to
+//! another broker.
 //!
 //! The records of the StatefulSets track the progress. Each step begins only when all pods are
 //! healthy and have their current settings, so only one group is interrupted at a time.
 //!
-//! To turn failover on, the name servers first get the controller. Then all brokers of a group
-//! restart together. Their first election waits for all of them, and picks the broker with the
-//! longest log.
+//! To turn failover on, the name servers first start hosting the controller. Then all brokers of a
+//! group restart together. The group's first election waits for all its brokers, and picks the
+//! broker with the longest log.
 //!
-//! To turn failover off, the first broker of a group becomes its master, and the others restart as
-//! its slaves. The first broker gets its fixed role only if it is still the master when none of the
-//! others can be elected any more. Otherwise the group returns to failover. The name servers drop
-//! the controller last.
+//! To turn failover off, the first broker of a group becomes the master, and the others restart as
+//! its slaves. Once none of the others can be elected any more, the first broker gets its fixed
+//! role, provided that it is still the master. If it is not, the group returns to failover. As the
+//! last step, the name servers stop hosting the controller.
 //!
 //! Invariant: a fixed master never runs at the same time as an elected master, and it has every
 //! message of the last elected master.
@@ -70,8 +71,9 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
         .filter(|count| (1..=crate::api::MAX_NAME_SERVERS).contains(count))
 }
 
-/// Returns the failover stage of a broker group from its record, or else from its retained claims.
-/// If these say that failover is off, the config files decide, because they may be newer.
+/// Returns the failover stage of a broker group. The stage is read from the record of the group's
+/// StatefulSet, or else from the retained volume claims. If no stage other than `Off` is recorded
+/// there, the config files decide, because they may be newer.
 pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let has_failover_config =
         |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
@@ -148,8 +150,8 @@ pub(super) fn recall(
     })
 }
 
-/// The next step in turning failover on or off. The new stages are not part of it: [`advance`]
-/// stores them in the cluster.
+/// The next step in turning failover on or off. This plan does not contain the groups' new failover
+/// stages, because [`advance`] stores those directly in the cluster's spec.
 #[derive(Default)]
 pub(super) struct FailoverRolloutPlan {
     pub(super) step: Option<PlannedMembershipStep>,
@@ -223,8 +225,8 @@ pub(super) fn advance(
     }
 }
 
-/// Whether a broker has seen an election that rules out fixed roles. If `stage` is `Leaving`, the
-/// slaves are examined, and otherwise the first broker.
+/// Whether a broker of the group has seen an election, so that the group cannot use fixed roles. If
+/// `stage` is `Leaving`, only the slaves are checked. Otherwise only the first broker is checked.
 fn has_seen_election(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -272,7 +274,8 @@ fn check_settled(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> 
 /// Checks that all brokers of a group may be stopped together.
 ///
 /// All pods of the cluster must be healthy and have their current settings. Every broker of the
-/// group must have caught up, even a broker that the user has told rolling restarts to ignore.
+/// group must have caught up. This applies even to a broker that the user has marked as ignored for
+/// rolling restarts.
 fn check_caught_up(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -290,8 +293,8 @@ fn check_caught_up(
         .map_err(|unhealthy| unhealthy.why)
 }
 
-/// Returns the stage with which a group that has fixed roles turns failover on, or why it must
-/// wait.
+/// Turns failover on for a group that has fixed roles. Returns the group's new failover stage, or
+/// the reason why the group must wait.
 fn turn_on(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -305,8 +308,8 @@ fn turn_on(
     let Some((_, controller)) = observed.controller() else {
         return Err(NO_CONTROLLER.to_owned());
     };
-    // The controller must have no state of this group: an in-sync set from an earlier election says
-    // nothing about the messages sent since then.
+    // The controller must not have any state for this group. An in-sync set from an earlier
+    // election would not show which brokers have the messages that were sent since then.
     if controller
         .iter()
         .any(|row| row.broker_name == group.name && row.state.is_some())
@@ -366,8 +369,9 @@ fn precedes_first_election(observed: &ObservedCluster, group: &ObservedBrokerGro
         })
     };
 
-    // The first election may be waiting for a broker that does not come back. So if the controller
-    // knows of no election, only the first broker has to agree. Otherwise all brokers have to.
+    // The first election may be waiting for a broker that never comes back. So if the controller
+    // knows of no election, only the first broker has to confirm that it has seen none. Otherwise
+    // all brokers have to confirm that.
     let controller_knows_no_election = observed.controller().is_some_and(|(_, rows)| {
         rows.iter()
             .all(|row| row.broker_name != group.name || row.state.is_none())
@@ -379,8 +383,8 @@ fn precedes_first_election(observed: &ObservedCluster, group: &ObservedBrokerGro
     }
 }
 
-/// Returns the next stage of a group whose slaves are getting their fixed roles, or why it must
-/// wait.
+/// Continues turning failover off for a group whose slaves are getting their fixed roles. Returns
+/// the group's next failover stage, or the reason why the group must wait.
 fn finish_leaving(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -422,8 +426,8 @@ pub(super) fn changes_mode(
 
 /// Returns the restarts of the brokers that enter or leave controller mode.
 ///
-/// These brokers need each other to become healthy. So they all restart at once, and they are
-/// deleted rather than evicted.
+/// These brokers cannot become healthy without each other. So they all restart at once, and their
+/// pods are deleted rather than evicted.
 pub(super) fn mode_restarts(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -513,8 +517,8 @@ pub(super) fn switchover_before(
     })
 }
 
-/// Returns the step that makes the controller forget a group which was removed or has fixed roles
-/// again.
+/// Returns the step that makes the controller forget a broker group. A group is forgotten after it
+/// has been removed from the cluster, or after it has returned to fixed roles.
 pub(super) fn forget_unused(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -527,8 +531,8 @@ pub(super) fn forget_unused(
         })
     };
 
-    // Look for a group of this cluster that the controller still remembers, although none of its
-    // brokers is alive as a member any more.
+    // Look for an unused group of this cluster for which the controller still has state. The
+    // controller must not see any of the group's members as alive.
     let row = controller.iter().find(|row| {
         row.cluster == cluster.cluster_name
             && row.state.is_some()

@@ -23,13 +23,13 @@ pub struct SpecChangeForecast {
     pub restarts: BTreeMap<String, Vec<String>>,
     /// The pods that get new config values without a restart, with the changed keys.
     pub reconfigured: BTreeMap<String, Vec<String>>,
-    /// The groups that keep their pool, because their master cannot hand over, and so their volumes
-    /// cannot be replaced.
+    /// The groups that cannot move to their new pool. Their volumes cannot be replaced, because
+    /// their master cannot hand over its role.
     pub refused_groups: Vec<String>,
-    /// Ordered and compacted topics whose keys go to other queues.
+    /// The ordered and compacted topics in which message keys will map to different queues.
     pub key_moves: Vec<String>,
-    /// Ordered and compacted topics that block the removal of a group until `rebalanceTopics` names
-    /// them.
+    /// The ordered and compacted topics that block the removal of a group until they are listed in
+    /// `rebalanceTopics`.
     pub blocking_topics: Vec<String>,
 }
 
@@ -131,8 +131,8 @@ fn stateful_sets_by_pod(cluster: &ValidatedClusterSpec) -> BTreeMap<String, Stri
 
 /// Returns the StatefulSets that move to another storage class.
 ///
-/// A group that cannot move gets its old pool back in `new`, and is added to the refused groups of
-/// `forecast`.
+/// If a group cannot move, this function restores the group's old pool in `new`, and adds the group
+/// to the refused groups of `forecast`.
 fn forecast_class_changes(
     old: &ValidatedClusterSpec,
     new: &mut ValidatedClusterSpec,

@@ -23,21 +23,22 @@ use crate::validate::{ValidatedClusterSpec, ValidatedTlsSpec};
 /// A step that can reduce availability or security, lose messages, or break their order.
 #[derive(Clone, Copy)]
 pub(super) enum GatedStep<'a> {
-    /// Stop a pod, for whatever reason. If its claim is being deleted, stopping the pod deletes its
-    /// volume.
+    /// Stop a pod, for whatever reason. If the pod's volume claim is being deleted, stopping the
+    /// pod also deletes the volume.
     StopPod(&'a DesiredPod),
     /// Stop several pods of this StatefulSet at once, or one of them permanently.
     StopPods(&'a str),
     /// Restart a broker.
     RestartBroker(&'a DesiredPod, &'a ObservedPod),
-    /// Restart a broker whose group then accepts no messages, while the groups in `others` are
-    /// interrupted too.
+    /// Restart a broker of `group` while the groups in `others` are already interrupted. During the
+    /// restart, `group` accepts no messages either.
     RestartInParallel { group: i32, others: &'a [i32] },
-    /// Restart a healthy name server, while these pods still have old settings.
+    /// Restart a healthy name server. The field lists the pods that still have old settings.
     RestartNameServer(&'a [OutdatedPod]),
     /// Restart a broker to turn failover on or off.
     ChangeMode(&'a DesiredPod),
-    /// Stop a running broker from accepting messages, while these pods restart.
+    /// Stop a running broker from accepting messages. The fields are the broker's pod, and the
+    /// restarts that happen at the same time.
     Fence(&'a str, &'a [PodRestart]),
     /// Stop a group from accepting messages, because it was removed from the spec.
     CloseGroup(i32),
@@ -47,7 +48,7 @@ pub(super) enum GatedStep<'a> {
     RemoveGroup(i32),
     /// Delete a group without draining it.
     DiscardGroup(i32),
-    /// Delete a group whose master is gone, with its unread messages.
+    /// Delete a group whose master is gone. The group's unread messages are lost.
     GiveUpGroup(i32),
     /// Permanently stop the broker with the highest ordinal in a master-slave group.
     RemoveSlave(&'a ObservedBrokerGroup),
@@ -55,12 +56,12 @@ pub(super) enum GatedStep<'a> {
     RemoveMember(&'a ObservedBrokerGroup, &'a str),
     /// Restart a broker with an empty volume.
     DeleteVolume(&'a DesiredPod, &'a ObservedPod),
-    /// Restart a broker with an empty volume of its pool's storage class. A master hands over
-    /// first.
+    /// Restart a broker with a new, empty volume that has the storage class of the broker's pool.
+    /// If the broker is a master, it hands over its role first.
     ReplaceVolume(&'a DesiredPod, &'a ObservedPod),
     /// Stop the Apache master of a group from accepting messages.
     CloseSource(i32),
-    /// Replace the Apache master of a group by its first broker.
+    /// Replace a group's Apache master with the group's first broker.
     TakeOver(i32),
     /// Give the servers these settings for TLS.
     ChangeTls(&'a ValidatedTlsSpec),
@@ -73,13 +74,14 @@ pub(super) enum StepRisk {
     Quorum,
     /// The last writable queue of a topic.
     LastWritableQueue,
-    /// The broker from which consumers read while its master is away.
+    /// The last broker from which consumers can read while the group's master is down.
     LastReadableQueue,
     /// The only copy of a message.
     LastCopy,
     /// Messages that consumers have not read.
     UnreadMessages,
-    /// A protection that both the running servers and the spec have.
+    /// A security protection that is in effect on the running servers, and that the spec still
+    /// requests.
     WeakerSecurity,
     /// The order of the messages that have the same key.
     KeyOrder,
@@ -97,7 +99,8 @@ pub(super) struct StepBlocker {
 }
 
 impl StepRisk {
-    /// Returns the error for a step that is blocked by this risk, and only has to wait.
+    /// Returns the error for a step that this risk blocks temporarily. The user does not have to
+    /// act.
     fn waits(self, why: impl Into<String>) -> Result<(), StepBlocker> {
         Err(StepBlocker {
             risk: self,
@@ -233,8 +236,9 @@ impl<'a> SafetyGate<'a> {
         waiting.map_or(Ok(()), |why| StepRisk::UnprovenSettings.waits(why))
     }
 
-    /// Checks that a restart does not spread a failure. While a group fails its send check, only
-    /// that group may restart, and only with other settings than those that failed.
+    /// Checks that restarting a broker of `group` does not spread settings that have failed. While
+    /// any group fails its send check, only the failing group may restart. Even that group may
+    /// restart only with settings that differ from the failed ones.
     fn spreads_no_failure(&self, group: i32) -> Result<(), StepBlocker> {
         let failure = self.cluster.rollout.send_failures.get(&group);
         match send_check::waiting(self.cluster) {
@@ -246,8 +250,8 @@ impl<'a> SafetyGate<'a> {
     }
 
     /// Checks that the TLS settings `next` keep every protection that is both requested and in
-    /// effect. They are rejected if they are weaker than the spec, and also weaker than those of a
-    /// running server.
+    /// effect. `next` is rejected if it is weaker than the spec and also weaker than the settings
+    /// of a running server.
     fn keeps_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
         let is_weaker_than = |other: &ValidatedTlsSpec| {
             (other.verifies_peers && !next.verifies_peers) || (other.enforces() && !next.enforces())

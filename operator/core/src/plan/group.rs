@@ -18,9 +18,9 @@ use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// A broker counts as caught up if it lags at most this many bytes behind its master.
 ///
-/// This is twice the broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB), because the
-/// ends of the two logs are not read at the same moment. The slave copies the rest while the master
-/// stops.
+/// The value is twice the broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB), because
+/// the operator does not read the ends of the master's and the slave's log at the same moment. The
+/// slave copies the remaining bytes while the master is stopping.
 pub const MAX_LAG_BYTES: i64 = 16 << 20;
 
 /// One broker of a group.
@@ -32,7 +32,8 @@ pub struct ObservedReplica {
     pub role: Option<BrokerStatusRole>,
     /// The broker id in the name servers.
     pub broker_id: Option<i64>,
-    /// Bytes behind its master, if both ends are known; 0 for the master itself.
+    /// How many bytes the broker lags behind its master, if the ends of both logs are known. It is
+    /// 0 for the master itself.
     pub lag_bytes: Option<i64>,
     /// Whether the broker follows its master and has caught up, or `None` if no master responds.
     /// True for the master itself.
@@ -61,7 +62,8 @@ pub struct ObservedBrokerGroup {
 /// A group whose master the name servers elect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedFailoverGroup {
-    /// The newest state that a member or the controller knows; `None` before the first election.
+    /// The newest group state that is known to any member or to the controller. `None` before the
+    /// first election.
     pub state: Option<BrokerGroupState>,
     /// The pod of each member.
     pub pods: BTreeMap<ReplicaId, String>,
@@ -78,7 +80,7 @@ pub struct ObservedFailoverGroup {
 pub struct ObservedRaftGroup {
     pub leader_id: String,
     pub term: i64,
-    /// All members that the leader knows, including those whose pods are no longer wanted.
+    /// All members that the leader knows, including members whose pods the spec no longer asks for.
     pub members: Vec<String>,
     pub voters: Vec<String>,
     /// Voters that are up and have the whole log.
@@ -111,15 +113,15 @@ impl ObservedRaftGroup {
         voters / 2 + 1
     }
 
-    /// Returns how many active voters remain while the member `id` is down, and how many a majority
-    /// needs.
+    /// Returns two numbers: the active voters that remain while the member `id` is down, and the
+    /// voters that a majority needs.
     pub fn quorum_without(&self, id: &str) -> (usize, usize) {
         let remaining = self.active.iter().filter(|voter| *voter != id).count();
         (remaining, Self::quorum(self.voters.len()))
     }
 
-    /// Returns how many active voters remain after the member `id` is removed from the group, and
-    /// how many a majority of the smaller group needs.
+    /// Returns two numbers: the active voters that remain after the member `id` is removed, and the
+    /// voters that a majority of the smaller group needs.
     pub fn quorum_after_removal(&self, id: &str) -> (usize, usize) {
         let voters = self.voters.iter().filter(|voter| *voter != id).count();
         (self.quorum_without(id).0, Self::quorum(voters))
@@ -166,7 +168,8 @@ impl ObservedBrokerGroup {
             && report.is_some_and(|s| s.registered && allows_writes(s.values.get(PERMISSION)))
     }
 
-    /// The pod of the first of these ordinals that is not known to have caught up.
+    /// Finds the first of these ordinals whose broker is not known to have caught up, and returns
+    /// the name of its pod.
     pub(super) fn first_lagging_pod(&self, ordinals: &[i32]) -> Option<&str> {
         self.brokers
             .iter()
@@ -369,8 +372,9 @@ impl ObservedReplica {
         }
         let has_caught_up = self.lag_bytes.is_some_and(|lag| lag <= MAX_LAG_BYTES);
 
-        // A master that does not list this slave may see it under the address of a proxy. The
-        // slave's own readiness decides in that case.
+        // If the master does not list this slave's IP address, it may be seeing the slave under the
+        // address of a proxy. In that case, the slave's own readiness decides whether it is in
+        // sync.
         let ip = pod.and_then(|pod| pod.ip.as_deref());
         let follows = match slaves.iter().find(|slave| Some(slave.ip.as_str()) == ip) {
             Some(slave) => slave.in_sync,

@@ -16,7 +16,8 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &Observed
     }
 }
 
-/// Scales every StatefulSet to zero. The records keep the number of pods.
+/// Scales every StatefulSet to zero. The operator's record of each StatefulSet keeps the previous
+/// number of pods.
 pub(super) fn stop_all(objects: &mut DesiredKubeObjects) {
     for set in &mut objects.stateful_sets {
         set.spec.get_or_insert_default().replicas = Some(0);

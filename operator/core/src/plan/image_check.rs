@@ -1,9 +1,9 @@
 //! Checks a new image before any StatefulSet gets it: a separate pod pulls and runs the image.
 //!
-//! Until all check pods have succeeded, the StatefulSets keep their recorded templates, or only
-//! their images if they have no pods. A new group gets the images of the other groups, and a
-//! recreated cluster gets the images recorded on its volumes. So no server pod gets an unchecked
-//! image, whatever causes its creation.
+//! Until all check pods have succeeded, a StatefulSet with pods keeps its recorded template, and a
+//! StatefulSet without pods keeps only its recorded images. A new group gets the images of the
+//! other groups, and a recreated cluster gets the images recorded on its volumes. So no server pod
+//! gets an unchecked image, no matter why the pod is created.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub struct ObservedImageCheck {
     pub outcome: Option<Result<(), String>>,
 }
 
-/// The checks that a change needs.
+/// The image checks that must pass before a spec change is applied.
 #[derive(Default)]
 pub(super) struct ImageCheckPlan {
     pub(super) pods: Vec<Pod>,
@@ -35,7 +35,8 @@ pub(super) struct ImageCheckPlan {
     pub(super) refusal: Option<RejectedSpecChange>,
 }
 
-/// Returns the refusal to report when Kubernetes does not create the pod that could end a rollback.
+/// Returns the refusal to report when Kubernetes rejects the check pod after a rollback. That pod
+/// would check whether the cause of the rollback is gone.
 pub fn start_check_refused(pod: &Pod, why: &str) -> RejectedSpecChange {
     RejectedSpecChange {
         reason: RefusalReason::RolledBack,
@@ -172,11 +173,13 @@ fn settings_to_hold(
         None => observed.inherited_version(cluster, stateful_set)?,
     };
 
-    // Without pods, the rest of the change causes no restart, so only the images are held back.
+    // A StatefulSet without pods has nothing to restart. So the rest of the change can be applied
+    // now, and only the images are held back.
     Some(new_settings.clone().with_images_of(&old_version))
 }
 
-/// Whether the change from `old` to `new` adds the tools, or an image that has not worked before.
+/// Whether the change from `old` to `new` needs an image check. It does if it adds the tools, or
+/// uses an image that is not yet known to work.
 fn needs_check(
     old: &AppliedPodSettings,
     new: &AppliedPodSettings,
@@ -195,8 +198,8 @@ fn needs_check(
 }
 
 impl ImageCheckPlan {
-    /// Gives the StatefulSets that wait for a check their held templates back, and makes their
-    /// records match those templates.
+    /// Restores the held pod template of each StatefulSet that waits for an image check, and
+    /// updates the StatefulSet's record to match that template.
     pub(super) fn hold_templates(
         &self,
         observed: &ObservedCluster,
@@ -208,8 +211,8 @@ impl ImageCheckPlan {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
 
-                // Keep a pending operator update if the held settings are the live ones. The user
-                // may revert the change, and that update then has to go on waiting as before.
+                // Keep a pending operator update if the held settings are the ones in use. If the
+                // user reverts the spec change, the operator update must still be pending.
                 let unchanged_record = observed
                     .records
                     .get(&name)

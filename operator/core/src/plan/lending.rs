@@ -1,15 +1,18 @@
-//! Lends the Service of a broker that is down to the other brokers of its group, if the group
-//! elects its master. This helps because stock clients keep an address for up to 30 s, and every
+//! Lends the Service of a broker that is down to the other brokers of its group, so that the
+//! Service routes to them. This is done only in groups that elect their master. Stock clients keep
+//! using a broker's address for up to 30 s. Lending keeps that address working, because every
 //! member forwards requests to the master.
 //!
-//! A lent Service selects all ready pods of the group. So it stays usable without the operator,
-//! whichever pod fails or returns next. The exception is a pod that does not respond while
-//! Kubernetes still considers it ready: its Service selects only the master.
+//! A lent Service selects all ready pods of the group. So the Service stays usable without help
+//! from the operator, whichever pod fails or returns next. There is one exception: if a pod does
+//! not respond while Kubernetes still considers it ready, that pod's Service selects only the
+//! master.
 //!
-//! A connection stays with the pod that it has reached, even after the Service is given back.
+//! An established connection stays with the pod that accepted it, even after the Service selects
+//! its own pod again.
 //!
-//! Invariant: brokers and the observer reach members at their pod IPs, so they never mistake one
-//! member for another.
+//! Invariant: brokers and the operator's observer connect to members by pod IP, not through the
+//! Services. So a lent Service never makes them mistake one member for another.
 
 use protocol::controller::ReplicaId;
 
@@ -24,8 +27,8 @@ fn lending_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> impl Iterator<Item = ObservedBrokerGroup> {
-    // Until they restart for failover, brokers reach each other through their Services, which
-    // therefore must not be lent.
+    // Brokers switch to pod IPs only when they restart with failover enabled. Until then, they
+    // reach each other through their Services, so those Services must not be lent.
     let uses_pod_ips = |group: &ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
         pods.filter_map(|pod| pod.server.as_ref())
@@ -42,8 +45,8 @@ fn lending_groups(
         .filter(uses_pod_ips)
 }
 
-/// Whether a pod does not respond although Kubernetes considers it ready. Its node may be lost,
-/// which Kubernetes needs about 40 s to notice.
+/// Whether a pod does not respond although Kubernetes considers it ready. The pod's node may be
+/// lost. Kubernetes needs about 40 s to notice a lost node.
 fn is_silent(pod: &ObservedPod) -> bool {
     pod.ready && !pod.terminating && pod.server.is_none()
 }
@@ -123,12 +126,13 @@ fn redirect_services(
     }
 }
 
-/// The brokers of one group to poll for an election until the next reconcile. No Kubernetes object
-/// changes when a node is lost, so only the members can report an election in time.
+/// The brokers of one group that the operator polls between two reconciles, to learn whether the
+/// group has elected a new master. No Kubernetes object changes when a node is lost, so only the
+/// brokers themselves can report an election in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectionWatch {
     pub candidates: Vec<ElectionCandidate>,
-    /// The Services to point at the winner of the election.
+    /// The Services that must be redirected to the winner of the election.
     pub services: Vec<String>,
 }
 
@@ -137,16 +141,18 @@ pub struct ElectionWatch {
 pub struct ElectionCandidate {
     pub pod: String,
     pub ip: String,
-    /// The member that must respond at `ip`. Another pod may get that IP at any time.
+    /// The identity that the broker at `ip` must report. It is checked because another pod may get
+    /// that IP at any time.
     pub identity: MemberIdentity,
 }
 
 /// How a member identifies itself, in a group that elects its master.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberIdentity {
-    /// `dLegerGroup` and `dLegerSelfId`.
+    /// The identity of a dledger member: its `dLegerGroup` and `dLegerSelfId`.
     DLedger { group: String, id: String },
-    /// `brokerClusterName`, `brokerName` and the id in the controller.
+    /// The identity of a member in controller mode: its `brokerClusterName`, its `brokerName`, and
+    /// its id in the controller.
     Failover {
         cluster: String,
         broker_name: String,
@@ -154,7 +160,8 @@ pub enum MemberIdentity {
     },
 }
 
-/// Returns a broker as a candidate of an election, if it has an IP and reports its identity.
+/// Describes a broker as an election candidate. Returns `None` if the broker has no IP or does not
+/// report its identity.
 fn candidate(
     cluster: &ValidatedClusterSpec,
     group: &ObservedBrokerGroup,
@@ -180,13 +187,15 @@ fn candidate(
     })
 }
 
-/// Returns a watch for each group that has both candidates and Services to point at the winner.
+/// Returns an `ElectionWatch` for each group that has at least one candidate, and at least one
+/// Service that would be redirected to the winner of an election.
 pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec<ElectionWatch> {
     let watch_of = |group: ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
 
-        // The Services of the master and of silent pods go to the winner. The other pods are the
-        // candidates. A Service has the name of its pod.
+        // The Services of the current master and of unresponsive pods will be redirected to the
+        // winner of the election. The other pods are the candidates. Each Service has the same name
+        // as its pod.
         let (replaceable_pods, other_pods): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
         let candidates = other_pods

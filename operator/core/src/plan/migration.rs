@@ -3,14 +3,15 @@
 //! All brokers of a group begin as slaves of the old master, which is called the source. When the
 //! user lists the group in `takeOver`, the operator sets keys in the running source:
 //!
-//! 1. `brokerPermission=4` takes the source out of the producers' routes. The producers then get
-//!    time to notice that.
-//! 2. `brokerRole=SLAVE` makes its store reject every message, so its log cannot grow any more.
-//! 3. When the first broker has this log, the topics and the offsets, the source gets the id
-//!    [`RETIRED_ID`]. Then the first broker restarts as master.
+//! 1. `brokerPermission=4` takes the source out of the producers' routes. The operator then gives
+//!    the producers time to notice the change.
+//! 2. `brokerRole=SLAVE` makes the source's store reject every message, so its log cannot grow any
+//!    more.
+//! 3. When the group's first broker has copied the whole log, the topics and the offsets, the
+//!    source gets the id [`RETIRED_ID`]. Then the first broker restarts as master.
 //!
-//! A replica that has deleted its oldest files can never become complete again. Its group does not
-//! take over, and a takeover that has begun is cancelled.
+//! A replica that has deleted its oldest files can never again be a complete copy of the source.
+//! The replica's group then does not take over, and a takeover that has begun is cancelled.
 //!
 //! Invariant: the group never has two brokers that accept messages, and the new master has every
 //! message of the old one. The original values of the source's keys are saved in the group's record
@@ -29,16 +30,18 @@ use crate::build::{ANNOTATION_REBUILD, PERM_READ_ONLY, PERMISSION};
 use crate::names;
 use crate::validate::{MigrationStage, ValidatedClusterSpec};
 
-/// The `brokerId` of a source that has handed over. No slave of either cluster is likely to have
-/// this id.
+/// The `brokerId` that an old master (the source) gets when it hands its group over. No slave in
+/// the old or the new cluster is likely to have this id.
 pub const RETIRED_ID: i64 = 99;
-/// The keys that the operator changes in a source, and restores if the takeover is cancelled.
+/// The keys that the operator changes in an old master (the source). The operator restores them if
+/// the takeover is cancelled.
 pub const SOURCE_KEYS: [&str; 3] = [ID, ROLE, PERMISSION];
-/// The keys that are set in a source before it is closed.
+/// The keys that are set in an old master (the source) before it is closed to messages.
 ///
-/// The first makes producers leave the source, and the second lets consumers keep reading from it
-/// once it is a slave. Without the third, its timer (since 5.3.2) would drop the messages that it
-/// cannot append (`TimerMessageStore.TimerDequeuePutMessageService`).
+/// `brokerPermission` makes producers leave the source. `slaveReadEnable` lets consumers keep
+/// reading from the source once it is a slave. Without `timerEnableRetryUntilSuccess`, the source's
+/// timer (since 5.3.2) would drop the messages that it cannot append
+/// (`TimerMessageStore.TimerDequeuePutMessageService`).
 const DRAIN_KEYS: [(&str, &str); 3] = [
     (PERMISSION, PERM_READ_ONLY),
     ("slaveReadEnable", "true"),
@@ -47,7 +50,8 @@ const DRAIN_KEYS: [(&str, &str); 3] = [
 const ID: &str = "brokerId";
 const ROLE: &str = "brokerRole";
 const SLAVE: &str = "SLAVE";
-/// How long producers get by default to leave a source. Clients refresh their routes every 30 s.
+/// The default time that producers are given to leave an old master. Clients refresh their routes
+/// every 30 s.
 const DEFAULT_DRAIN_SECONDS: i64 = 35;
 
 /// The Apache broker that is, or was, the master of a group.
@@ -59,11 +63,11 @@ pub struct ObservedSourceBroker {
     pub keys: BTreeMap<String, String>,
     /// The position of the oldest byte in its log.
     pub start: i64,
-    /// The end of its log, read after the keys.
+    /// The end of the source's log. It is read after `keys`.
     pub end: i64,
-    /// The result of comparing its topics and consumer offsets with those of the group's first
-    /// broker. The error says what that broker lacks. The comparison is made only while the source
-    /// [is closed](Self::is_closed).
+    /// The result of comparing the source's topics and consumer offsets with those of the group's
+    /// first broker. An error says what the first broker lacks. The comparison is made only while
+    /// the source [is closed](Self::is_closed).
     pub metadata: Option<Result<(), String>>,
 }
 
@@ -72,18 +76,18 @@ impl ObservedSourceBroker {
         self.keys.get(key).is_some_and(|current| current == value)
     }
 
-    /// Whether its store refuses messages.
+    /// Whether the source's store refuses messages.
     pub fn is_closed(&self) -> bool {
         self.has(ROLE, SLAVE)
     }
 
-    /// Whether it is closed and has given up the id of a master.
+    /// Whether the source refuses messages and no longer has the `brokerId` of a master.
     pub fn is_retired(&self) -> bool {
         self.is_closed() && self.has(ID, &RETIRED_ID.to_string())
     }
 }
 
-/// Keys to set in a running source.
+/// Config keys to set in a running old master (the source).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceConfigUpdate {
     /// The address of the source, as `host:port`.
@@ -107,8 +111,9 @@ impl MigrationPlan {
     }
 }
 
-/// Returns the migration stage of an existing group. The config file of its first broker takes
-/// precedence, because files are applied before the record.
+/// Returns the migration stage of an existing group. The role in the config file of the group's
+/// first broker takes precedence over the group's record, because the operator applies config files
+/// before records.
 fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Option<MigrationStage> {
     let set = names::broker_group(cluster, group);
     let stage_in_record = observed
@@ -122,10 +127,10 @@ fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Opti
     }
 }
 
-/// Stores the recorded migration stage of each group in `cluster`.
+/// Reads the recorded migration stage of each group, and stores it in `cluster`.
 ///
-/// Refuses a spec without the migration while a group has not taken over: its first broker would
-/// become a second master, with only a part of the log.
+/// Refuses a spec from which the migration was removed while a group has not taken over yet. That
+/// group's first broker would become a second master, with only a part of the log.
 pub fn recall(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -522,8 +527,8 @@ impl GroupMigrationPlanner<'_> {
         }
     }
 
-    /// How long producers get to leave the source. By default they get no time if there is no other
-    /// group to move to.
+    /// How long producers are given to leave the source. If there is no other group that they could
+    /// move to, the default is 0.
     fn drain_seconds(&self) -> i64 {
         match self.spec.drain_period {
             Some(period) => DurationSpec::as_secs(period),
@@ -533,8 +538,8 @@ impl GroupMigrationPlanner<'_> {
     }
 
     /// Returns a refusal if a replica lacks the oldest messages of the source, or is about to
-    /// delete them. Waiting cannot repair that, so the user has to learn of it before requesting
-    /// the takeover.
+    /// delete them. Waiting cannot repair such a replica, so the user has to learn of the problem
+    /// before requesting the takeover.
     fn reject_incomplete_copy(&self) -> Option<RejectedSpecChange> {
         // After the takeover, retention applies as in any cluster.
         if !self.cluster.broker.follows_source(self.group) {
@@ -567,7 +572,8 @@ impl GroupMigrationPlanner<'_> {
     }
 }
 
-/// Whether the next round of retention deletes the broker's oldest file, however new that is.
+/// Whether the broker's disk is so full that the next round of retention deletes the oldest log
+/// file, regardless of the file's age.
 fn deletes_for_space(server: &ObservedServerStatus) -> bool {
     let value = |key: &str| server.values.get(key).map(String::as_str);
     let limit_percent: Option<f64> =
@@ -580,8 +586,9 @@ fn deletes_for_space(server: &ObservedServerStatus) -> bool {
     is_full && value("cleanFileForciblyEnable") != Some("false")
 }
 
-/// Whether the log of the source ends before that of its copy. The two ends are read one after the
-/// other, so a copy may seem to be slightly ahead.
+/// Whether the source has lost part of its log, so that the log ends before that of its copy. A
+/// small difference is tolerated: the two ends are read one after the other, so the copy may seem
+/// to be slightly ahead.
 fn has_lost_log(source: &ObservedSourceBroker, copy: &ObservedServerStatus) -> bool {
     let is_copy_ahead = match copy.replication {
         ReplicationStatus::Slave { end } => end - source.end > super::MAX_LAG_BYTES,
@@ -591,7 +598,7 @@ fn has_lost_log(source: &ObservedSourceBroker, copy: &ObservedServerStatus) -> b
 }
 
 impl ObservedCluster {
-    /// The old master of a group, or why it is not known.
+    /// Returns the old master of a group. The error says why the old master is not known.
     pub(super) fn source(&self, group: i32) -> Result<&ObservedSourceBroker, String> {
         let source = self
             .sources
@@ -667,8 +674,9 @@ impl ObservedCluster {
         }
     }
 
-    /// Whether this broker still follows a source that has all of the broker's messages, and older
-    /// ones too. Such a broker loses nothing with its volume.
+    /// Whether the broker in `pod` is a truncated copy of the source that it still follows. That
+    /// is, the source has all of the broker's messages, and older ones too. Deleting the volume of
+    /// such a broker loses nothing.
     pub(super) fn is_truncated_copy(&self, cluster: &ValidatedClusterSpec, pod: &str) -> bool {
         let group = names::group_of(pod).filter(|group| cluster.broker.follows_source(*group));
         let source = group.and_then(|group| self.source(group).ok());
@@ -679,8 +687,9 @@ impl ObservedCluster {
         })
     }
 
-    /// Checks that this pod is connected to the source and has almost caught up. The connection is
-    /// not required if the source has retired, because a retired source accepts none.
+    /// Checks that the pod `name` is connected to the source and has almost caught up. The
+    /// connection is not required if the source has retired, because a retired source accepts no
+    /// slaves.
     pub(super) fn follows(&self, name: &str, source: &ObservedSourceBroker) -> Result<(), String> {
         let lag = source.end - self.slave_end(name)?;
         let pod = self.pod(name);

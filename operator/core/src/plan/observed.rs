@@ -25,24 +25,25 @@ use crate::validate::{PasswordRotation, ValidatedClusterSpec, ValidatedTlsSpec};
 /// What the operator has observed of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedCluster {
-    /// When it was observed.
+    /// The time at which the cluster was observed.
     pub now: Timestamp,
-    /// The addresses of each listener, by its name.
+    /// The addresses of each listener, by listener name.
     pub listeners: BTreeMap<String, ListenerAddresses>,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
-    /// The records that the last plan has written, including those of StatefulSets that somebody
-    /// has deleted.
+    /// The StatefulSet records that the last plan has written. A record is included even if
+    /// somebody has deleted its StatefulSet.
     pub records: StatefulSetRecords,
-    /// The groups on which the topic controller has placed each ordered topic. A group with an
-    /// empty volume lacks these topics for a moment.
+    /// The broker groups on which the topic controller has placed each ordered topic. A group that
+    /// starts with an empty volume lacks its topics until they are recreated.
     pub topic_placements: TopicPlacements,
     pub pods: Vec<ObservedPod>,
     /// The pods that check images, by name.
     pub image_checks: BTreeMap<String, ObservedImageCheck>,
     /// The console, if its Deployment exists.
     pub console: Option<ObservedConsole>,
-    /// During a migration, the old master of each group, or the reason why it is not known.
+    /// During a migration, the master from which each broker group migrates, or the reason why that
+    /// master is not known.
     pub sources: BTreeMap<i32, Result<super::migration::ObservedSourceBroker, String>>,
     /// ClusterIP of the name servers' client Service.
     pub name_server_ip: Option<String>,
@@ -50,11 +51,13 @@ pub struct ObservedCluster {
     pub broker_ips: BTreeMap<String, String>,
     /// The existing volume claims by pod name, including those of pods that should no longer exist.
     pub claims: BTreeMap<String, ObservedClaim>,
-    /// Why the TLS Secret of the spec cannot be used, if no server has it yet.
+    /// Why the TLS Secret that the spec names cannot be used. This is only relevant while no server
+    /// uses that Secret yet.
     pub unusable_tls_secret: Option<String>,
     /// The configuration files in each ConfigMap.
     pub config_files: BTreeMap<String, BTreeMap<String, String>>,
-    /// Whether it is the cluster's turn to receive the changes of this version of the operator.
+    /// Whether it is this cluster's turn to receive the changes that come with the running version
+    /// of the operator.
     pub may_apply_update: bool,
     /// Whether the status says that a rolling restart is in progress.
     pub is_rolling: bool,
@@ -67,15 +70,17 @@ impl ObservedCluster {
         self.pods.iter().find(|pod| pod.name == name)
     }
 
-    /// The pods that a change has to reach. An ignored pod that is stuck terminating, for example
-    /// on a lost node, is left out: its replacement gets the settings that are current by then.
+    /// The pods to which a change must be applied. An ignored pod that is stuck terminating, for
+    /// example on a lost node, is left out, because its replacement will be created with the latest
+    /// settings anyway.
     pub(super) fn staying_pods(&self) -> impl Iterator<Item = &ObservedPod> + Clone {
         self.pods
             .iter()
             .filter(|pod| !(pod.ignored && pod.terminating))
     }
 
-    /// The pod of a name server that reaches the controller's leader, with the leader's report.
+    /// Returns a name server pod that can reach the leader of the failover controller, together
+    /// with the leader's report on the broker groups.
     pub fn controller(&self) -> Option<(&ObservedPod, &[BrokerGroupFailoverStatus])> {
         let mut pods = self.pods.iter();
         pods.find_map(|pod| Some((pod, pod.server.as_ref()?.controller.as_deref()?)))
@@ -92,8 +97,9 @@ impl ObservedCluster {
         self.records.get(&names::broker_group(cluster, group))
     }
 
-    /// The version with which a StatefulSet without a record starts: the version of another broker
-    /// group, or else the version recorded on the retained claims.
+    /// Returns the version for a StatefulSet that has no record yet. A broker group inherits the
+    /// version of another group, if there is one. Otherwise, the version comes from the record on
+    /// the retained claims.
     pub(super) fn inherited_version(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -114,7 +120,8 @@ impl ObservedCluster {
         })
     }
 
-    /// The record of any retained claim. Use it only for facts about the whole cluster.
+    /// Returns the record of an arbitrary retained claim. Use the result only for facts that apply
+    /// to the whole cluster.
     pub(super) fn kept_claim_record(&self) -> Option<ClaimRecord> {
         self.claims.values().find_map(ObservedClaim::kept_record)
     }
@@ -149,11 +156,12 @@ impl ObservedCluster {
         })
     }
 
-    /// The size from which a StatefulSet is resized to `desired_size`, or `None` if it can get that
-    /// size at once.
+    /// Returns the size from which a StatefulSet must be resized to `desired_size`. Returns `None`
+    /// if the StatefulSet can be set to `desired_size` immediately.
     ///
-    /// If the record is lost, the size comes from the existing pods and claims, provided that it
-    /// exceeds `desired_size`. Otherwise the surplus pods would all be stopped at once.
+    /// If the StatefulSet's record is lost, the size is derived from the existing pods and claims,
+    /// but is used only if it exceeds `desired_size`. Without this fallback, the surplus pods would
+    /// all be stopped at once.
     pub(super) fn size_before_resize(&self, stateful_set: &str, desired_size: i32) -> Option<i32> {
         let surplus = || {
             self.running_size(stateful_set)
@@ -184,8 +192,8 @@ impl ObservedCluster {
         candidates.filter(move |(pod, _)| names::is_pod_of(pod, &set))
     }
 
-    /// The claims of a StatefulSet that stay for now, with the names of their pods. A claim that is
-    /// being deleted is included if its pod keeps it alive.
+    /// The claims of a StatefulSet that continue to exist for now, with the names of their pods.
+    /// This includes a claim whose deletion is blocked because its pod still uses it.
     pub(super) fn remaining_claims_of<'a>(
         &'a self,
         stateful_set: &str,
@@ -201,8 +209,8 @@ impl ObservedCluster {
             .is_some_and(|claim| claim.volume.is_none())
     }
 
-    /// Returns the pod and the name of its PersistentVolume, if the pod's claim is being deleted
-    /// and only this pod keeps it alive. A pod without a node does not keep a claim alive.
+    /// If the claim of `pod` is being deleted, and only that pod keeps the claim alive, returns the
+    /// pod and the name of its PersistentVolume. A pod without a node does not keep a claim alive.
     pub(super) fn claim_holder(&self, pod: &str) -> Option<(&ObservedPod, &str)> {
         let claim = self.claims.get(pod).filter(|c| c.is_terminating())?;
         let pod = self
@@ -211,7 +219,7 @@ impl ObservedCluster {
         pod.zip(claim.volume.as_deref())
     }
 
-    /// Whether a broker has started on the volume of this pod since it was last released.
+    /// Whether a broker has started on this pod's volume since the volume was last released.
     pub(super) fn has_used_volume(&self, pod: &str) -> bool {
         self.claims.get(pod).is_some_and(|claim| {
             ClaimRecord::exists(&claim.metadata)
@@ -241,17 +249,18 @@ impl ObservedCluster {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedClaim {
     pub metadata: ObjectMeta,
-    /// The larger of its request and its capacity, such as `20Gi`.
+    /// The larger of the claim's requested size and its actual capacity, such as `20Gi`.
     pub size: String,
-    /// Whether its volume has grown, but the file system grows only when the pod restarts.
+    /// Whether the volume has been expanded, but its file system will not grow until the pod
+    /// restarts.
     pub needs_remount: bool,
-    /// The name of its PersistentVolume, once it is bound.
+    /// The name of the claim's PersistentVolume, once the claim is bound.
     pub volume: Option<String>,
     pub storage_class_name: Option<String>,
 }
 
 impl ObservedClaim {
-    /// Whether it is being deleted.
+    /// Whether the claim is being deleted.
     pub fn is_terminating(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
     }
@@ -260,32 +269,34 @@ impl ObservedClaim {
 /// What Kubernetes reports about the console.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedConsole {
-    /// Whether one of its pods is available.
+    /// Whether at least one console pod is available.
     pub available: bool,
-    /// Whether its Deployment is still replacing pods, or Kubernetes has not processed its last
-    /// change.
+    /// Whether the console's Deployment is still replacing pods, or Kubernetes has not yet
+    /// processed the last change to the Deployment.
     pub is_rolling: bool,
-    /// Why its newest pod is not created or does not run.
+    /// Why the console's newest pod cannot be created or does not run.
     pub failure_reason: Option<String>,
 }
 
-/// A pod, with the report of the process in it if it answered.
+/// An observed pod. It includes the report of the pod's server process, if that process has
+/// responded.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedPod {
     pub name: String,
     pub uid: String,
     pub ip: Option<String>,
-    /// Its remoting port, if that is not the standard one: local pods may share an IP.
+    /// The pod's remoting port, if it is not the standard port. Local pods need other ports because
+    /// they may share an IP address.
     pub port: Option<i32>,
-    /// The node on which it runs.
+    /// The node on which the pod runs.
     pub node: Option<String>,
-    /// The zone of its node, if that is known.
+    /// The zone of the pod's node, if known.
     pub zone: Option<String>,
-    /// IP of its node.
+    /// The IP address of the pod's node.
     pub node_ip: Option<String>,
-    /// Revision of the pod template from which it was created.
+    /// The revision of the template from which the pod was created.
     pub revision: Option<String>,
-    /// The image of its server.
+    /// The image of the pod's server container.
     pub image: Option<String>,
     pub ready: bool,
     /// When `ready` last changed, if that is known.
@@ -297,10 +308,10 @@ pub struct ObservedPod {
     pub failure_reason: Option<String>,
     /// How urgently a user wants this pod to be restarted, if at all.
     pub restart: Option<PodRestartUrgency>,
-    /// Whether rolling restarts do not wait for this pod.
+    /// Whether the pod is ignored, which means that rolling restarts do not wait for it.
     pub ignored: bool,
-    /// Whether a user has requested an empty volume for this broker, which then copies everything
-    /// again.
+    /// Whether a user has requested a rebuild of this broker. A rebuilt broker gets an empty volume
+    /// and replicates all data again.
     pub rebuild: bool,
     /// Whether the user accepts a rebuild even if no master has the messages of this broker.
     pub accepts_loss: bool,
@@ -308,14 +319,14 @@ pub struct ObservedPod {
     pub tls: Option<ValidatedTlsSpec>,
     /// The listeners with which the pod was created.
     pub listeners: Vec<ExternalListener>,
-    /// Whether its broker rejects unauthenticated requests.
+    /// Whether the pod's broker rejects unauthenticated requests.
     pub enforces_users: bool,
-    /// Whether its server refuses TLS clients without a certificate.
+    /// Whether the pod's server refuses TLS clients that have no certificate.
     pub requires_client_certificates: bool,
-    /// The password with which its broker signs its own requests, and the other password that it
-    /// accepts.
+    /// The password with which the pod's broker signs its own requests, and the second password
+    /// that the broker also accepts.
     pub password_rotation: Option<PasswordRotation>,
-    /// The report of its process; `None` if it did not answer.
+    /// The report of the pod's server process, or `None` if the process did not respond.
     pub server: Option<ObservedServerStatus>,
 }
 
@@ -346,7 +357,7 @@ impl ObservedPod {
         self.node.is_none() && VOLUME_OUT_OF_REACH.iter().any(|text| reason.contains(text))
     }
 
-    /// The report of its broker, if that runs in controller mode.
+    /// The failover status that the pod's broker reports, if the broker runs in controller mode.
     pub fn failover_status(&self) -> Option<&ReplicaFailoverStatus> {
         match &self.server.as_ref()?.replication {
             ReplicationStatus::Failover(status) => Some(status),
@@ -354,7 +365,8 @@ impl ObservedPod {
         }
     }
 
-    /// Whether its broker runs in controller mode, or `None` if the broker does not report that.
+    /// Whether the pod's broker runs in controller mode, or `None` if the broker does not report
+    /// its mode.
     pub(super) fn runs_failover(&self) -> Option<bool> {
         match self.server.as_ref()?.replication {
             ReplicationStatus::Unknown => None,
@@ -367,9 +379,9 @@ impl ObservedPod {
 /// How a user wants a pod to be restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodRestartUrgency {
-    /// When the checks of a rolling restart allow it.
+    /// Restart the pod when the checks of a rolling restart allow it.
     InTurn,
-    /// Immediately, unless the restart would delete its volume.
+    /// Restart the pod immediately, unless the restart would delete its volume.
     Now,
 }
 
@@ -377,43 +389,43 @@ pub enum PodRestartUrgency {
 /// broker.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedServerStatus {
-    /// Hash of the file with which it started.
+    /// The hash of the configuration file with which the server started.
     pub config_hash: Option<String>,
     pub version: Option<String>,
-    /// Whether every name server lists the broker with its address, and with the id that it was
-    /// started with if its role is fixed.
+    /// Whether every name server lists the broker under the right address. A broker with a fixed
+    /// role must also be listed under the id with which it was started.
     pub registered: bool,
-    /// The IPs that any name server lists for the brokers of its group.
+    /// The IP addresses that any name server lists for the brokers in this broker's group.
     pub group_ips: BTreeSet<String>,
-    /// The broker id in the name servers.
+    /// The id under which the name servers list this broker.
     pub broker_id: Option<i64>,
-    /// The reason that it gives for not being ready.
+    /// The reason that the server gives for not being ready.
     pub not_ready: Option<String>,
-    /// The report of its backup sidecar. It is empty if there is no sidecar, or the sidecar does
-    /// not respond.
+    /// The report of the broker's backup sidecar. The report is empty if there is no sidecar, or if
+    /// the sidecar does not respond.
     pub backups: BackupAgentReport,
-    /// The current values of its keys, by name.
+    /// The current values of the server's configuration keys, by key.
     pub values: BTreeMap<String, String>,
     pub replication: ReplicationStatus,
-    /// The position of the oldest byte in its log.
+    /// The position of the oldest byte in the broker's log.
     pub log_start: i64,
-    /// The used part of the volume with its log, from 0 to 1.
+    /// The used fraction, from 0 to 1, of the volume that holds the broker's log.
     pub disk_ratio: Option<f64>,
-    /// Whether the other brokers of its group reach it at its pod IP rather than through its
-    /// Service.
+    /// Whether the other brokers of the group reach this broker at its pod IP rather than through
+    /// its Service.
     pub uses_pod_ip: bool,
     /// The topics and consumer groups of a master, if they were requested
     /// ([`super::scaling::required_reports`]).
     pub inventory: Option<Arc<BrokerMetadataInventory>>,
-    /// The unread messages of a master, if they were requested.
+    /// The unread messages on a master, if the operator has asked for them.
     pub unread: Option<UnreadMessages>,
-    /// Whether a test message got through this master, if it was checked
+    /// The result of sending a test message through this master, if that check was made
     /// ([`super::required_send_checks`]).
     pub send_check: Option<Result<(), String>>,
-    /// The order topics of a name server, if they were requested.
+    /// The ordered-topic configuration that a name server stores, if the operator has asked for it.
     pub order_topics: BTreeMap<String, String>,
-    /// The controller's state of each broker group, on a name server that reaches the controller's
-    /// leader.
+    /// The state of each broker group according to the failover controller. Set only for a name
+    /// server that can reach the controller's leader.
     pub controller: Option<Vec<BrokerGroupFailoverStatus>>,
 }
 
@@ -421,7 +433,7 @@ pub struct ObservedServerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupAgentReport {
-    /// Why the store has not been backed up for too long.
+    /// If a backup of the store is overdue, the reason for the delay.
     #[serde(rename = "error")]
     pub overdue: Option<String>,
     /// The result of the last restore drill that has finished.
@@ -434,10 +446,10 @@ pub struct BackupAgentReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreDrillResult {
-    /// When it ended, in milliseconds since 1970.
+    /// When the drill ended, in milliseconds since 1970.
     pub time: i64,
     pub duration_ms: i64,
-    /// Why it has failed.
+    /// Why the drill failed, if it did.
     pub error: Option<String>,
 }
 
@@ -448,18 +460,18 @@ pub enum ReplicationStatus {
     Unknown,
     /// The broker is a master with a fixed role.
     Master {
-        /// The end of its log.
+        /// The end position of the master's log.
         end: i64,
         slaves: Vec<ObservedSlave>,
     },
     /// The broker is a slave with a fixed role.
     Slave {
-        /// The end of its log.
+        /// The end position of the slave's log.
         end: i64,
     },
-    /// It is a member of a dledger group.
+    /// The broker is a member of a dledger group.
     Member(ObservedRaftMember),
-    /// It runs in controller mode.
+    /// The broker runs in controller mode.
     Failover(Box<ReplicaFailoverStatus>),
 }
 
@@ -488,8 +500,8 @@ pub struct ObservedRaftPeer {
     pub voter: bool,
     /// Whether the leader has heard from this member recently.
     pub active: bool,
-    /// Whether the member has everything that it ever acknowledged, and so may vote and
-    /// acknowledge.
+    /// Whether the member has all entries that it has ever acknowledged. Only such a member may
+    /// vote and acknowledge new entries.
     pub recovered: bool,
 }
 
@@ -507,9 +519,10 @@ pub struct ListenerAddresses {
     /// The gRPC address (`host:port`) of each broker that has one, by pod name.
     pub grpc: BTreeMap<String, String>,
     /// The brokers whose Service does not match the spec yet, for example because Kubernetes has
-    /// rejected a change. Clients still reach them at their former address.
+    /// rejected a change. Clients still reach these brokers at their former addresses.
     pub pending: BTreeSet<String>,
-    /// `host:port` that leads gRPC clients to any ready broker, if there is one.
+    /// The bootstrap address (`host:port`), if there is one. It connects gRPC clients to any ready
+    /// broker.
     pub grpc_bootstrap: Option<String>,
     /// `host:port;host:port` of the name servers.
     pub name_servers: Option<String>,

@@ -1,10 +1,10 @@
 //! Chooses the brokers that restart at the same time. Restarting one at a time would take too long
 //! in large clusters.
 //!
-//! The chosen brokers belong to different groups, and nothing else restarts until all are healthy
-//! again. The first master and the first slave to get new settings are canaries: no other broker in
-//! the same role restarts with them, so a bad change stops there. Clients can always send to every
-//! topic, except to topics that only one group has.
+//! The chosen brokers belong to different groups, and nothing else restarts until all of them are
+//! healthy again. The first master and the first slave that get new settings are canaries. No other
+//! broker in the same role restarts together with a canary, so a bad change spreads no further.
+//! During the restarts, clients can send to every topic that exists on more than one group.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,14 @@ use crate::api::ClusterMode;
 use crate::build::disruption_budget::budget_of;
 use crate::validate::ValidatedClusterSpec;
 
-/// One in this many groups may be without one of its brokers at the same time.
+/// Limits parallel restarts: at most one in every N groups may have a broker down at the same time,
+/// where N is this value.
 const GROUPS_PER_BROKER_RESTART: usize = 2;
-/// One in this many groups may be without its master at the same time.
+/// Limits parallel restarts: at most one in every N groups may have its master down at the same
+/// time, where N is this value.
 const GROUPS_PER_MASTER_RESTART: usize = 4;
 
-/// How many groups may be without one of their brokers in a planned restart.
+/// Returns how many groups may have a broker down at the same time during a planned restart.
 pub(crate) fn max_unavailable_groups(cluster: &ValidatedClusterSpec) -> usize {
     fraction_of_groups(cluster, GROUPS_PER_BROKER_RESTART)
 }
@@ -28,7 +30,7 @@ fn fraction_of_groups(cluster: &ValidatedClusterSpec, divisor: usize) -> usize {
     (cluster.broker.groups.len() / divisor).max(1)
 }
 
-/// The broker of a group that restarts next.
+/// The broker that is next to restart within its group.
 pub(super) struct RestartCandidate {
     pub(super) group: i32,
     pub(super) is_master: bool,

@@ -2,11 +2,13 @@
 //!
 //! A group that was removed from the spec keeps its recorded pool until it is drained and deleted.
 //!
-//! A group whose pool asks for another storage class keeps its name, queues and offsets, so no
-//! message key moves. Its StatefulSet is recreated with the new claim template. Then a rolling
-//! restart gives one broker after the other an empty volume, and the master hands over before its
-//! turn. Until that is possible, the group keeps its recorded pool, because its volumes may not be
-//! able to follow its pods to other nodes.
+//! When the pool of a group asks for another storage class, the group is *moved*. The group keeps
+//! its name, queues and offsets, so every message key still maps to the same queue. First the
+//! StatefulSet is recreated with the new claim template. Then a rolling restart gives each broker
+//! in turn an empty volume. The master hands over its role before its own restart.
+//!
+//! Until such a move is possible, the group keeps its recorded pool. The new pool might schedule
+//! the pods on nodes that cannot reach the old volumes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,10 +28,10 @@ use crate::validate::{
     BrokerPool, FailoverStage, PREFERRED_LEADER, ValidatedClusterSpec, size_bytes,
 };
 
-/// Why a pod with a replaced volume restarts.
+/// The restart reason that is shown for a pod whose volume is being replaced.
 pub(super) const RESTART_REASON: &str = "it gets a volume of another storage class";
 
-/// The reasons why groups cannot have the pool of the spec yet.
+/// The reasons why broker groups cannot yet switch to the pools that the spec assigns to them.
 #[derive(Default)]
 pub(super) struct PoolChangePlan {
     pub(super) waiting: Option<String>,
@@ -37,8 +39,9 @@ pub(super) struct PoolChangePlan {
 }
 
 impl ObservedClaim {
-    /// The storage class in the template from which the claim was created. It is empty for the
-    /// default class, and `None` if somebody else has created the claim.
+    /// Returns the storage class of the claim template from which this claim was created. The
+    /// string is empty for the default class. Returns `None` if the operator did not create the
+    /// claim.
     fn template_class(&self) -> Option<&String> {
         self.metadata
             .annotations
@@ -46,8 +49,8 @@ impl ObservedClaim {
             .get(ANNOTATION_STORAGE_CLASS)
     }
 
-    /// Whether the claim was created for another class than `desired_class`. This is false for a
-    /// claim that somebody else has created, so that the claim is left alone.
+    /// Whether the claim was created for a storage class other than `desired_class`. Returns false
+    /// for a claim that the operator did not create, so that such a claim is left alone.
     fn has_other_class(&self, desired_class: Option<&str>) -> bool {
         self.template_class()
             .is_some_and(|class| class != desired_class.unwrap_or_default())
@@ -162,8 +165,9 @@ fn keep_leaving_group(
     }
 }
 
-/// Marks the volumes that do not have the class of the group's pool for replacement, if they can be
-/// replaced. Returns whether any marked volume holds messages.
+/// Marks volumes of the group for replacement if their storage class differs from that of the
+/// group's pool. Marks nothing if the volumes cannot be replaced. Returns whether any marked volume
+/// holds messages.
 fn mark_volumes(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -209,7 +213,8 @@ fn class_refusal(group: &str, cause: &str, remedy: &str) -> RejectedSpecChange {
     }
 }
 
-/// Returns the pool in the record of a group, or else the pool recorded on its retained claims.
+/// Returns the pool that is recorded for a group. If the group has no record, returns the pool that
+/// is recorded on the group's retained claims.
 fn recorded_pool<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -243,8 +248,9 @@ pub(super) fn moving_group(
     })
 }
 
-/// Returns the spec's current version of a recorded pool, or else the recorded pool itself. This
-/// lets the user repair a group that is being drained by editing its pool.
+/// Looks up a recorded pool in the spec, and returns the spec's current version of it. If the spec
+/// no longer has the pool, returns the recorded pool. Preferring the spec lets the user edit the
+/// pool to repair a group that is being drained.
 fn current_version(cluster: &ValidatedClusterSpec, recorded: &BrokerPool) -> Arc<BrokerPool> {
     let pool_in_spec = cluster.broker.pools.iter().find(|pool| {
         (&pool.name, pool.first_group) == (&recorded.name, recorded.first_group)
@@ -253,11 +259,12 @@ fn current_version(cluster: &ValidatedClusterSpec, recorded: &BrokerPool) -> Arc
     pool_in_spec.map_or_else(|| Arc::new(recorded.clone()), Arc::clone)
 }
 
-/// The claims of a group, compared with a storage class.
+/// The volume claims of a group, classified by whether they have the desired storage class.
 struct GroupVolumes<'a> {
-    /// The bound claims of the brokers that stay, by pod.
+    /// The bound claims of the brokers that remain in the group, by pod name.
     bound: BTreeMap<&'a String, &'a ObservedClaim>,
-    /// The pods with a claim of another class, bound or not.
+    /// The pods whose claims must be replaced because they have another storage class. This
+    /// includes unbound claims.
     replaced: BTreeSet<String>,
 }
 
@@ -286,12 +293,13 @@ impl<'a> GroupVolumes<'a> {
         }
     }
 
-    /// Whether messages are on a volume of another class.
+    /// Whether the group has messages on a volume that does not have the desired storage class.
     fn has_to_move(&self) -> bool {
         self.bound.keys().any(|pod| self.replaced.contains(*pod))
     }
 
-    /// Whether the operator has created bound claims of both the desired class and another one.
+    /// Whether some bound claims have the desired storage class and others have a different one.
+    /// Only claims that the operator has created count.
     fn is_mixed(&self) -> bool {
         let mut claims = self.bound.iter();
         self.has_to_move()
@@ -307,8 +315,8 @@ impl<'a> GroupVolumes<'a> {
             .max_by_key(|size| size_bytes(size))
     }
 
-    /// Returns the pod of a claim that the operator has not created, unless the claim is known to
-    /// have this class.
+    /// Looks for a claim that the operator did not create, and returns the name of its pod. A claim
+    /// that is known to have the storage class `class` is skipped.
     fn foreign_claim(&self, class: Option<&str>) -> Option<&'a String> {
         let entry = self.bound.iter().find(|(_, claim)| {
             claim.template_class().is_none()
@@ -318,8 +326,8 @@ impl<'a> GroupVolumes<'a> {
     }
 }
 
-/// Returns what the user has to change so that a master can hand over permanently, or `None` if it
-/// already can.
+/// Returns what the user has to change so that a master can permanently hand over its role to
+/// another broker. Returns `None` if nothing has to change.
 pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     let preferred = cluster.broker.config.get(PREFERRED_LEADER);
     match cluster.mode {
@@ -336,8 +344,9 @@ pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     }
 }
 
-/// Whether the group is configured to elect its master. Failover is not turned off while pods are
-/// outdated, so this stays true until a move has finished.
+/// Whether the group is configured to elect its master. Once true, the result stays true until the
+/// group's move to another storage class has finished, because failover is not turned off while
+/// pods are outdated.
 fn is_configured_to_elect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -347,7 +356,8 @@ fn is_configured_to_elect(
     cluster.mode == ClusterMode::DLedger || matches!(stage(), FailoverStage::On(_))
 }
 
-/// Whether the group runs, and none of its brokers has yet to restart for failover.
+/// Whether the group already elects its master: the group is running, and none of its brokers still
+/// needs a restart to turn failover on.
 fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
     let pods = || {
         observed
@@ -364,8 +374,8 @@ fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group:
         && pods().all(|pod| elects(pod) || pod.server.is_none())
 }
 
-/// Whether the next restart of this pod should replace its volume. It should not during a rollback,
-/// because the new volume would be created on a node that the pool does not ask for.
+/// Whether the next restart of this pod should replace its volume. No volume is replaced during a
+/// rollback, because the new volume would be created on a node that the pool does not ask for.
 pub(super) fn replaces_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod) -> bool {
     cluster.broker.replaced_volumes.contains(&pod.name)
         && !cluster.rollout.is_rolled_back

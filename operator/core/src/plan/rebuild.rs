@@ -1,13 +1,13 @@
-//! Gives a broker an empty volume when a user asks for it. It then copies everything from its
-//! master or leader.
+//! Gives a broker an empty volume when a user requests a rebuild. The broker then copies everything
+//! from its master or leader.
 //!
-//! A volume is deleted only while all other brokers of its group are healthy and have every
-//! message, and while no other change is in progress. The request is an annotation on the pod and
-//! disappears with the pod, so it is carried out once.
+//! A broker's volume is deleted only while all other brokers of the group are healthy and have
+//! every message, and while no other change is in progress. The request is an annotation on the
+//! pod. The annotation disappears with the pod, so the request is carried out only once.
 //!
-//! A stranded pod is one whose volume is unreachable. It serves no client and blocks other changes,
-//! so its rebuild does not wait for them. A stranded name server can be rebuilt too. If no master
-//! has the messages of a stranded broker, the user has to accept their loss.
+//! A pod is *stranded* if its volume is unreachable. Such a pod serves no client and blocks other
+//! changes, so its rebuild does not wait for those changes. A stranded name server can be rebuilt
+//! too. If no master has the messages of a stranded broker, the user has to accept their loss.
 
 use std::collections::BTreeSet;
 
@@ -149,8 +149,8 @@ pub(crate) fn stranded_remedy(
     ))
 }
 
-/// Returns why the rebuild of `pod` has to wait for a rolling restart. It need not wait if it is
-/// next in that rolling restart.
+/// If the rebuild of `pod` has to wait for a rolling restart, returns the reason. The rebuild need
+/// not wait if `pod` is the next pod to be restarted.
 fn rolling_restart_blocker(roll: &RollingRestartPlan, pod: &str) -> Option<String> {
     let has_its_turn = roll.restarts.first().is_some_and(|next| next.pod == pod);
     (!has_its_turn && !roll.outdated.is_empty()).then(|| "a rolling restart goes on".to_owned())

@@ -10,27 +10,30 @@ pub struct RejectedSpecChange {
 /// Why a change is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalReason {
-    /// A claim is being deleted, and only its pod keeps it alive.
+    /// A PersistentVolumeClaim is being deleted, and still exists only because its pod uses it.
     ClaimTerminating,
     /// A running broker rejects a config key.
     ConfigRefused,
     /// Kubernetes refuses an object of the console.
     ConsoleRefused,
-    /// The copy of an old master's log lacks its oldest messages, or is about to delete them.
+    /// During a migration, the copy of an old master's log lacks the oldest messages of that log,
+    /// or is about to delete them.
     CopyIncomplete,
     /// A new image cannot be pulled or run.
     ImageCheckFailed,
-    /// The migration was removed before all groups had taken over.
+    /// `spec.bootstrap.migration` was removed before all broker groups had taken over from their
+    /// old masters.
     MigrationNotFinished,
     /// The mode cannot change to or from dledger.
     ModeChangeRefused,
     /// The number of name servers cannot change while they elect the masters.
     NameServerChangeRefused,
-    /// Kubernetes refuses an object that no server needs.
+    /// Kubernetes refuses an object that the name servers and brokers do not need in order to run.
     ObjectRefused,
     /// A step would leave a dledger group without a majority.
     QuorumAtRisk,
-    /// A broker keeps its volume although a user asked for an empty one.
+    /// A user asked for a broker to be rebuilt on an empty volume, but the broker keeps its current
+    /// volume.
     RebuildRefused,
     /// A pod fails after a change that must not be undone.
     RollbackRefused,
@@ -38,10 +41,11 @@ pub enum RefusalReason {
     RolledBack,
     /// A Secret does not have what the cluster needs.
     SecretNotUsable,
-    /// A group keeps its storage class, because its master cannot hand over, or because somebody
-    /// else has created one of its claims.
+    /// A broker group keeps its old storage class. Either its master cannot hand over to another
+    /// broker, or something other than the operator has created one of the group's claims.
     StorageClassChangeRefused,
-    /// An old master rejects a config key, or the takeover request is older than its group.
+    /// An old master rejects a config key, or the takeover was requested before its broker group
+    /// was created.
     TakeoverRefused,
     /// An old master accepts messages at the same time as the new master.
     TwoMasters,

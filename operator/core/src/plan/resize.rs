@@ -1,13 +1,16 @@
-//! Changes the size of groups step by step, and the members of dledger groups.
+//! Changes the size of broker groups step by step. For a dledger group, this includes changing its
+//! Raft membership.
 //!
-//! New slaves are added at once. Slaves are removed one by one, when the master runs with the
-//! current settings and the remaining slaves have caught up. With failover, a master that is to be
-//! removed or is fenced hands over first.
+//! New slaves are added all at once. Slaves are removed one at a time, and only when the master
+//! runs with the current settings and the remaining slaves have caught up. In a group with
+//! failover, the master may itself be fenced or due for removal. It then hands its role over to a
+//! slave first.
 //!
-//! Members of a dledger group are added and removed one at a time, because each change alters what
-//! a majority is. A new member is started, then added to the group, and it must catch up before the
-//! next change. Before a member is stopped, it transfers its leadership and the leader removes it
-//! from the group. A member that has lost its volume stays a member, and catches up by itself.
+//! Members of a dledger group are added and removed one at a time, because each change alters which
+//! members form a majority. A new member is started and then added to the group. It must catch up
+//! before the next change. Before a member is stopped, it transfers its leadership if it is the
+//! leader, and the leader removes the member from the group. A member that has lost its volume
+//! stays in the group, and catches up by itself.
 
 use super::gate::{GatedStep, SafetyGate, StepBlocker};
 use super::group::{ObservedBrokerGroup, ObservedRaftGroup};
@@ -20,8 +23,8 @@ use crate::build::raft_address;
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// The next step in resizing the broker groups. The new sizes are not part of it: [`plan_resize`]
-/// stores them in the cluster.
+/// The next step in resizing the broker groups. The new group sizes are not part of this plan,
+/// because [`plan_resize`] stores them directly in the cluster.
 #[derive(Default)]
 pub(super) struct BrokerGroupResizePlan {
     pub(super) step: Option<PlannedMembershipStep>,
@@ -30,7 +33,7 @@ pub(super) struct BrokerGroupResizePlan {
 }
 
 impl BrokerGroupResizePlan {
-    /// Notes what a resize waits for, unless an earlier reason was noted.
+    /// Records why the resize is waiting. If a reason is already recorded, that reason is kept.
     fn wait(&mut self, why: String) {
         self.waiting.get_or_insert(why);
     }
@@ -131,7 +134,7 @@ fn next_size(
     }
 }
 
-/// Returns a pod that still exists although its StatefulSet was already scaled down to `size`.
+/// Returns a pod that still exists although its StatefulSet was already scaled down to `size` pods.
 fn surplus_pod(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -143,7 +146,8 @@ fn surplus_pod(
         .find(|pod| observed.pod(pod).is_some())
 }
 
-/// Decides the next step of a group that has to shrink, or that elects its master.
+/// Decides the next resize step for one broker group. It is used for groups that have to shrink,
+/// and for groups that elect their master.
 struct BrokerGroupResizer<'a> {
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -191,7 +195,8 @@ impl BrokerGroupResizer<'_> {
         self.scale_in_slaves(plan)
     }
 
-    /// Returns a switchover if the master of a group with failover will be removed or is fenced.
+    /// Returns a switchover if the group's master is fenced or is going to be removed. Applies to
+    /// groups with failover.
     fn required_switchover(&self) -> Option<PlannedMembershipStep> {
         let group = &self.group;
         let master = group
@@ -312,8 +317,8 @@ impl BrokerGroupResizer<'_> {
         true
     }
 
-    /// Returns a leadership transfer and its reason, if the leader is fenced and an active voter is
-    /// not.
+    /// If the leader is fenced, returns a transfer of the leadership to an active voter that is not
+    /// fenced, and the reason for the transfer. Returns `None` if there is no such voter.
     fn transfer_from_fenced_leader(
         &self,
         raft: &ObservedRaftGroup,
@@ -350,8 +355,8 @@ impl BrokerGroupResizer<'_> {
         raft.members.contains(&last_member).then_some(last_member)
     }
 
-    /// Plans the removal of a member if the gate allows it. A leader transfers its leadership
-    /// first.
+    /// Plans the removal of a member if the `SafetyGate` allows it. If the member is the leader,
+    /// plans a transfer of its leadership first.
     fn remove_member(
         &self,
         raft: &ObservedRaftGroup,
@@ -381,7 +386,8 @@ impl BrokerGroupResizer<'_> {
         };
     }
 
-    /// Returns the step that requests `change` from the leader, if the leader's pod is known.
+    /// Returns the step that asks the leader to make `change`, or `None` if the leader's pod is
+    /// unknown.
     fn leader_request(
         &self,
         change: PlannedMembershipChange,

@@ -1,21 +1,22 @@
-//! Decides which volumes are deleted with their StatefulSet, and which belong to a group that was
-//! removed.
+//! Decides which volumes are deleted with their StatefulSet, and which volumes belong to a group
+//! that was removed.
 //!
 //! A StatefulSet is deleted both when its cluster is deleted and when its group is removed, but it
-//! has only one retention policy for both cases. It keeps `storage.whenDeleted` until the gate
-//! allows the removal of the group. Then the group is *released*: its StatefulSet gets
-//! `storage.whenScaled`, and its claims get [`ANNOTATION_RELEASED`]. The StatefulSet is deleted
-//! once both changes are observed.
+//! has only one retention policy for both cases. The policy is `storage.whenDeleted` until the
+//! safety gate allows the removal of the group. Then the group is *released*: the policy becomes
+//! `storage.whenScaled`, and the group's claims get [`ANNOTATION_RELEASED`]. The StatefulSet is
+//! deleted once both changes are observed.
 //!
 //! Claims without that annotation may hold unread messages, so their group is started and drained
 //! even if its StatefulSet is gone. The claims of a new group have the annotation until the group
 //! opens.
 //!
-//! A claim that is to be deleted with its cluster has the cluster as a second owner, so it survives
-//! when somebody deletes only the StatefulSet.
+//! If a claim is to be deleted with its cluster, the cluster becomes the claim's second owner. The
+//! claim then survives when somebody deletes only the StatefulSet.
 //!
-//! The policy for single pods is `storage.whenScaled` only while the operator removes a pod.
-//! Otherwise `kubectl scale` on a StatefulSet would delete volumes.
+//! A StatefulSet has a separate policy for the claim of a pod that is scaled away. That policy is
+//! `storage.whenScaled` only while the operator removes a pod. If it always applied,
+//! `kubectl scale` on a StatefulSet would delete volumes.
 //!
 //! Kubernetes implements the policy with owner references, but updates them only on claims whose
 //! pods exist. The operator removes the stale references from the other claims.
@@ -40,9 +41,9 @@ use crate::validate::{BrokerGroupCloseReason, BrokerPool, ValidatedClusterSpec};
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClaimUpdate {
     pub name: String,
-    /// The version on which the decision was based.
+    /// The claim's `resourceVersion` on which this update is based.
     pub resource_version: Option<String>,
-    /// Whether it has [`ANNOTATION_RELEASED`].
+    /// Whether the claim should have [`ANNOTATION_RELEASED`].
     pub is_released: bool,
     /// The value of [`ANNOTATION_RECORD`](crate::record::ANNOTATION_RECORD).
     pub record: Option<String>,
@@ -55,7 +56,8 @@ impl ObservedClaim {
         annotations.any(|annotation_map| annotation_map.contains_key(ANNOTATION_RELEASED))
     }
 
-    /// Whether its group was removed with `whenScaled: Retain`, so that only a person deletes it.
+    /// Whether the claim's group was removed with `whenScaled: Retain`. Such a claim stays until a
+    /// person deletes it.
     pub fn is_left_behind(&self) -> bool {
         self.is_released() && !self.is_terminating() && self.owners().next().is_none()
     }
@@ -73,8 +75,8 @@ impl ObservedClaim {
         owners.len() == self.owners().count() && self.owners().all(|owner| owners.contains(owner))
     }
 
-    /// Whether the claim will be deleted with an owner other than this cluster: a StatefulSet, or a
-    /// former cluster of the same name.
+    /// Whether the claim will be deleted together with an owner other than this cluster. That owner
+    /// is a StatefulSet, or a former cluster of the same name.
     fn follows_owner(&self, cluster: &ValidatedClusterSpec) -> bool {
         (self.is_owned_by(STATEFUL_SET) || self.is_owned_by(CLUSTER))
             && !self.owners().any(|owner| is_cluster(owner, cluster))
@@ -124,8 +126,8 @@ impl ObservedClaim {
         owners
     }
 
-    /// The record of a retained claim. Returns `None` if the claim is being deleted, or will be
-    /// deleted with a StatefulSet or a cluster.
+    /// Returns the record that is stored on a retained claim. Returns `None` if the claim is being
+    /// deleted, or will be deleted with a StatefulSet or a cluster.
     pub(super) fn kept_record(&self) -> Option<ClaimRecord> {
         let is_kept =
             !self.is_terminating() && !self.is_owned_by(STATEFUL_SET) && !self.is_owned_by(CLUSTER);
@@ -196,7 +198,8 @@ pub(super) fn has_released_claim(
         .any(|(_, claim)| claim.is_released())
 }
 
-/// Whether a StatefulSet gets fewer replicas than it had, or than it has pods.
+/// Whether applying `set` scales its StatefulSet down: `set` has fewer replicas than the running
+/// StatefulSet, or does not cover all existing pods.
 fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
     let name = set.name_any();
     let replicas = set.spec.as_ref().and_then(|s| s.replicas);
@@ -208,8 +211,8 @@ fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
         || pods.any(|pod| names::ordinal_of(&pod.name) >= replicas)
 }
 
-/// Whether deleting the StatefulSet of a group would now treat its claims as `storage.whenScaled`
-/// says.
+/// Whether a group is released: if its StatefulSet were deleted now, its claims would be kept or
+/// deleted according to `storage.whenScaled`.
 pub(super) fn is_released(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -229,9 +232,9 @@ pub(super) fn is_released(
         return false;
     }
 
-    // All claims must be marked as released, and no owner may work against the policy. The cluster
-    // as an owner would keep a claim alive, and the StatefulSet would delete one that is to be
-    // retained.
+    // All claims must be marked as released, and none may have an owner that overrides the policy.
+    // If the cluster owned a claim, the claim would not be deleted. If the StatefulSet owned a
+    // claim that is to be retained, the claim would be deleted.
     let overrides_policy = |owner: &OwnerReference| {
         is_cluster(owner, cluster) || (!should_delete && is_stateful_set(owner, set))
     };
@@ -348,8 +351,8 @@ pub(super) fn apply(
     updates
 }
 
-/// Stores in the record of a broker group whether the group has yet to start for the first time,
-/// and which volumes hold its topics.
+/// Updates two facts in the record of a broker group: whether the group still awaits its first
+/// start, and which volumes hold the group's topics.
 fn record_volumes(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -420,13 +423,13 @@ fn awaits_first_start(
 ) -> bool {
     match observed.records.get(stateful_set) {
         Some(record) => record.awaits_first_start,
-        // A local cluster has no uid. It has no claims either, so their absence says nothing about
-        // its stores.
+        // Missing claims indicate a new group only in Kubernetes. A local cluster, which has no
+        // uid, never has claims, even if its stores have data.
         None => cluster.uid.is_some() && observed.all_claims_of(stateful_set).next().is_none(),
     }
 }
 
-/// Whether a group has never had a volume, and gets no messages from a backup either.
+/// Whether a group has never had a volume, and is not being restored from a backup.
 pub(super) fn has_never_started(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -494,8 +497,8 @@ fn member_claims<'a>(
         .filter(move |(pod, _)| names::ordinal_of(pod) < size)
 }
 
-/// Returns the new value of [`StatefulSetRecord::volumes`]. The recorded value is kept until the
-/// group has other volumes, and these hold its topics (`has_topics`).
+/// Returns the new value of [`StatefulSetRecord::volumes`]. This is the group's current volumes, if
+/// it has any and they hold its topics (`has_topics`). Otherwise the recorded value is kept.
 fn known_volumes(
     observed: &ObservedCluster,
     stateful_set: &str,
@@ -525,9 +528,9 @@ pub(super) fn resumes_all_groups(
     })
 }
 
-/// Asserts in debug builds that a plan removes or releases no group that may have unread messages.
-/// Such messages are lost if the group's StatefulSet is left out of the plan, or gets another
-/// policy than `storage.whenDeleted`.
+/// Asserts in debug builds that a plan does not remove or release a group that may have unread
+/// messages. Those messages would be lost if the plan left out the group's StatefulSet, or gave it
+/// a policy other than `storage.whenDeleted`.
 pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
     let cluster = &plan.cluster;
     let broker = &plan.cluster.broker;

@@ -1,14 +1,15 @@
-//! Rolls pods that cannot run with new settings back to the last good settings
+//! If pods cannot run with new settings, this module rolls them back to the last good settings
 //! (`docs/bad-changes.md`).
 //!
-//! A rollback is a plan for a modified spec. The image, config keys, resources and pod settings are
-//! those with which all pods of the component were last healthy, and everything else is as the user
-//! asks. So a rollback passes the same gate as any change. The [`RolloutRecord`] notes the rollback
-//! before the first object changes, and the rollback ends with the next generation of the spec.
+//! A rollback is planned like a normal change, but from a modified spec. That spec has the image,
+//! config keys, resources and pod settings with which all pods of the component were last healthy.
+//! Everything else is as the user asks. A rollback therefore passes the same safety checks as any
+//! change. The [`RolloutRecord`] notes the rollback before the first object changes. The rollback
+//! ends with the next generation of the spec.
 //!
-//! If the server never started, the spec may be correct, and only its Secret or its quota may be
-//! late. In that case a separate pod, the start check, detects when the cause is gone, and the spec
-//! is tried once more.
+//! If the server never started, the spec may be correct, and the pod may only have been waiting for
+//! a Secret or for quota. In that case a separate pod, the *start check*, detects when this cause
+//! is gone. The spec is then tried once more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -149,8 +150,8 @@ impl RevertibleSettings {
         broker.pod = self.pod;
     }
 
-    /// Returns the pod settings of a group, or else those of the pool to which it now belongs.
-    /// Returns `None` if both the group and the pool are new.
+    /// Returns the pod settings of a broker group. If the group is new, returns the settings of the
+    /// pool to which it now belongs. Returns `None` if both the group and the pool are new.
     fn pool_settings(&self, group: i32, pool: &str) -> Option<&PoolPodSettings> {
         let by_group = self
             .pools
@@ -337,7 +338,7 @@ struct PodFailure<'a> {
     name: String,
     pod: Option<&'a ObservedPod>,
     why: String,
-    /// How long it may take to recover, in seconds.
+    /// How long the pod may take to recover, in seconds.
     deadline: i64,
     /// Whether the server never started, for example for lack of a Secret, of quota or of a node.
     has_external_cause: bool,
@@ -355,11 +356,13 @@ impl PodFailure<'_> {
     }
 }
 
-/// Watches a change of the pods for failures during one reconcile, and starts and ends rollbacks.
+/// Checks during one reconcile whether a change of the pods has caused failures. Also starts and
+/// ends rollbacks.
 pub(super) struct RolloutGuard {
     record: RolloutRecord,
-    /// A fingerprint of this object and its generation. A rollback is valid only within its scope.
-    /// Local clusters have no generation, so the fingerprints of the spec are included too.
+    /// A fingerprint of the RocketCluster and its generation. A rollback is valid only while this
+    /// fingerprint stays the same. Local clusters have no generation, so the fingerprints of the
+    /// spec are included too.
     scope: String,
     /// See [`Rollback::images`].
     images: String,
@@ -367,7 +370,7 @@ pub(super) struct RolloutGuard {
     desired: [RevertibleSettings; 2],
     /// The fingerprint of the brokers' spec, which is recorded with each passed send check.
     brokers_spec: String,
-    /// The pods that succeed once the cause of the rollback is gone.
+    /// The start check pods. Such a pod succeeds once the cause of the rollback is gone.
     start_checks: Vec<Pod>,
 }
 
@@ -502,8 +505,8 @@ impl RolloutGuard {
         }
     }
 
-    /// Returns the update that would end a rollback, if this operator version has other images than
-    /// those that failed.
+    /// Returns the operator update that would end a rollback. There is such an update if this
+    /// operator version has other images than those that failed.
     pub(super) fn pending_update(&self, cluster: &ValidatedClusterSpec) -> Option<PendingUpgrade> {
         let mut rollbacks = self
             .record
@@ -519,7 +522,8 @@ impl RolloutGuard {
             })
     }
 
-    /// The versions to which name servers and brokers can return.
+    /// The last good versions of the name servers and of the brokers, to which a rollback can
+    /// return.
     pub(super) fn last_good_versions(&self) -> [Option<AppliedVersion>; 2] {
         self.record.components.each_ref().map(|component| {
             if component.has_run_other_image {
@@ -621,9 +625,9 @@ impl RolloutGuard {
         refusals
     }
 
-    /// Adds the rollout record to `objects`, and returns the pods that check whether the cause of a
-    /// rollback is gone. These pods are created only once the servers run, because they might
-    /// otherwise take the resources that the servers need.
+    /// Adds the rollout record to `objects`, and returns the start check pods, which detect whether
+    /// the cause of a rollback is gone. The start checks are created only once the servers run,
+    /// because the checks might otherwise take the resources that the servers need.
     pub(super) fn finish(
         self,
         cluster: &ValidatedClusterSpec,
@@ -641,8 +645,8 @@ impl RolloutGuard {
     }
 }
 
-/// Returns the rollout record of a recreated cluster, which has only the last good versions from
-/// its retained claims.
+/// Returns the rollout record of a recreated cluster. The record has only the last good versions,
+/// which are read from the cluster's retained volume claims.
 fn kept_rollout(observed: &ObservedCluster) -> RolloutRecord {
     let mut record = RolloutRecord::default();
     if let Some(claim_record) = observed.kept_claim_record() {
@@ -849,7 +853,7 @@ fn belongs_to(component: ClusterComponent, pod: &ObservedPod) -> bool {
     names::group_of(&pod.name).is_some() == (component == ClusterComponent::Broker)
 }
 
-/// Whether a pod has a node, but its server exits or cannot be started there.
+/// Whether a pod is scheduled on a node, but its server exits or cannot be started there.
 fn crashes(pod: &ObservedPod) -> bool {
     let is_crash = |failure_reason: &String| {
         !NOT_CRASHES
@@ -923,8 +927,8 @@ impl<'a> ComponentState<'a> {
 
     /// Whether the whole cluster works, and all pods of the component have the current settings.
     ///
-    /// An ignored pod that is not ready proves nothing about the settings, so it is left out unless
-    /// all pods are like that.
+    /// A pod that is marked as ignored and is not ready proves nothing about the settings. Such
+    /// pods are left out of the check, unless the component has no other pods.
     fn is_settled(&self) -> bool {
         let is_meaningful = |desired: &DesiredPod| {
             self.observed

@@ -1,19 +1,21 @@
-//! Decides which pods restart now: classifies each pod, and then chooses.
+//! Decides which pods restart now. It first classifies each pod, and then chooses the pods to
+//! restart.
 //!
 //! Order of a rolling restart:
-//! 1. Pods that are outdated and not ready: they serve no client, and the new settings may repair
+//! 1. Pods that are outdated and not ready. They serve no client, and the new settings may repair
 //!    them. But if a pod of the same kind is unhealthy *with* the new settings, no other pod
-//!    restarts, so that a bad change stops at one pod. Brokers also wait for healthy name servers,
-//!    because a broker without a name server is not ready but still serves clients.
+//!    restarts, so that a bad change affects only one pod. A broker that is not ready also waits
+//!    until the name servers are healthy, because a broker without a name server is not ready but
+//!    still serves clients.
 //! 2. Name servers, then one broker group after the other. Within a group, brokers that lag behind
 //!    come first, then slaves and followers from the highest ordinal down, and the master last. An
 //!    elected leader is last even if it is not ready.
 //!
-//! A ready pod restarts only when it is its turn, because it may serve clients even if it does not
-//! respond to the operator. A broker is healthy when it is registered and has caught up with its
-//! master, so a master restarts only when the others have all its messages. With failover, a master
-//! hands over before it restarts. Several brokers of a group restart together only while failover
-//! is being turned on or off.
+//! A ready pod restarts only in the order above, because it may serve clients even if it does not
+//! respond to the operator. A broker counts as healthy when it is registered and has caught up with
+//! its master. So a master restarts only when the other brokers of its group have all its messages.
+//! With failover, a master hands over its role before it restarts. Several brokers of a group
+//! restart together only while failover is being turned on or off.
 //!
 //! Invariant: no restart leaves a dledger group without a majority of members that are up and
 //! caught up.
@@ -38,24 +40,24 @@ pub(super) struct RollingRestartPlan {
     pub(super) waiting: Waits,
 }
 
-/// What a rolling restart has to do with one pod.
+/// The state of one pod in a rolling restart.
 enum PodRestartState {
-    /// It is missing or stopping.
+    /// The pod is missing or stopping.
     Away,
-    /// Kubernetes has not seen the last change of its StatefulSet.
+    /// Kubernetes has not yet processed the last change of the pod's StatefulSet.
     RevisionPending,
     UpToDate,
-    /// It has to restart, and the gate does not allow that now.
+    /// The pod has to restart, but the safety rules in `gate` do not allow that now.
     Blocked(PodRestart, StepBlocker),
-    /// A user wants it to restart without the other checks.
+    /// A user has requested that the pod restart without the usual checks.
     Forced(PodRestart),
-    /// It restarts when it is its turn.
+    /// The pod has to restart, and will do so when its turn comes.
     Due(PodRestart),
-    /// Its restart is due, but the pod is ignored, and other pods come first.
+    /// The pod has to restart, but other pods restart first, because this pod is marked as ignored.
     Deferred,
 }
 
-/// A pod that should exist, with its health and its part in the rolling restart.
+/// A pod that should exist, with its health and its state in the rolling restart.
 struct ClassifiedPod<'a> {
     desired: DesiredPod,
     pod: Option<&'a ObservedPod>,
@@ -88,8 +90,8 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Returns the pod's restart if it is due and the pod serves no client, so that the restart may
-    /// repair it.
+    /// Returns the pod's restart if the restart is due and the pod serves no client. Such a restart
+    /// may repair the pod.
     fn repair(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
             (PodRestartState::Due(restart), Some(PodAvailability::NotServing)) => Some(restart),
@@ -97,7 +99,7 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Returns the pod's restart if it is due and the pod works.
+    /// Returns the pod's restart if the restart is due and the pod is working.
     ///
     /// A pod that does not respond gets neither a repair nor a regular restart: it may still serve
     /// clients, and the state of its group is unknown.
@@ -108,8 +110,9 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Whether the pod restarts after all others, because it is ignored and not ready. Its
-    /// replacement would not be ignored, and would block the other restarts.
+    /// Whether the pod restarts after all others. This applies to a pod that is marked as ignored
+    /// and is not ready. The pod that replaces it would not have the mark, and would block the
+    /// other restarts.
     fn restarts_last(&self) -> bool {
         self.pod
             .is_some_and(|pod| pod.ignored && !pod.ready && pod.restart.is_none())
@@ -127,7 +130,8 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Returns why working pods have to wait for this pod, if it is unhealthy.
+    /// If this pod is unhealthy, returns the reason why the restarts of working pods have to wait
+    /// for it.
     ///
     /// A pod that is away, or whose revision is pending, is reported by [`Self::unfinished_step`]
     /// instead. A broker that lags behind serves no client, so if it has to restart anyway, the
@@ -142,8 +146,9 @@ impl ClassifiedPod<'_> {
         delays.then_some(&unhealthy.why)
     }
 
-    /// Whether the name servers have to wait for this pod. They do not wait for a broker without a
-    /// controller, because that broker may itself be waiting for their restart.
+    /// Whether restarts of name servers have to wait for this pod. They do not wait for a broker
+    /// that cannot reach the controller, because that broker may itself be waiting for the name
+    /// servers to restart.
     fn delays_name_servers(&self) -> bool {
         let status = self.pod.and_then(ObservedPod::failover_status);
         self.delays_others().is_some()
@@ -210,8 +215,8 @@ fn restart_reason(
     pod: &ObservedPod,
     revision: &str,
 ) -> Option<String> {
-    // Restart the pod whose failure has caused a rollback. Its container would read the restored
-    // config file by itself, but only after a growing back-off.
+    // Restart a pod whose failure has caused a rollback. Without this restart, the container would
+    // still read the restored config file, but only after Kubernetes' growing crash back-off.
     if pod.failure_reason.is_some() && cluster.rollout.failed_pods.contains(&pod.uid) {
         return Some("it returns to the last good settings".to_owned());
     }
@@ -504,8 +509,8 @@ fn classify<'a>(
 /// Defers the restarts of the pods that [restart last](ClassifiedPod::restarts_last), as long as
 /// another pod has to restart.
 fn defer_ignored_pods(pods: &mut [ClassifiedPod<'_>]) {
-    // A pod that waits for a quorum is no reason to defer: its group may get that quorum back only
-    // through the restart of the ignored pod.
+    // If another pod's restart is waiting for a quorum, do not defer the ignored pod for it.
+    // Restarting the ignored pod may be the only way for the group to regain that quorum.
     let comes_first = |entry: &ClassifiedPod<'_>| match &entry.state {
         PodRestartState::Due(_) => !entry.restarts_last(),
         PodRestartState::Blocked(_, blocker) => {

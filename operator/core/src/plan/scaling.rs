@@ -2,28 +2,29 @@
 //!
 //! A new group accepts no messages until it has the topics and consumer groups of the other groups.
 //! Ordered and compacted topics are not copied unless the user lists them in `rebalanceTopics`,
-//! because with more queues their keys would map to other queues. For the same reason, a group that
-//! has such a topic is removed only if the topic is listed there. Static topics are never copied,
-//! and a group that has a queue of a static topic is not removed.
+//! because with more queues their message keys would map to other queues. For the same reason, a
+//! group that has such a topic is removed only if the topic is in `rebalanceTopics`. Static topics
+//! are never copied, and a group that has a queue of a static topic is not removed.
 //!
-//! A group that has lost all its volumes gets the same topics as a new group. It stays open
-//! meanwhile, because the other groups may be down.
+//! A group that has lost all its volumes gets the same topics as a new group. Unlike a new group,
+//! it accepts messages in the meantime, because the other groups may be down.
 //!
 //! Groups that were removed from the spec are deleted one at a time, the highest number first:
 //! 1. The remaining groups get all topics and consumer groups of the leaving group, with at least
 //!    as many writable queues.
 //! 2. The group is closed: it accepts no new messages. Clients learn that with their next routes.
-//! 3. When no message has arrived for a while and consumers have read everything, its volumes are
-//!    released (see `retention`), and it is deleted.
+//! 3. When no message has arrived for a while and consumers have read everything, the group's
+//!    volumes are released (see `retention`), and the group is deleted.
 //!
-//! A group also learns which consumer groups read its topics, before it opens and while it is
-//! drained (see `readers`).
+//! A broker group is also told which consumer groups read its topics. This happens before the
+//! broker group opens, and while it is drained (see `readers`).
 //!
 //! A group whose master is gone can take none of these steps. It is deleted when the user lists it
 //! in `lostBrokerGroups`. A group that has never accepted messages is deleted at once.
 //!
-//! Until a group is deleted, it opens again if the user adds it back to the spec. The record of a
-//! closed group holds the reason why it is closed, so nothing else has to be remembered.
+//! If the user adds a leaving group back to the spec before it is deleted, the group opens again.
+//! The record of a closed group holds the reason why the group is closed, so the operator needs no
+//! other state.
 
 pub(super) mod lost;
 pub(super) mod readers;
@@ -42,11 +43,12 @@ use crate::api::{MAX_GROUPS, MAX_REPLICAS_PER_GROUP, ScaleInSpec, ScaleInStep};
 use crate::names;
 use crate::validate::{BrokerGroupCloseReason, ValidatedClusterSpec};
 
-/// If no message has arrived for this long, all clients know that the group is closed. Clients
-/// refresh their routes every 30 s.
+/// If a closed broker group has received no message for this long, all clients are assumed to know
+/// that it is closed. Clients refresh their routes every 30 s.
 pub const QUIET_MS: i64 = 60_000;
 
-/// The topics and consumer groups of a broker, without the topics that every broker makes itself.
+/// The topics and consumer groups of a broker. The topics that every broker creates by itself are
+/// not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokerMetadataInventory {
     pub topics: BTreeMap<String, TopicSummary>,
@@ -69,8 +71,8 @@ pub struct TopicSummary {
     pub write_queues: i32,
     /// Whether the topic has no queue at all, not even a read-only one.
     pub lacks_queues: bool,
-    /// Whether the order of each key's messages matters, and the key determines the queue. This is
-    /// true for FIFO topics, parents of lite topics, and compacted topics.
+    /// Whether a message's key determines its queue, and the messages of each key must stay in
+    /// order. This is true for FIFO topics, parents of lite topics, and compacted topics.
     pub ordered: bool,
     /// For a static topic, the number of its logical queues on this broker. A static topic is never
     /// copied, because its queues are fixed.
@@ -105,7 +107,7 @@ impl From<&TopicConfig> for TopicSummary {
     }
 }
 
-/// The unread messages that keep a broker from being removed.
+/// The unread messages that prevent a broker from being removed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScaleInBlockingBacklog(pub(crate) UnreadMessages);
 
@@ -134,7 +136,7 @@ impl ScaleInBlockingBacklog {
         self.0.quiet_ms >= QUIET_MS
     }
 
-    /// Whether nothing will change until the user does something.
+    /// Whether the backlog will stay as it is until the user intervenes.
     pub fn is_stuck(&self) -> bool {
         let has_online_consumer = self.0.groups.iter().any(|group| group.online);
         self.is_quiet()
@@ -144,7 +146,8 @@ impl ScaleInBlockingBacklog {
     }
 }
 
-/// What to ask the brokers, in addition to their usual reports.
+/// The information that the scaling plan needs from the brokers, in addition to their usual status
+/// reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequiredScalingReports {
     /// Whether to read every master's [`BrokerMetadataInventory`], and the order topics of the name
@@ -158,9 +161,12 @@ pub struct RequiredScalingReports {
     pub unread: Option<i32>,
 }
 
-/// Returns the additional reports that the next plan needs. They can be large, so they are read
-/// only while groups are added or removed, while topics are rebalanced or brokers are fenced, or
-/// while brokers of several groups restart together.
+/// Returns which additional reports the next plan needs. These reports can be large, so they are
+/// requested only in these cases:
+///
+/// - Groups are being added or removed.
+/// - Topics are being rebalanced, or brokers are fenced.
+/// - Brokers of several groups restart together.
 pub fn required_reports(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -189,8 +195,8 @@ pub fn required_reports(
     }
 }
 
-/// Topics and consumer groups to copy from one master to another. The users that the target lacks
-/// are copied with them.
+/// Topics and consumer groups to copy from one master to another. Any users that the target master
+/// lacks are copied too.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlannedMetadataCopy {
     /// The pod of the master to copy from.
@@ -199,8 +205,9 @@ pub struct PlannedMetadataCopy {
     pub to: String,
     pub topics: BTreeSet<String>,
     pub consumer_groups: BTreeSet<String>,
-    /// The consumer groups that get an offset at the oldest message of each queue, by topic. Even a
-    /// broker that returns with its old volume may have messages that these groups have not read.
+    /// The consumer groups that read each topic. On the target master, they get a consumer offset
+    /// at the oldest message of each queue. Even a broker that returns with its old volume may have
+    /// messages that these groups have not read.
     pub readers: TopicReaders,
 }
 
@@ -224,10 +231,12 @@ pub struct ScaleInProgress {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ScalingPlan {
     pub copies: Vec<PlannedMetadataCopy>,
-    /// Order topics to set in the name servers: each lists its queues as `broker-0:4;broker-1:4`.
+    /// The order topic entries to set in the name servers, by topic. Each value lists the topic's
+    /// queues in the form `broker-0:4;broker-1:4`.
     pub order_topics: BTreeMap<String, String>,
     pub scale_in: Option<ScaleInProgress>,
-    /// The group whose removal the gate has allowed, and whose volumes are being released.
+    /// The group whose removal has passed the safety checks (`GatedStep::RemoveGroup`), and whose
+    /// volumes are being released.
     pub(super) released: Option<i32>,
     /// What a new group is waiting for.
     pub waiting: Option<String>,
@@ -239,7 +248,7 @@ impl ScalingPlan {
     }
 }
 
-/// The groups that run, or whose volumes may have unread messages.
+/// Returns the broker groups that are running, or whose volumes may still have unread messages.
 pub(super) fn existing_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -252,8 +261,9 @@ pub(super) fn existing_groups(
     groups
 }
 
-/// Returns the group to remove next. A group that never opened comes first, because it needs no
-/// drain. Then comes a group whose drain has begun, and then the group with the highest number.
+/// Returns the broker group to remove next. A group that never accepted messages comes first,
+/// because it need not be drained. Next comes a group that is already being drained, and then the
+/// group with the highest number.
 fn next_to_leave(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Option<i32> {
     let surplus = &existing_groups(cluster, observed) - &cluster.broker.desired_groups;
     surplus.into_iter().max_by_key(|group| {
@@ -375,7 +385,7 @@ fn closed_groups(
     closed
 }
 
-/// Whether a group cannot have any message that exists nowhere else, because it has never started.
+/// Whether the broker group has never started, and so cannot hold the only copy of any message.
 fn has_no_own_messages(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -385,13 +395,14 @@ fn has_no_own_messages(
         return retention::has_never_started(cluster, observed, group);
     }
 
-    // Once a group has caught up with its old master, it may have the only copy.
+    // During a migration, a group that has caught up with its old master may hold the only copy of
+    // some messages.
     let record = observed.group_record(&cluster.name, group);
     cluster.broker.follows_source(group) && record.is_some_and(|record| record.awaits_first_start)
 }
 
-/// Whether a group was closed, according to its record or else to its retained claims. Returns
-/// `None` if it has neither.
+/// Whether a broker group was closed to new messages. The answer comes from the group's record, or
+/// else from its retained volume claims. Returns `None` if the group has neither.
 fn was_closed(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -429,8 +440,9 @@ pub(super) fn masters(
         .collect()
 }
 
-/// Whether a topic must keep its queues. It is enough that one group has it as an ordered topic,
-/// because a change may not have reached the others.
+/// Whether a topic must keep its queues, because its message keys are tied to them. It is enough
+/// that the topic is ordered in one broker group, because a change to the topic may not have
+/// reached the other groups yet.
 pub(super) fn has_pinned_keys(
     cluster: &ValidatedClusterSpec,
     masters: &MasterInventories,
@@ -456,7 +468,8 @@ impl ScalingPlanner<'_> {
         self.cluster.broker.name(group)
     }
 
-    /// Returns the pod and the inventory of a group's master, or a message if it has not responded.
+    /// Returns the pod and the inventory of a group's master, or an error message if the master has
+    /// not responded.
     fn master_of(&self, group: i32) -> Result<(String, Arc<BrokerMetadataInventory>), String> {
         self.inventories
             .get(&group)
@@ -464,8 +477,9 @@ impl ScalingPlanner<'_> {
             .ok_or_else(|| format!("the master of {} does not answer", self.name(group)))
     }
 
-    /// Returns the inventories of the masters of these groups, or a message that names a master
-    /// which has not responded. Groups that the user has declared lost may be missing.
+    /// Returns the inventories of the masters of these groups. If a master has not responded,
+    /// returns an error message that names it. That is no error for a group that the user has
+    /// declared lost; such a group is left out.
     fn masters_of(&self, groups: impl Iterator<Item = i32>) -> Result<Vec<GroupInventory>, String> {
         let mut inventories = Vec::new();
         for group in groups {
@@ -478,8 +492,9 @@ impl ScalingPlanner<'_> {
         Ok(inventories)
     }
 
-    /// Whether the user has given up on the master of a group, by marking as ignored either its
-    /// fixed master or a majority of the brokers that elect one.
+    /// Whether the user has given up on the master of a group. With fixed roles, the user does so
+    /// by marking the master's pod as ignored. If the group elects its master, a majority of its
+    /// pods must be marked as ignored.
     fn is_declared_lost(&self, group: i32) -> bool {
         let is_ignored = |ordinal: i32| {
             let pod = names::broker_pod(&self.cluster.name, group, ordinal);
@@ -548,7 +563,7 @@ impl ScalingPlanner<'_> {
         }
     }
 
-    /// Gives emptied groups the topics of the other groups.
+    /// Copies the topics of the other groups to each group that has lost all its volumes.
     ///
     /// The plan does not wait for a master that is down, because that wait would also block the
     /// rebuild that brings the master back.
@@ -567,16 +582,18 @@ impl ScalingPlanner<'_> {
                 self.wait(format!("{name} gets the topics of the other groups"));
                 self.scaling.copies.extend(copies);
             } else if self.masters_of(self.observed.groups()).is_ok() {
-                // The group is complete only once it has been compared with every master.
+                // The group counts as refilled only once its topics have been compared with those
+                // of every other master.
                 self.cluster.broker.emptied.remove(&group);
             }
         }
     }
 
-    /// Takes the next step in opening a group that has all topics.
+    /// Takes the next step in opening a group for messages, once the group has all topics.
     ///
     /// A new group first becomes a joining group. It opens only when neither its record nor its
-    /// claims mark it as empty any more, so that its messages cannot be discarded without a drain.
+    /// volume claims mark it as empty any more. Otherwise it could receive messages and then be
+    /// deleted without being drained.
     fn open(&mut self, group: i32) {
         let is_new = self.cluster.broker.closed.get(&group) == Some(&BrokerGroupCloseReason::New);
         if is_new
@@ -714,8 +731,8 @@ impl ScalingPlanner<'_> {
 
     /// Corrects the queue list that the name servers have for an order topic, if they have one.
     ///
-    /// If a group is `leaving`, it is removed from the list. Otherwise the open `groups` that have
-    /// writable queues of the topic are added.
+    /// If a group is `leaving`, that group is removed from the list. Otherwise, each of `groups` is
+    /// added to the list if it is open and has writable queues of the topic.
     fn update_order_topic(
         &mut self,
         topic: &str,
@@ -731,8 +748,8 @@ impl ScalingPlanner<'_> {
             })
             .collect();
 
-        // Each name server has its own list. Correct the list of the last name server that needs
-        // it; the result is then set in all of them.
+        // Each name server has its own list. Among the lists that need a correction, take that of
+        // the last name server. The corrected list is then set in all name servers.
         let corrected_list = self
             .observed
             .pods
@@ -849,7 +866,8 @@ impl ScalingPlanner<'_> {
         }
     }
 
-    /// Returns the inventories of the groups that stay, of which there must be at least one.
+    /// Returns the inventories of the broker groups that are not being removed. Fails if there is
+    /// no such group.
     fn staying_masters(&self) -> Result<Vec<GroupInventory>, String> {
         let staying = self.masters_of(self.desired_groups.iter().copied())?;
         if staying.is_empty() {
@@ -858,8 +876,9 @@ impl ScalingPlanner<'_> {
         Ok(staying)
     }
 
-    /// Reports that the removal of a group waits for a master, for the reason `why`. If the group's
-    /// own master is absent, the report says how the group can be given up.
+    /// Reports that the removal of `group` is waiting for a master, with `why` as the reason. If it
+    /// is the master of `group` itself that is missing, the report also tells the user how to give
+    /// up the group.
     fn report_missing_master(&self, group: i32, why: String, progress: &mut ScaleInProgress) {
         if lost::absent_since(self.cluster, self.observed, group).is_none() {
             progress.waiting = Some(why);
@@ -877,15 +896,16 @@ impl ScalingPlanner<'_> {
         });
     }
 
-    /// Returns why the queues of a leaving group must not move to the other groups, if there is a
-    /// reason.
+    /// Returns why the queues of a leaving group must not move to the other groups, or `None` if
+    /// they may move.
     fn move_blocker(
         &self,
         group: i32,
         is_closed: bool,
         copies: &[PlannedMetadataCopy],
     ) -> Option<StepBlocker> {
-        // The keys of a closed group have moved already, unless it got an ordered topic back later.
+        // Once a group is closed, its message keys already map to the queues of other groups. So no
+        // more keys move, unless the group has received an ordered topic again since it was closed.
         let mut copied_topics = copies.iter().flat_map(|copy| &copy.topics);
         let moves_keys = !is_closed
             || copied_topics.any(|topic| has_pinned_keys(self.cluster, &self.inventories, topic));
@@ -909,8 +929,9 @@ impl ScalingPlanner<'_> {
         }
     }
 
-    /// Reports the backlog of a closed group. Removes the group once it is drained and
-    /// `has_handed_over` all its topics.
+    /// Reports the backlog of a closed group, and removes the group once it is drained.
+    /// `has_handed_over` says whether the other groups have all its topics, which the removal also
+    /// requires.
     fn drain(&mut self, group: i32, has_handed_over: bool, progress: &mut ScaleInProgress) {
         let reader_copies =
             readers::missing_readers_of_group(self.cluster, &self.inventories, group);
@@ -928,8 +949,9 @@ impl ScalingPlanner<'_> {
         }
     }
 
-    /// Takes the next step with a group whose removal the gate allows. The group is first closed
-    /// and released, and it is dropped from the cluster once both have taken effect.
+    /// Takes the next step in removing a group, after the safety checks have allowed the removal.
+    /// First the group is closed and its volumes are released. Once both have taken effect, the
+    /// group is dropped from the cluster.
     fn remove(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
         if is_closed && retention::is_released(self.cluster, self.observed, group) {
             self.cluster.broker.closed.remove(&group);
@@ -1031,8 +1053,9 @@ fn metadata_to_migrate(
         .collect()
 }
 
-/// Whether the `staying` groups lack a topic of the leaving group, or together have fewer writable
-/// queues of it. The queues of fenced groups do not count.
+/// Whether the `staying` groups need more queues to replace the leaving group. They do if they lack
+/// one of its topics, or if together they have fewer writable queues of that topic than the leaving
+/// group. The queues of fenced groups do not count.
 fn needs_more_queues(
     cluster: &ValidatedClusterSpec,
     name: &str,

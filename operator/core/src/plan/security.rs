@@ -1,9 +1,9 @@
-//! Changes the settings for users and TLS step by step.
+//! Changes a cluster's authentication and TLS settings step by step.
 //!
-//! Every step from one setting to the next must leave all servers able to reach each other while
-//! some of them already have the new setting. So servers check each other's certificates only when
-//! all of them have one, and they trust a new authority before the first of them presents its
-//! certificate.
+//! During a step, some servers have the new setting while others still have the old one. All
+//! servers must still be able to reach each other. So servers begin to check each other's
+//! certificates only when every server has one. Likewise, all servers trust a new certificate
+//! authority before any server presents a certificate from that authority.
 
 use std::collections::BTreeSet;
 
@@ -190,7 +190,8 @@ pub fn effective_security(
     }
 }
 
-/// Replaces the security settings in `cluster` with those that its servers should use for now.
+/// Replaces the security settings in `cluster` with the settings that the servers should use in the
+/// current step.
 pub(crate) fn apply_effective_security(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -201,8 +202,9 @@ pub(crate) fn apply_effective_security(
     }
 
     // Each step is part of a change that the user has requested, so mix the step into the spec
-    // hashes. Otherwise it would look like an update of the operator, and would wait for the
-    // cluster's turn. The name servers' hash covers only the TLS settings.
+    // hashes. Otherwise the step would look like a change from a new operator version, and would
+    // wait for the cluster's turn in the upgrade queue. The name servers' hash covers only the TLS
+    // settings.
     let step = effective.fingerprint_fields();
     let hashes = &mut cluster.pod_spec_hashes;
     if effective.tls != cluster.security.tls {
@@ -242,7 +244,8 @@ mod tests {
         let own = "demo-rocketmq-tls";
         let enforcing = with(json!({"mode": "Enforcing"}));
         let has = |secret: &str| format!("{secret} false Permissive");
-        // A new cluster has no servers that could be in the way.
+        // A new cluster gets its final TLS settings at once, because it has no running servers that
+        // need intermediate steps.
         let new = plan(&enforcing, &ObservedCluster::default())
             .cluster
             .security
@@ -288,8 +291,8 @@ mod tests {
         }
     }
 
-    /// Restarts at most `limit` outdated pods, one at a time, and returns their number. After each
-    /// restart, all servers must enforce TLS, verify their peers and accept each other.
+    /// Restarts at most `limit` outdated pods, one at a time, and returns how many were restarted.
+    /// After each restart, all servers must enforce TLS, verify their peers and accept each other.
     fn restart_pods(
         cluster: &ValidatedClusterSpec,
         observed: &mut ObservedCluster,
@@ -326,7 +329,8 @@ mod tests {
             let pods = observed.pods.len();
             for _ in 0..3 * pods {
                 assert_eq!(restart_pods(&specs[to], &mut observed, 1), 1);
-                // The user may go back, or on to a third Secret, at any point.
+                // At any point, the user may return to the old Secret or switch to a third Secret.
+                // The rollout must then still finish within a bounded number of restarts.
                 for spec in &specs {
                     assert!(restart_pods(spec, &mut observed.clone(), 5 * pods) <= 4 * pods);
                 }
@@ -381,14 +385,16 @@ mod tests {
         assert_eq!(steps(2), (1, Some(2)));
         assert_eq!(steps(2), (2, Some(1)));
         assert_eq!(steps(2), (2, None));
-        // The user rotates the password again before all brokers know the previous one.
+        // The user rotates the password again before all brokers have learned the password of the
+        // previous rotation.
         assert_eq!(steps(3), (2, Some(3)));
         assert_eq!(
             [steps(4), steps(4), steps(4)],
             [(2, Some(4)), (4, Some(2)), (4, None)]
         );
 
-        // A change that was interrupted in the middle is finished first.
+        // If a password rotation is half done when the next one is requested, the earlier rotation
+        // is finished first.
         let signs = |with, knows| ObservedPod {
             password_rotation: Some(PasswordRotation {
                 signs_with: with,
@@ -413,8 +419,9 @@ mod tests {
         );
     }
 
-    /// These values are stored during a step. If one of them changes, a new version of the operator
-    /// takes its own changes for those of the user, and restarts pods before the cluster's turn.
+    /// The operator stores these fingerprints during a step. If a new operator version computed
+    /// different ones, it would mistake its own changes for changes by the user. It would then
+    /// restart pods before the cluster's turn in the upgrade queue.
     #[test]
     fn the_fingerprints_of_a_step_are_the_same_in_all_versions() {
         let secured = |secret: &str, generation: i32| {

@@ -1,7 +1,8 @@
 //! During a rolling restart, a message is sent through each broker group and read back.
 //!
-//! A group that has passed this check and fails it later stops the rolling restart. A group that
-//! has never passed does not stop it, because the change may be what repairs the group.
+//! If a group has passed this check earlier and then fails it, the rolling restart stops. A group
+//! that has never passed the check does not stop the rolling restart, because the change that is
+//! being rolled out may repair that group.
 
 use std::collections::BTreeMap;
 
@@ -128,7 +129,7 @@ pub(super) fn failures(
     results(observed).filter_map(failure).collect()
 }
 
-/// The status message of a rolling restart that waits because a group fails the send check.
+/// The status message for a rolling restart that is blocked because a group fails the send check.
 pub(super) fn waiting(cluster: &ValidatedClusterSpec) -> Option<String> {
     let (_, failure) = cluster.rollout.send_failures.first_key_value()?;
     Some(format!(

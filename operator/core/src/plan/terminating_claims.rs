@@ -1,8 +1,8 @@
 //! PersistentVolumeClaims that were deleted while their pods are still running.
 //!
 //! Kubernetes keeps such a claim until its pod ends, and the deletion cannot be undone. So any step
-//! that stops the pod also deletes a volume, and the gate treats it as such. The user resolves this
-//! by deleting the pod, with or without saving the volume first.
+//! that stops the pod also deletes a volume, and the `SafetyGate` checks the step as a volume
+//! deletion. To resolve the situation, the user deletes the pod, and may save the volume first.
 
 use super::gate::{GatedStep, SafetyGate};
 use super::{ObservedCluster, OutdatedPod, RefusalReason, RejectedSpecChange, desired_pods};
@@ -10,8 +10,8 @@ use crate::build::{CLAIM, DesiredKubeObjects, disruption_budget};
 use crate::names;
 use crate::validate::ValidatedClusterSpec;
 
-/// A patch that lets a PersistentVolume outlive its claim, and reserves it for the next claim with
-/// the same name.
+/// A patch for a PersistentVolume. It lets the volume outlive its claim, and reserves the volume
+/// for the next claim with the same name.
 const RESERVE_VOLUME: &str =
     r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain","claimRef":{"uid":null}}}"#;
 

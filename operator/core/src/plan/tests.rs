@@ -74,8 +74,8 @@ fn a_rolling_restart_takes_one_pod_at_a_time_and_name_servers_first() {
         let pod = pod(&mut observed, &restart.pod);
         assert_eq!(pod.uid, restart.uid);
 
-        // The pod is first terminating, then new and not ready, then ready and not registered.
-        // Meanwhile no other pod may restart.
+        // The restarted pod goes through three states: terminating, recreated but not ready, and
+        // ready but not registered. No other pod may restart in any of them.
         pod.terminating = true;
         let name = restart.pod.clone();
         assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
@@ -163,8 +163,8 @@ fn a_broken_pod_restarts_first_and_a_bad_image_stops_at_one_pod() {
     );
     assert_eq!(stopped.outdated.len(), 3);
 
-    // The user repairs the image, which makes a third revision. The broken pod is replaced first,
-    // although it is not ready.
+    // The user corrects the image, which creates a third revision. The broken pod is replaced
+    // first, although it is not ready.
     for set in &mut observed.stateful_sets {
         set.status.as_mut().unwrap().update_revision = Some("r3".to_owned());
     }
@@ -180,7 +180,7 @@ fn unready_brokers_keep_running_while_the_new_name_server_does_not() {
         "2m-2s-sync",
         "dledger",
     ] {
-        // If no reason is given, the pod is still pulling its image or waiting for a volume.
+        // `None` stands for a pod that is still pulling its image or waiting for a volume.
         for trouble in [
             None,
             Some("ImagePullBackOff"),
@@ -370,7 +370,8 @@ fn dledger(replicas: i32) -> ValidatedClusterSpec {
     cluster(json!({"mode": "dledger", "broker": {"replicasPerGroup": replicas}}))
 }
 
-/// Changes what the leader of the only group reports about a member.
+/// Applies `change` to the leader's report about the member `id`. The cluster must have only one
+/// group.
 fn peer(observed: &mut ObservedCluster, id: &str, change: impl Fn(&mut ObservedRaftPeer)) {
     for pod in &mut observed.pods {
         let server = pod.server.as_mut().unwrap();
@@ -455,7 +456,8 @@ fn a_rolling_restart_waits_for_a_lagging_or_absent_slave() {
         Some("demo-broker-1-1 does not follow demo-broker-1-0")
     );
 
-    // The master sees this slave under a proxy's address, so the slave's own report is used.
+    // The master knows this slave only by a proxy's address, so the plan cannot match the master's
+    // report to the pod. It uses the slave's own report instead.
     let mut behind_a_proxy = observed.clone();
     pod(&mut behind_a_proxy, "demo-broker-1-1").ip = Some("192.0.2.1".to_owned());
     assert_eq!(
@@ -472,7 +474,8 @@ fn a_slave_whose_master_is_away_is_not_restarted_while_consumers_read_from_it() 
         let cluster = cluster(json!({"mode": mode}));
         let mut observed = with_replication(&cluster);
         new_image(&mut observed);
-        // A drain has evicted the master. Its new pod is starting, still with the old image.
+        // A node drain has evicted the master. The master's new pod is starting, still with the old
+        // image.
         pod(&mut observed, master).ready = false;
         pod(&mut observed, master).server = None;
         pod(&mut observed, slave).ready = false;
@@ -509,8 +512,8 @@ fn restarts_preserve_a_majority_of_caught_up_members() {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
 
-    // n2 came back without its volume, so it may not vote. It restarts first, and no other pod
-    // restarts meanwhile.
+    // The member n2 came back without its volume, so it may not vote. Its pod is restarted first,
+    // and no other pod restarts meanwhile.
     peer(&mut observed, "n2", |peer| peer.recovered = false);
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-0-2"));
     pod(&mut observed, "demo-broker-0-2").revision = Some("r2".to_owned());
@@ -600,7 +603,8 @@ fn restarts_preserve_a_majority_of_caught_up_members() {
             // The member keeps lagging, and is not restarted again.
         }
         if expected == Some("demo-broker-0-4") {
-            // The next member without a vote waits, because the restarted one is still unhealthy.
+            // The other lagging member must wait for its restart, because the restarted member is
+            // still unhealthy.
             assert_eq!(restart(&plan(&cluster, &observed)), None);
             peer(&mut observed, "n4", |peer| peer.lag_bytes = 0);
         }
@@ -644,8 +648,8 @@ fn an_unhealthy_leader_still_restarts_last() {
         pod(&mut observed, server).revision = Some("r2".to_owned());
     }
 
-    // A name server that has just restarted does not have all registrations yet. The plan waits for
-    // them.
+    // A name server that has just restarted does not have all broker registrations yet. The plan
+    // waits until the brokers have registered.
     let mut unheard = observed.clone();
     let leader = pod(&mut unheard, "demo-broker-0-1");
     leader.server.as_mut().unwrap().registered = false;
@@ -709,7 +713,7 @@ fn new_members_join_one_by_one() {
     let three = dledger(3);
     let five = dledger(5);
 
-    // One new pod is started. The second one waits for it.
+    // Only one new pod is started. The second new pod has to wait for the first.
     let first = plan(&five, &with_replication(&three));
     assert_eq!(first.member_step(), None);
     assert_eq!(
@@ -742,7 +746,7 @@ fn new_members_join_one_by_one() {
         }
     );
 
-    // The new member is a learner, so the next one waits.
+    // The new member is still a learner, so the next member is not added yet.
     let mut observed = with_replication(&four);
     peer(&mut observed, "n3", |peer| peer.voter = false);
     let learning = plan(&five, &observed);
@@ -869,7 +873,8 @@ fn slaves_are_removed_one_by_one_once_the_master_does_not_need_them() {
     let multi = cluster(json!({"mode": "multi-master", "broker": {"groups": 1}}));
     let observed = with_replication(&sync(3));
 
-    // The master still waits for a copy of each message.
+    // The master still runs with synchronous replication, so it is restarted with its new settings
+    // before any slave is removed.
     let first = plan(&multi, &observed);
     assert_eq!(
         (replicas(&first), restart(&first)),
@@ -900,7 +905,7 @@ fn slaves_are_removed_one_by_one_once_the_master_does_not_need_them() {
     relieved.pods.retain(|pod| pod.name != "demo-broker-0-2");
     assert_eq!(replicas(&plan(&multi, &relieved)), Some(1));
 
-    // The remaining slave must have caught up before the other is removed.
+    // The slave that stays must have caught up before the other slave is removed.
     let mut behind = observed.clone();
     pod(&mut behind, "demo-broker-0-1")
         .server
@@ -926,7 +931,8 @@ fn multi_file(cluster: &ValidatedClusterSpec) -> String {
         .to_owned()
 }
 
-/// The order in which brokers restart, if every restarted one is healthy again at once.
+/// Returns the order in which the brokers restart, assuming that each broker is healthy again right
+/// after its restart.
 fn brokers_restarted(
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,

@@ -1,11 +1,14 @@
-//! Holds back what a new version of the operator would change, until it is the cluster's turn.
+//! Holds back the changes that a new operator version would make to a cluster's pods, until it is
+//! that cluster's turn to be updated.
 //!
-//! The record of a StatefulSet says what its pod template and configuration were built from. If the
-//! new version builds something else from the same spec, the old template and files stay.
+//! The record of a StatefulSet says what its pod template and configuration files were built from.
+//! If the new operator version builds a different template or different files from the same spec,
+//! the StatefulSet keeps the old ones.
 //!
-//! A spec change that restarts the pods anyway also applies the new template and files, unless it
-//! reverts a change that has failed. A change that reaches only some groups, or one group after the
-//! other, applies no new images, so that all groups keep the same version.
+//! If a spec change restarts the pods anyway, the new template and files are applied with it. The
+//! exception is a spec change that reverts a failed change. Some changes reach only some broker
+//! groups, or one group after the other. Such a change applies no new images, so that all groups
+//! keep the same version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,8 +25,9 @@ use crate::validate::ValidatedClusterSpec;
 /// A fingerprint of the settings that a pending update would give the pods.
 ///
 /// Spec changes that restart no pod, such as adding slaves to a master, leave the fingerprint
-/// unchanged. The user's overrides are part of the fingerprint: setting a field to the new
-/// version's default does not alter `built`, but is a change for pods of the old version.
+/// unchanged. The user's overrides are part of the fingerprint, because `built` does not reveal all
+/// of them. If the user sets a field to the new version's default, `built` stays the same, but the
+/// value changes for pods of the old version.
 pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSettings) -> String {
     // Types of k8s-openapi always serialize.
     let template = serde_json::to_string(&built.template).unwrap_or_default();
@@ -106,9 +110,10 @@ pub(super) fn build_effective(
     (objects, held_back_update)
 }
 
-/// The record with the settings that a StatefulSet keeps while its update is held back. Normally
-/// that is its live record. After a revert or a partial change, and for a new StatefulSet, it has
-/// the `built` settings with the images of an older version.
+/// Returns the record of the settings that a StatefulSet keeps while its update is held back.
+/// Normally this is the StatefulSet's live record. After a revert or a partial change, and for a
+/// new StatefulSet, the result instead combines the `built` settings with the images of an older
+/// version.
 ///
 /// Returns `None` for a new StatefulSet that inherits no version.
 fn pinned_record<'a>(
@@ -126,8 +131,9 @@ fn pinned_record<'a>(
         return Some(Cow::Owned(with_images_of(&version)));
     };
 
-    // A partial change alters only the pool or a stage, so it does not reach all groups at once. It
-    // gets no new images, so that all groups keep the same version.
+    // A partial change alters only `pool_settings` or `stages`, so it does not reach all broker
+    // groups at once. Such a change applies no new images, so that all groups keep the same
+    // version.
     let is_partial_change =
         live.applied.spec_hash == built.spec_hash && !live.applied.has_same_spec(built);
     Some(
@@ -186,8 +192,8 @@ fn reverted_version<'a>(
 }
 
 /// Sets the console's image to the tools image that the brokers use for backups. If no broker has
-/// tool containers, it is the tools image in the name servers' record. Either may be an older
-/// image, while an update or an image check is pending.
+/// tool containers, the tools image in the name servers' record is used instead. In both cases, the
+/// image may be an older one while an update or an image check is pending.
 pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredKubeObjects) {
     let with_tools = objects
         .records
@@ -209,7 +215,8 @@ pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredK
     }
 }
 
-/// The existing configuration files, with the dynamic keys of the `new` files.
+/// Returns the existing configuration files, with the values of the dynamic keys taken from the
+/// `new` files.
 ///
 /// If the existing files were edited or deleted, their old content is lost. Then the new files are
 /// returned, and only the pod template can be held back.
@@ -234,8 +241,9 @@ fn pinned_files(
     new.iter().map(pinned).collect()
 }
 
-/// The operator version whose pod settings the cluster has. As long as any StatefulSet keeps the
-/// settings of another version, that version is returned. `None` means that it is unknown.
+/// Returns the version of the operator that built the cluster's pod settings. As long as any
+/// StatefulSet keeps the settings of a version other than the running one, that other version is
+/// returned. Returns `None` if the version is unknown.
 pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
     let current = &plan.cluster.operator_version;
     let mut versions = plan

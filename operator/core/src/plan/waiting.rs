@@ -2,21 +2,24 @@
 
 use std::collections::BTreeMap;
 
-/// Why a cluster does not match its spec yet. The status names the first reason, in this order.
+/// Why a cluster does not match its spec yet. If several reasons apply, the status shows the one
+/// that is declared first here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitReason {
-    /// Kubernetes refuses to evict the pod that is to restart.
+    /// Kubernetes refuses to evict the pod that the operator wants to restart.
     EvictionRefused,
-    /// Groups are added or removed, and a server has not accepted the topics that it needs for
-    /// that.
+    /// Adding or removing a broker group requires copying topics, and a server has not accepted the
+    /// copied topics.
     MetadataCopyFailed,
-    /// A leader or the controller has not changed the members of a group.
+    /// A group's leader or the controller has not carried out a requested change of the group's
+    /// members.
     MembershipChangeFailed,
     /// The next restart would leave a group without a majority.
     QuorumAtRisk,
     /// A group takes over from a master of Apache RocketMQ.
     Migration,
-    /// A pod is left running, because stopping it would complete the deletion of its claim.
+    /// A pod's PersistentVolumeClaim is being deleted. The pod is left running, because stopping it
+    /// would complete that deletion.
     ClaimTerminating,
     /// A group changes its size, or its pods stop for hibernation.
     Resize,
@@ -28,15 +31,17 @@ pub enum WaitReason {
     SendCheck,
     /// Failover is being turned on or off.
     Failover,
-    /// A group cannot begin to replace its volumes yet.
+    /// A broker group cannot yet begin to replace its volumes with volumes of another storage
+    /// class.
     StorageClass,
     /// A new group does not have all topics yet.
     ScaleOut,
-    /// Fencing a broker waits until another broker can take its messages.
+    /// A broker cannot be fenced until another broker can accept messages in its place.
     Fence,
-    /// A Secret of the spec cannot be used.
+    /// A Secret that the spec refers to cannot be used.
     Secret,
-    /// Kubernetes has not seen the last change of a StatefulSet or of the console.
+    /// Kubernetes has not yet observed the latest change to a StatefulSet or to the console's
+    /// Deployment.
     Revision,
     /// A volume is being expanded.
     VolumeExpansion,
@@ -45,7 +50,7 @@ pub enum WaitReason {
 }
 
 impl WaitReason {
-    /// The name of this reason in a condition.
+    /// Returns the name under which this reason appears in a status condition.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::EvictionRefused => "EvictionRefused",
@@ -75,14 +80,15 @@ impl WaitReason {
 pub struct Waits(BTreeMap<WaitReason, String>);
 
 impl Waits {
-    /// Adds a wait, unless `message` is `None` or the reason already has a message.
+    /// Records `reason` with its `message`. Does nothing if `message` is `None`, or if the reason
+    /// already has a message.
     pub fn add(&mut self, reason: WaitReason, message: Option<String>) {
         if let Some(message) = message {
             self.0.entry(reason).or_insert(message);
         }
     }
 
-    /// Adds the waits of `other`.
+    /// Adds the reasons and messages of `other`.
     pub fn merge(&mut self, other: Self) {
         for (reason, message) in other.0 {
             self.add(reason, Some(message));

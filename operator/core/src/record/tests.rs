@@ -1,5 +1,6 @@
-//! Later versions of the operator and of `rocketctl up` read what this one has stored. The names in
-//! the JSON are derived from those in Rust, so a renamed field needs `#[serde(rename)]`.
+//! Checks that stored records keep their format, because later versions of the operator and of
+//! `rocketctl up` must read what this version has stored. The JSON field names are derived from the
+//! Rust field names, so a renamed field needs `#[serde(rename)]`.
 
 use protocol::controller::ElectionReason;
 use serde::de::DeserializeOwned;
@@ -8,7 +9,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::validate::{FailoverSettings, MigrationSettings};
 
-/// Fails if a field is unknown, or is written under another name.
+/// Deserializes `stored` and serializes it again. Fails if a field is unknown, or is written under
+/// another name.
 fn assert_round_trip<T: Serialize + DeserializeOwned>(stored: &Value) {
     let decoded: T = serde_json::from_value(stored.clone()).unwrap();
     assert_eq!(&json!(decoded), stored);

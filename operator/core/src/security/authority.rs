@@ -1,23 +1,26 @@
-//! The renewal of the operator's own certificate authority (CA), as changes of its Secret.
+//! Renews the operator's own certificate authority (CA) by changing the Secret that holds the CA.
 //!
-//! In that Secret, `tls.crt` and `tls.key` always belong to the CA that signs. A renewal has three
-//! [steps](CaRenewalStep). Each changes only the content of Secrets, which servers reload while
-//! they run. A key with an empty value is treated as absent.
+//! In that Secret, `tls.crt` and `tls.key` always belong to the signing CA. A renewal has three
+//! [steps](CaRenewalStep). Each step changes only the content of Secrets, which servers reload
+//! while they run. A Secret key with an empty value is treated as absent.
 
 use super::{CA_CERTIFICATE, CERTIFICATE, PRIVATE_KEY, SecretData, generate_ca, value};
 use crate::api::{DurationSpec, RenewalSpec};
 
-/// The CA that is trusted and does not sign yet.
+/// The Secret key for the certificate of the next CA, which is already trusted but does not sign
+/// yet.
 const NEXT_CERTIFICATE: &str = "next.crt";
 const NEXT_PRIVATE_KEY: &str = "next.key";
-/// The CA that is still trusted but no longer signs.
+/// The Secret key for the certificate of the previous CA, which is still trusted but no longer
+/// signs.
 const PREVIOUS_CERTIFICATE: &str = "previous.crt";
-/// `caRenewal.generation` of the spec when the newest CA was made.
+/// The Secret key for the value that the spec's `caRenewal.generation` had when the newest CA was
+/// created.
 const GENERATION: &str = "generation";
-/// The time of the last step, in seconds since 1970.
+/// The Secret key for the time of the last renewal step, in seconds since 1970.
 const STEP_TIME: &str = "step-time";
 
-/// Time between two steps unless the spec names one.
+/// The time between two steps of a CA renewal, if the spec does not set it.
 const DEFAULT_OVERLAP: DurationSpec = DurationSpec::from_days(30);
 /// A renewal begins this long before the CA expires, so no certificate outlives its CA.
 const RENEW_BEFORE_SECONDS: i64 = 365 * 86_400;
@@ -103,8 +106,8 @@ impl CaRenewalStep {
     }
 }
 
-/// The content of the Secret of a new CA. It records the spec's renewal generation, so the renewals
-/// that were requested so far count as done.
+/// Creates a new CA and returns the content of its Secret. The Secret records the spec's renewal
+/// generation, so that all renewals requested so far count as done.
 ///
 /// # Errors
 ///
@@ -115,18 +118,20 @@ pub fn generate(cluster: &str, spec: RenewalSpec, now: i64) -> Result<SecretData
     Ok(with_values(&made, [(GENERATION, &generation)]))
 }
 
-/// Handles a CA that the servers do not trust, because its Secret was deleted or replaced.
+/// Handles the case that the servers do not trust the operator's CA, because the CA's Secret was
+/// deleted or replaced.
 ///
-/// Returns new content for the CA's Secret, with which the servers move to that CA as in a renewal.
-/// Nothing can be signed until they have. Returns `None` if the servers trust the CA.
+/// Returns new content for the CA's Secret, which makes the servers switch to the untrusted CA
+/// through the steps of a normal renewal. No certificate can be signed until the servers have
+/// switched. Returns `None` if the servers already trust the CA.
 pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<SecretData> {
     let trusted = value(servers, CA_CERTIFICATE);
     if trusted.is_empty() || trusted.contains(value(authority, CERTIFICATE)) {
         return None;
     }
 
-    // The CA that the servers trust becomes the signing CA, although its key is lost. The CA in the
-    // Secret becomes the next one.
+    // Record the CA that the servers trust as the signing CA, although its private key is lost.
+    // Record the CA that is now in the Secret as the next CA.
     let lost_ca = [
         (CERTIFICATE, trusted),
         (PRIVATE_KEY, ""),
@@ -135,19 +140,22 @@ pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<S
     Some(with_next(&with_values(authority, lost_ca), authority, now))
 }
 
-/// Whether the key of the CA that signs is known. See [`adopt`].
+/// Whether the private key of the signing CA is available. See [`adopt`] for the case in which it
+/// is lost.
 pub fn can_sign(authority: &SecretData) -> bool {
     !value(authority, PRIVATE_KEY).is_empty()
 }
 
-/// `ca.crt` for servers and clients. It begins with the CA that signs.
+/// Returns the content of `ca.crt` for servers and clients: the certificates of all trusted CAs,
+/// starting with the signing CA.
 pub fn trust_bundle(authority: &SecretData) -> String {
     [CERTIFICATE, NEXT_CERTIFICATE, PREVIOUS_CERTIFICATE]
         .map(|key| value(authority, key))
         .concat()
 }
 
-/// Whether the CA that signs now has issued the certificate in a Secret that the operator wrote.
+/// Whether the certificate in `secret` was issued by the current signing CA. `secret` must be a
+/// Secret that the operator wrote.
 pub fn is_issuer(authority: &SecretData, secret: &SecretData) -> bool {
     value(secret, CA_CERTIFICATE).starts_with(value(authority, CERTIFICATE))
 }

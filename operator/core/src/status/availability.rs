@@ -1,5 +1,5 @@
-//! The condition `Available`: a client finds a name server, and through it a master that accepts
-//! its messages and delivers them.
+//! Computes the condition `Available`. It is true if a client can find a name server, and through
+//! that name server a master that accepts and delivers messages.
 
 use protocol::health::ReplicaCounts;
 
@@ -58,7 +58,8 @@ pub(super) fn available_condition(
     }
 }
 
-/// Says that a group accepts no messages; `None` if it accepts them.
+/// Returns a status message that says that a group accepts no messages, or `None` if the group does
+/// accept them.
 fn closed_group_message(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -84,8 +85,8 @@ fn is_restarting(plan: &ReconcilePlan, pod: &str) -> bool {
 
 /// Whether the group has a master that clients can find and send to.
 ///
-/// Unlike [`ObservedBrokerGroup::accepts_messages`], this does not require that a name server which
-/// has just started already knows the master.
+/// Unlike [`ObservedBrokerGroup::accepts_messages`], this tolerates a name server that has just
+/// started and does not know the master yet.
 fn has_writable_master(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,

@@ -10,8 +10,8 @@ use crate::plan::BackupAgentReport;
 use crate::plan::ObservedCluster;
 use crate::validate::ValidatedClusterSpec;
 
-/// For how many days after a restore the status warns about revived credentials. It is long enough
-/// for everybody to be back from a weekend or a holiday.
+/// After a restore, the status warns for this many days that revoked credentials may be valid
+/// again. The period is long enough for everybody to be back from a weekend or a holiday.
 const WARNING_DAYS: i64 = 7;
 
 /// The reports of the sidecars, with their pods.
@@ -42,8 +42,9 @@ fn was_restored(cluster: &ValidatedClusterSpec, previous: Option<&RocketClusterS
     cluster.broker.restored || previous.is_some_and(|status| status.restored)
 }
 
-/// Whether the cluster has started from its backup, which is the case once the first broker of each
-/// group has been ready. That broker has the restored data, and the others copy it.
+/// Whether the cluster has started from its backup. That is the case once the first broker of each
+/// group has been ready. The first broker holds the restored data, and the other brokers of its
+/// group copy the data from it.
 pub(super) fn has_started_from_backup(
     cluster: &ValidatedClusterSpec,
     brokers: &[BrokerStatus],
@@ -161,7 +162,8 @@ mod tests {
     use crate::plan::plan;
     use crate::status::{DEGRADED, SECURITY_WARNING, status};
 
-    /// The status on this day, given the reports of the two brokers' sidecars.
+    /// Computes the cluster's status on the day `day`, given the reports of the two brokers' backup
+    /// sidecars.
     fn status_with(
         broker: &Value,
         reports: [BackupAgentReport; 2],

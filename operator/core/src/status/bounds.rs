@@ -1,5 +1,5 @@
-//! Chooses the rows that stay when a list of the status would exceed its bound. In a healthy
-//! cluster, the choice is the same in every reconcile.
+//! Chooses which rows to keep when a list in the cluster's status would exceed its maximum length.
+//! In a healthy cluster, the choice is the same in every reconcile.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -10,7 +10,8 @@ use crate::api::{
 };
 use crate::plan::ObservedCluster;
 
-/// The rows of `status.waiting` that are reserved for the next step and for the console.
+/// The number of rows in `status.waiting` that are not available for pods. They are reserved for
+/// the wait for the next step and the wait for the console.
 const OTHER_WAITS: usize = 2;
 
 /// Limits `status.brokers` to [`MAX_BROKER_ROWS`] rows. The rows of a broker group are kept or
@@ -54,10 +55,11 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
     status.brokers.retain(|row| kept_groups.contains(&row.name));
 }
 
-/// Limits the number of waits for pods.
+/// Limits the number of rows in `status.waiting` that describe a wait for a pod.
 ///
-/// Waits for pods that do not run are kept first, because lost volumes are detected among them.
-/// Then the oldest waits are kept: a wait that is dropped would lose its start time.
+/// Waits for pods that are not running have the highest priority, because the operator uses these
+/// waits to detect lost volumes. The oldest waits come next, because a wait that is dropped loses
+/// its start time.
 pub(super) fn truncate_pod_waits(waits: &mut Vec<ClusterWaitStatus>, observed: &ObservedCluster) {
     let bound = MAX_STATUS_ROWS - OTHER_WAITS;
     if waits.len() > bound {

@@ -1,4 +1,4 @@
-//! What the status says about the console.
+//! The parts of a cluster's status that describe the console.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -24,7 +24,8 @@ fn is_available(observed: &ObservedCluster) -> bool {
     observed.console.as_ref().is_some_and(|c| c.available)
 }
 
-/// The wait for the console, while it does not run as requested.
+/// Returns a status entry saying that the operator is waiting for the console, if the console is
+/// requested but is unavailable or still being rolled out.
 pub(super) fn wait(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -43,7 +44,7 @@ pub(super) fn wait(
     })
 }
 
-/// Why the console does not run, or keeps its old settings.
+/// Returns the reason why the console is not running, or is still running with its old settings.
 pub(super) fn failure_reason(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

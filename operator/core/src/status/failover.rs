@@ -13,8 +13,8 @@ use crate::api::{
 use crate::plan::group::{ObservedBrokerGroup, ObservedFailoverGroup};
 use crate::validate::ValidatedClusterSpec;
 
-/// How long an election, and the return of the other members to the in-sync set, may take before
-/// the cluster is `Degraded`.
+/// How long a group may take to elect a master and to bring its other members back into the in-sync
+/// set. After this time, the cluster is `Degraded`.
 const SETTLE_SECONDS: i64 = 10;
 
 fn state_of(group: &ObservedBrokerGroup) -> Option<(&ObservedFailoverGroup, &BrokerGroupState)> {
@@ -127,8 +127,8 @@ pub(super) fn degraded_reason(
     }
 }
 
-/// A sentence for each election that is in `after` but not in `before`, and whether the election
-/// was planned.
+/// Finds the elections that are in `after` but not in `before`. For each one, returns a sentence
+/// that describes it, and whether it was planned.
 pub fn new_elections(
     before: Option<&RocketClusterStatus>,
     after: &RocketClusterStatus,

@@ -1,6 +1,6 @@
-//! The conditions `Ready`, `Reconciling` and `Stalled`, which tell scripts and deployment tools
-//! whether a change is done. These tools fail at once on `Stalled`, so a wait that is merely long
-//! never sets it.
+//! Computes the conditions `Ready`, `Reconciling` and `Stalled`, which tell scripts and deployment
+//! tools whether a change is done. These tools report a failure as soon as they see `Stalled`. So
+//! the operator never sets `Stalled` merely because a wait takes long.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
@@ -20,7 +20,8 @@ use crate::plan::{
 const NAME_SERVERS_NOT_READY: &str = "NameServersNotReady";
 const BROKERS_NOT_REGISTERED: &str = "BrokersNotRegistered";
 
-/// Whether a `Ready` condition reports servers that are missing outside of a planned restart.
+/// Whether a `Ready` condition reports an outage, that is, servers that are unavailable for a
+/// reason other than a planned restart.
 pub fn is_outage(ready: &Condition) -> bool {
     [NAME_SERVERS_NOT_READY, BROKERS_NOT_REGISTERED].contains(&ready.reason.as_str())
 }
@@ -54,8 +55,9 @@ fn not_ready(reason: &str, message: impl Into<String>) -> ConditionUpdate {
 }
 
 impl ReadinessInput<'_> {
-    /// Decides `Ready`, and which of `Stalled` and `Reconciling` accompanies it. The first problem
-    /// that is found gives `Ready` its reason.
+    /// Computes the condition `Ready`, and decides whether `Stalled` or `Reconciling` is set with
+    /// it. If there are several problems, the first one that is found becomes the reason of
+    /// `Ready`.
     pub(super) fn verdict(&self) -> ReadinessVerdict {
         let cluster = &self.plan.cluster;
         let stalled = self.stalled();
@@ -73,8 +75,9 @@ impl ReadinessInput<'_> {
         let applied_spec_hash = if ready.status {
             Some(&cluster.spec_hash)
         } else {
-            // The last applied hash stays only while the spec is the same, or the cluster is
-            // paused. Otherwise another spec is already changing the cluster.
+            // The cluster is not ready. Keep the hash of the last applied spec only if the spec is
+            // unchanged or the cluster is paused. Otherwise a newer spec is already being applied,
+            // so the old hash no longer describes the cluster.
             self.applied_spec_hash()
                 .filter(|hash| cluster.paused || **hash == cluster.spec_hash)
         };
@@ -90,9 +93,10 @@ impl ReadinessInput<'_> {
         self.previous?.applied_spec_hash.as_ref()
     }
 
-    /// The changes of the spec that are not carried out.
+    /// The spec changes that the operator refuses to carry out.
     fn refusals(&self) -> impl Iterator<Item = &RejectedSpecChange> {
-        // Leave out a refused rebuild: it is about a request for one pod, not about the spec.
+        // Leave out refused rebuilds. A rebuild is requested for a single pod, and is not a change
+        // of the spec.
         self.plan
             .refusals
             .iter()
@@ -148,7 +152,7 @@ impl ReadinessInput<'_> {
             .then(|| stalled(NO_WRITABLE_BROKER, message))
     }
 
-    /// Whether no group accepts messages, other than because of hibernation or a migration.
+    /// Whether all broker groups reject sends, for a reason other than hibernation or a migration.
     fn rejects_all_sends(&self) -> bool {
         !self.plan.cluster.hibernated
             && !self.follows_source()
@@ -158,7 +162,8 @@ impl ReadinessInput<'_> {
                 .any(|g| g.accepts_messages(self.observed))
     }
 
-    /// Whether any group is still a slave of a master in the cluster that it migrates from.
+    /// Whether any broker group still replicates from a master in the source cluster of a
+    /// migration.
     fn follows_source(&self) -> bool {
         let broker = &self.plan.cluster.broker;
         broker
@@ -167,14 +172,15 @@ impl ReadinessInput<'_> {
             .any(|group| broker.follows_source(*group))
     }
 
-    /// Whether any wait has lasted too long.
+    /// Whether the operator has been waiting for anything for `LONG_WAIT_SECONDS` or longer.
     fn has_overdue_wait(&self) -> bool {
         self.waiting
             .iter()
             .any(|wait| elapsed_seconds(wait, self.now) >= LONG_WAIT_SECONDS)
     }
 
-    /// A false `Ready`, if groups are still copying from their old masters or taking over.
+    /// Returns `Ready=False` if broker groups are still copying from their old masters or are
+    /// taking over from them.
     fn migrating(&self) -> Option<ConditionUpdate> {
         let sentences: Vec<String> = self
             .plan
@@ -187,7 +193,7 @@ impl ReadinessInput<'_> {
         (!sentences.is_empty()).then(|| not_ready("Migrating", list(&sentences)))
     }
 
-    /// A false `Ready`, if pods are unhealthy.
+    /// Returns `Ready=False` if any pods are unhealthy.
     fn unhealthy(&self) -> Option<ConditionUpdate> {
         if self.unhealthy_pods.is_empty() {
             return None;
@@ -207,8 +213,9 @@ impl ReadinessInput<'_> {
 
     /// Whether a planned restart explains the unhealthy pods.
     ///
-    /// No more pods may be down than the operator restarts together. Further pods may be running
-    /// but unready for a moment, because they have no master or no name server.
+    /// The number of pods that are down must not exceed the number that the operator restarts at
+    /// once. Additional pods may be running but briefly unready, because they have no master or no
+    /// name server.
     fn is_planned(&self) -> bool {
         let pods = || {
             self.unhealthy_pods
@@ -230,7 +237,7 @@ impl ReadinessInput<'_> {
             && !self.has_overdue_wait()
     }
 
-    /// A false `Ready`, if work remains although all servers are healthy.
+    /// Returns `Ready=False` if the operator still has work to do although all servers are healthy.
     fn unfinished(&self) -> Option<ConditionUpdate> {
         let progressing = self.progressing;
         if progressing.status {
@@ -242,8 +249,9 @@ impl ReadinessInput<'_> {
         } else if !self.plan.config_updates.is_empty()
             && self.applied_spec_hash() != Some(&self.plan.cluster.spec_hash)
         {
-            // The brokers were observed before they got the new keys, which may make them reject
-            // sends. So the new spec is ready only after another observation.
+            // The brokers were observed before they got the new config keys, and these keys may
+            // make them reject sends. So report the new spec as ready only after the brokers have
+            // been observed again.
             Some(not_ready(
                 "Configuring",
                 "new configuration is being applied to running brokers",
@@ -259,7 +267,7 @@ impl ReadinessInput<'_> {
         }
     }
 
-    /// A true `Ready`.
+    /// Returns the condition `Ready=True`.
     fn ready(&self) -> ConditionUpdate {
         let cluster = &self.plan.cluster;
         let (reason, message) = if cluster.hibernated {

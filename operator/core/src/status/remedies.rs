@@ -1,10 +1,10 @@
-//! What a user can do about a pod that Kubernetes does not create, place or start. Kubernetes has
-//! no codes for these reasons, so they are recognized by their texts. An unknown text just has no
-//! remedy.
+//! Remedies that a user can apply when Kubernetes does not create, schedule or start a pod.
+//! Kubernetes has no error codes for these failures, so they are recognized by their message texts.
+//! No remedy is offered for an unknown text.
 
 /// Fragments of Kubernetes messages, each with its remedy. The first match is used.
 const REMEDIES: &[(&str, &str)] = &[
-    // Admission.
+    // Failures to admit a pod.
     (
         "exceeded quota",
         "raise the ResourceQuota, or request less in spec.broker.resources and spec.nameServer.resources",
@@ -37,8 +37,8 @@ const REMEDIES: &[(&str, &str)] = &[
         "usage per Container is",
         "the LimitRange of the namespace does not allow spec.broker.resources or spec.nameServer.resources: change one of them",
     ),
-    // Volumes. These entries come before those for placement, because a message about placement can
-    // also contain one of these fragments.
+    // Failures of volumes. These entries come before the scheduling failures, because a message
+    // about scheduling can also contain one of these fragments.
     (
         "storageclass.storage.k8s.io",
         "create the StorageClass; the class of existing volumes cannot be changed",
@@ -55,7 +55,7 @@ const REMEDIES: &[(&str, &str)] = &[
         "Multi-Attach error",
         "the volume is still attached to the old node; if that node is gone for good, taint it with node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
     ),
-    // Placement.
+    // Failures to schedule a pod.
     (
         "Insufficient",
         "add a node, or request less in spec.broker.resources and spec.nameServer.resources",
@@ -72,7 +72,7 @@ const REMEDIES: &[(&str, &str)] = &[
         "node affinity/selector",
         "label a node, or change nodeSelector and affinity in spec.broker.pod and spec.nameServer.pod",
     ),
-    // Start.
+    // Failures to start a pod.
     (
         "ImagePull",
         "check spec.image, and imagePullSecrets in spec.broker.pod and spec.nameServer.pod",
@@ -90,7 +90,8 @@ const REMEDIES: &[(&str, &str)] = &[
 /// The fields of `spec.broker` that a pool can override.
 const POOL_FIELDS: [&str; 3] = ["spec.broker.resources", "tolerations", "nodeSelector"];
 
-/// Appends the remedy to a sentence that quotes a Kubernetes message, if a remedy is known.
+/// `sentence` quotes a Kubernetes message. If a remedy for that message is known, appends the
+/// remedy to `sentence`.
 pub(super) fn with_remedy(sentence: String) -> String {
     let entry = REMEDIES.iter().find(|(text, _)| sentence.contains(text));
     match entry {

@@ -7,20 +7,23 @@ use crate::api::{RocketClusterStatus, ScaleInStatus, ScaleInStep};
 use crate::plan::ReconcilePlan;
 use crate::plan::scaling::{ScaleInBlockingBacklog, ScaleInProgress};
 
-/// Reason of `Progressing`.
+/// The reason of the `Progressing` condition while a broker group is being removed.
 pub(super) const SCALING_IN: &str = "ScalingIn";
-/// Reason of `Degraded`: a group is not removed until the user does something.
+/// The reason of the `Degraded` condition when a broker group cannot be removed until the user
+/// intervenes.
 pub(super) const BLOCKED: &str = "ScaleInBlocked";
-/// How long offline consumers may hold up a removal before it is reported as blocked. Consumers
-/// that merely restart are back by then.
+/// How long offline consumers may delay the removal of a broker group before the removal is
+/// reported as blocked. Consumers that are merely restarting are back within this time.
 const BLOCKED_AFTER_SECONDS: i64 = 30;
 
-/// What the user can do if nobody reads the remaining messages of a group.
+/// The advice for the user if no consumer reads the remaining messages of a broker group that is
+/// being removed.
 pub const REMEDY: &str =
     "start the consumers, or list the consumer groups and topics to ignore in spec.broker.scaleIn";
 
-/// The value of `status.scaleIn`. Its timestamp `progressed` changes only when there is progress:
-/// another group, another step, or fewer unread messages.
+/// Returns the value of `status.scaleIn`. Its `progressed` timestamp changes only when the scale-in
+/// makes progress: it moves on to another broker group or another step, or the number of unread
+/// messages falls.
 pub(super) fn scale_in_status(
     plan: &ReconcilePlan,
     previous: Option<&RocketClusterStatus>,
@@ -48,7 +51,8 @@ pub(super) fn scale_in_status(
     })
 }
 
-/// Rounds up to two significant digits, so that the status does not change with every message.
+/// Rounds a message count up to two significant digits, so that the status does not change with
+/// every message.
 pub(super) fn round_up(messages: i64) -> i64 {
     let digits = messages.checked_ilog10().unwrap_or(0);
     let step = 10_i64.pow(digits.saturating_sub(1));

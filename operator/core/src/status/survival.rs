@@ -12,13 +12,14 @@ use crate::survival::{
 };
 use crate::validate::ValidatedClusterSpec;
 
-/// The condition that after the loss of any one node, a name server is left, a group accepts sends,
-/// and all groups can be read.
+/// The type of the condition that says whether a cluster survives the loss of any one node. To
+/// survive, the cluster must still have a name server and a group that accepts sends, and all
+/// groups must stay readable.
 pub const SURVIVES_NODE_LOSS: &str = "SurvivesNodeLoss";
 /// Like [`SURVIVES_NODE_LOSS`], but for the loss of any one zone.
 pub const SURVIVES_ZONE_LOSS: &str = "SurvivesZoneLoss";
 
-/// What a loss can do, the worst first.
+/// The possible effects of losing a node or a zone, ordered from worst to mildest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum LossEffect {
     SendsStop,
@@ -30,7 +31,7 @@ enum LossEffect {
 }
 
 impl LossEffect {
-    /// The reason of a condition.
+    /// Returns the condition reason that reports this effect.
     const fn reason(self) -> &'static str {
         match self {
             Self::SendsStop => "SendsStop",
@@ -97,8 +98,9 @@ pub(super) fn conditions(
     ]
 }
 
-/// The condition `kind`: whether the cluster survives the loss of any one of these domains. The
-/// worst effect determines its status and reason.
+/// Builds the condition `kind`, which says whether the cluster survives the loss of any one of the
+/// given failure domains. The worst effect of such a loss determines the condition's status and
+/// reason.
 fn survival_condition(
     kind: &'static str,
     cluster: &ValidatedClusterSpec,

@@ -304,9 +304,11 @@ fn every_wait_has_a_reason_and_a_deadline() {
             degraded.message
         );
 
-        // A pod may simply take long to start, for example during a restore.
+        // The cluster still counts as reconciling, because a pod may simply take long to start, for
+        // example during a restore.
         assert_eq!(condition(&late, RECONCILING).status, "True", "{what}");
-        // The message stays the same; otherwise each reconcile would write the status.
+        // The condition's message must not change as time passes. Otherwise each reconcile would
+        // write the status.
         assert_eq!(look(Some(&late), minute(9)), late, "{what}");
     }
 }

@@ -4,8 +4,9 @@ use super::MessagesAtRisk::{All, Newest, Nothing};
 use super::*;
 use crate::fixtures::cluster;
 
-/// The status of a healthy cluster. Each letter is the node of a pod; the first broker of a group
-/// is its master.
+/// Builds the status of a healthy cluster. Each letter in `name_servers` and `groups` stands for
+/// one pod, and names the node on which that pod runs. The first broker of each group is the
+/// master.
 fn placed(name_servers: &str, groups: &[&str]) -> RocketClusterStatus {
     let servers = (0..).zip(name_servers.chars()).map(|(ordinal, node)| {
         json!({"pod": names::name_server_pod("demo", ordinal), "node": node, "ready": true})

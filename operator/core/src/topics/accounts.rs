@@ -2,8 +2,8 @@
 //!
 //! An account has one password, as in Apache RocketMQ. So each renewal of the password creates
 //! another account with the same permissions: `billing`, then `billing@2`. The previous account
-//! stays valid during the overlap. No name is used twice, and no `RocketUser` can have a name with
-//! `@`.
+//! stays valid for some time, which is called the overlap. No account name is used twice, and the
+//! name of a `RocketUser` cannot contain `@`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -14,7 +14,7 @@ use crate::api::{DurationSpec, MAX_RENEWAL_GENERATION, RenewalSpec, UserCredenti
 /// How long the previous password stays valid, unless the spec sets an overlap.
 const DEFAULT_OVERLAP: DurationSpec = DurationSpec::from_days(7);
 
-/// What a `RocketUser` asks of its Secret.
+/// The options of a `RocketUser` that determine the content of its Secret.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UserSecretOptions {
     pub renewal: RenewalSpec,
@@ -40,7 +40,8 @@ pub fn name(user: &str, generation: i32) -> String {
     }
 }
 
-/// The inverse of [`name`]. Any other text is a name of generation 1.
+/// Splits an account name into the user and the generation; the inverse of [`name`]. A name without
+/// a valid generation suffix has generation 1.
 pub fn split(account: &str) -> (&str, i32) {
     account
         .split_once('@')
@@ -62,10 +63,12 @@ pub(super) fn successors(account: &str) -> impl Iterator<Item = String> {
 }
 
 impl DesiredMetadata {
-    /// The accounts that the status records as applied on all brokers for this object.
+    /// Returns the accounts that, according to this object's status, have been applied on all
+    /// brokers.
     ///
-    /// Returns `None` if the status belongs to an earlier object with the same name, or if the name
-    /// is newly claimed, so that no object gets another one's passwords.
+    /// Returns `None` if the status belongs to an earlier object with the same name, or if this
+    /// object has only just claimed the user name. This keeps an object from getting the passwords
+    /// of another object.
     ///
     /// A tenant may be able to write the object's status, so a status that names another user's
     /// accounts is ignored.
@@ -79,8 +82,9 @@ impl DesiredMetadata {
         (is_same_object && are_own_accounts && !self.has_new_claim).then_some(credentials)
     }
 
-    /// [`Self::credentials`] without the accounts that are revoked. The status records a revocation
-    /// before it has reached all brokers, so a longer overlap in a later spec cannot undo it.
+    /// Returns [`Self::credentials`] without the revoked accounts. The status records a revocation
+    /// before the revocation has reached all brokers. So a later spec with a longer overlap cannot
+    /// undo the revocation.
     pub(super) fn unrevoked_credentials(&self) -> Option<UserCredentialsStatus> {
         let mut credentials = self.credentials()?.clone();
         if self.options.has_overlap() {
@@ -90,8 +94,9 @@ impl DesiredMetadata {
         (credentials.username == self.name).then_some(credentials)
     }
 
-    /// The account that stays valid in addition to `current`, or `None` if there is no overlap or
-    /// it has ended. The overlap begins when the status records `current`.
+    /// Returns the previous account, which stays valid in addition to `current` during the overlap.
+    /// Returns `None` if there is no overlap, or if the overlap has ended. The overlap begins when
+    /// the status records `current`.
     pub fn previous_account(&self, current: &str, now: &Time) -> Option<String> {
         if !self.options.has_overlap() {
             return None;
@@ -111,8 +116,9 @@ impl DesiredMetadata {
         }
     }
 
-    /// A declaration that gives another account of this user the same permissions. It has no
-    /// password, so an existing account keeps its own, and a missing one is not created.
+    /// Returns a declaration that gives the same permissions to `account`, another account of this
+    /// user. The declaration has no password. So if the account exists, it keeps its password, and
+    /// if it is missing, it is not created.
     pub fn for_account(&self, account: &str) -> Self {
         let mut other = Self {
             name: account.to_owned(),
@@ -141,12 +147,13 @@ impl DesiredMetadata {
         }
     }
 
-    /// Whether this is a user that has never had an account, and cannot get one now.
+    /// Whether this object is a user that has never had an account in the brokers, and cannot get
+    /// one now.
     pub(super) fn lacks_account(&self) -> bool {
         self.lacks_password() && self.problem.is_some() && self.credentials().is_none()
     }
 
-    /// Whether this is a user whose password is not known.
+    /// Whether this object is a user whose password is not known.
     pub(super) fn lacks_password(&self) -> bool {
         matches!(&self.patch, MetadataPatch::User(user) if user.password.is_none())
     }

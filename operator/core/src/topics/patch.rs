@@ -1,4 +1,5 @@
-//! Topics, consumer groups and users as brokers have them, and the fields that an object sets.
+//! Topics, consumer groups and users as brokers store them, and the patches with which custom
+//! resources change them.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
 
 /// Topics without the attribute have this cleanup policy.
 pub(super) const DELETE: &str = "DELETE";
-/// Number of queues of a new topic whose object says nothing about it; the same as in mqadmin.
+/// The number of queues of a new topic if its custom resource does not set one. mqadmin has the
+/// same default.
 pub(super) const NEW_TOPIC_QUEUES: i32 = 8;
 
 /// A topic, consumer group or user in a broker.
@@ -52,13 +54,15 @@ impl BrokerMetadataEntry {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UserAccount {
     pub info: UserInfo,
-    /// Ordered by resource.
+    /// The user's permissions, sorted by resource.
     pub permissions: Vec<PolicyEntryInfo>,
-    /// The user also has permissions of the policy type `Default`, which no object can declare.
+    /// Whether the user also has permissions of the policy type `Default`, which a RocketUser
+    /// cannot declare.
     pub has_default_policy: bool,
 }
 
-/// The fields that an object sets. A field that is `None` stays as the broker has it.
+/// The fields of a topic, consumer group or user that a custom resource sets. A field that is
+/// `None` keeps its current value on the broker.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum MetadataPatch {
     Topic(TopicPatch),
@@ -101,7 +105,7 @@ impl MetadataPatch {
         }
     }
 
-    /// The cleanup policy of an existing topic, if the patch asks for another one.
+    /// Returns the cleanup policy of an existing topic, if the patch asks for a different policy.
     pub(super) fn conflicting_cleanup_policy(
         &self,
         before: Option<&BrokerMetadataEntry>,

@@ -1,8 +1,9 @@
 //! Which broker groups have an ordered topic.
 //!
-//! With more or fewer queues, a key maps to another queue. So an ordered topic must stay off a
-//! group that was added later, but must return to a group that has lost its volume. Both groups
-//! simply lack the topic, so the topic's groups are recorded before it is created on them.
+//! If the number of a topic's queues changes, its keys map to different queues. So an ordered topic
+//! must not be created on a group that was added later, but must be recreated on a group that has
+//! lost its volume. The two cases look the same, because the group simply lacks the topic. To tell
+//! them apart, a topic's groups are recorded before the topic is created on them.
 
 use super::{BrokerGroupMetadata, BrokerMetadataEntry, DesiredMetadata, owners};
 use crate::plan::scaling::TopicSummary;
@@ -11,8 +12,8 @@ use crate::record::TopicPlacements;
 /// Brings `placements` up to date, and marks for each broker group which ordered topics belong on
 /// it.
 ///
-/// `brokers` are all groups, with their rows for `declarations` and `placements`. `rebalanced` are
-/// the topics that the user wants on all groups.
+/// `brokers` holds all broker groups, each with its metadata rows for the names in `declarations`
+/// and `placements`. `rebalanced` lists the topics that the user wants on all groups.
 pub fn place_ordered_topics(
     placements: &mut TopicPlacements,
     declarations: &[DesiredMetadata],
@@ -24,8 +25,8 @@ pub fn place_ordered_topics(
     // Forget groups and topics that are gone.
     placements.retain(|name, groups| {
         groups.retain(|group| brokers.iter().any(|broker| broker.name == *group));
-        // Keep a topic without an object as long as a group may have it. After a restore, its
-        // object may still arrive.
+        // Keep the placement of a topic that has no RocketTopic object, as long as some group may
+        // have the topic. After a restore, the object may still be created.
         let is_wanted = owners.contains_key(name.as_str()) || may_exist(brokers, name);
         is_wanted && !groups.is_empty()
     });
@@ -101,7 +102,8 @@ fn place_topic(
     }
 }
 
-/// Whether any group has an entry with this name, or cannot be queried.
+/// Whether any broker group may have a metadata entry with this name. A group that cannot be
+/// queried is assumed to have the entry.
 pub(super) fn may_exist(brokers: &[BrokerGroupMetadata], name: &str) -> bool {
     brokers
         .iter()
@@ -119,9 +121,10 @@ fn is_ordered(row: &BrokerMetadataEntry) -> bool {
 
 /// Whether the creation of an ordered topic has to wait.
 ///
-/// A group that does not answer may already have the topic, and then additional queues would move
-/// its keys. A new topic also waits until the groups of the spec are known, because it stays on the
-/// groups on which it is first created.
+/// A group that does not respond may already have the topic. Creating the topic on other groups
+/// would then add queues, and move keys to different queues. A new topic also waits until all
+/// groups of the spec are known, because an ordered topic stays on the groups on which it is first
+/// created.
 pub(super) fn awaits_all_groups(
     declaration: &DesiredMetadata,
     brokers: &[BrokerGroupMetadata],
@@ -129,7 +132,7 @@ pub(super) fn awaits_all_groups(
     let name = &declaration.name;
     let some_are_unreachable = brokers.iter().any(|broker| broker.table.is_err());
 
-    // The topic already has its groups, so an outdated list of groups does not matter.
+    // If the topic is already placed on groups, an outdated list of groups does not matter.
     if brokers
         .iter()
         .any(|broker| broker.placed_topics.contains(name))
@@ -140,9 +143,9 @@ pub(super) fn awaits_all_groups(
         && is_ordered(&declaration.patch.apply(name, None, None))
 }
 
-/// Another group's entry for an ordered topic, as the base for creating the topic on a further
-/// group. A topic that existed before its object may have settings that the object does not
-/// specify, such as the number of its queues.
+/// Returns an ordered topic's entry on a group that already has the topic, as a template for
+/// creating the topic on another group. If the topic existed before its RocketTopic object, it may
+/// have settings that the object does not specify, such as the number of queues.
 pub(super) fn template<'a>(
     brokers: &'a [BrokerGroupMetadata],
     name: &str,

@@ -1,11 +1,12 @@
-//! What the objects of other namespaces may do with a cluster (`spec.tenants`).
+//! Restricts how topic, consumer group and user objects in other namespaces may use a cluster
+//! (`spec.tenants`).
 //!
 //! A tenant owns the names that begin with its prefix. An object with any other name is rejected.
 //! If an object asks for too much, only the allowed part is applied.
 //!
-//! Each name that a tenant uses is recorded as a claim. Claims count against the quota for as long
-//! as the brokers have the name. They also say in which namespace to look for the object of a name,
-//! and distinguish a tenant's users from other users.
+//! Each name that a tenant uses is recorded as a claim. A claim counts against the tenant's quota
+//! for as long as the name exists in the brokers. A claim also records the namespace of the object
+//! that declares the name. Finally, claims distinguish a tenant's users from other users.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ use crate::status::INVALID_SPEC;
 use crate::text::list;
 use crate::validate::tenants::conflicts;
 
-/// The maximum `retryQueues` of a tenant's consumer group. They need this limit of their own,
+/// The maximum `retryQueues` of a tenant's consumer group. Retry queues need a separate limit,
 /// because the tenant's quota does not cover them.
 const MAX_RETRY_QUEUES: i32 = 8;
 /// The actions that a tenant may grant. With any other action, a user could create and change
@@ -40,11 +41,12 @@ pub struct TenantClaim {
     pub queues: i32,
 }
 
-/// The claims of one kind, by name. The claim of a user covers all its accounts.
+/// The claims for one kind of object (topics, consumer groups or users), by name. The claim of a
+/// user covers all accounts of that user.
 pub type TenantClaims = BTreeMap<String, TenantClaim>;
 
-/// The blocker for an object whose namespace has no grant. It does not reveal whether the cluster
-/// exists.
+/// The blocker for an object whose namespace has not been granted access to the cluster. Its
+/// message does not reveal whether the cluster exists.
 pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     MetadataReconcileBlocker {
         reason: "ClusterNotFound",
@@ -54,8 +56,8 @@ pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     }
 }
 
-/// Blocks all changes while entries of `spec.tenants` conflict. Otherwise a mistake in an entry
-/// would be treated as its removal, and revoke the users of its tenant.
+/// Returns a blocker that stops all changes while entries of `spec.tenants` conflict. Otherwise an
+/// entry with a mistake would be treated as removed, and its tenant's users would be revoked.
 pub fn blocker(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     (!conflicts(cluster).is_empty()).then(|| MetadataReconcileBlocker {
         reason: INVALID_SPEC,
@@ -91,7 +93,7 @@ impl<'a> Tenants<'a> {
         )
     }
 
-    /// The tenant of this namespace, if `name` begins with its prefix.
+    /// Returns the tenant of `namespace`, if `name` begins with that tenant's prefix.
     fn tenant_owning_name(&self, namespace: &str, name: &str) -> Option<&'a TenantSpec> {
         let tenant = self.0.get(namespace).copied();
         tenant.filter(|tenant| name.starts_with(&tenant.prefix))
@@ -99,8 +101,10 @@ impl<'a> Tenants<'a> {
 
     /// Removes the claims that no grant covers any more.
     ///
-    /// Users with such a claim stay in `notes`, so they are deleted. Topics and consumer groups are
-    /// removed from `notes`, so they stay in the brokers, whatever `whenDeleted` their objects had.
+    /// `notes` holds the names that are deleted from the brokers once their objects are gone. A
+    /// user whose claim is removed stays in `notes`, and is therefore deleted. A topic or consumer
+    /// group is removed from `notes`, and therefore stays in the brokers, regardless of its
+    /// object's `whenDeleted`.
     pub fn withdraw(
         &self,
         kind: MetadataResourceKind,
@@ -274,8 +278,8 @@ struct QuotaUsage {
     queues: i32,
 }
 
-/// Updates the claims of these topics to the number of queues that the brokers have, or are about
-/// to get.
+/// Sets the queue count in each topic's claim to the number of queues that the topic has in the
+/// brokers, or is about to get.
 pub fn count_queues(
     claims: &mut TenantClaims,
     topics: &[DesiredMetadata],
@@ -293,8 +297,8 @@ pub fn count_queues(
             continue;
         };
 
-        // A group that does not answer may have more queues, so the claim is lowered only while all
-        // groups answer.
+        // A broker group that does not answer may have more queues, so the claim's queue count is
+        // lowered only while all broker groups answer.
         let minimum = if all_answer {
             owner.patch.queues()
         } else {
@@ -304,9 +308,10 @@ pub fn count_queues(
     }
 }
 
-/// Removes the notes of names whose objects now say `Retain`, so that they are not deleted. This is
-/// for a cluster whose brokers are not queried, and which therefore gets no plan. A tenant's object
-/// can cancel a deletion only for a name that the tenant has claimed.
+/// Cancels the deletion of names whose objects now say `Retain`, by removing those names from
+/// `notes`, the set of names to delete from the brokers. This function is for a cluster that gets
+/// no plan because its brokers are not queried. A tenant's object can cancel a deletion only for a
+/// name that the tenant has claimed.
 pub fn cancel_deletions(
     objects: &[DesiredMetadata],
     claims: &TenantClaims,
@@ -323,7 +328,8 @@ pub fn cancel_deletions(
     }
 }
 
-/// Removes from an object what its tenant may not have, and records that as the object's problem.
+/// Removes the settings that `tenant` is not allowed to use from `object`, and records the
+/// violations as the object's problem.
 fn confine(object: &mut DesiredMetadata, tenant: &TenantSpec) {
     let violations = match &mut object.patch {
         MetadataPatch::Topic(_) => Vec::new(),
@@ -335,7 +341,8 @@ fn confine(object: &mut DesiredMetadata, tenant: &TenantSpec) {
     }
 }
 
-/// Removes the settings that a tenant's consumer group may not have. Returns a sentence for each.
+/// Removes the settings that a tenant's consumer group may not have. Returns one explanatory
+/// sentence for each removed setting.
 fn confine_consumer_group(group: &mut ConsumerGroupPatch, prefix: &str) -> Vec<String> {
     let mut violations = Vec::new();
 
@@ -413,7 +420,8 @@ fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
     entry.decision == "Deny" || (is_own_resource && has_allowed_actions)
 }
 
-/// The other accounts of the users with new claims, whose rows [`check_new_users`] needs.
+/// Returns the earlier and later accounts of each user that has a new claim. [`check_new_users`]
+/// needs the brokers' rows for these accounts.
 pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = String> {
     let new_users = users
         .iter()
@@ -476,7 +484,8 @@ pub fn check_new_users(
     refused_user_names
 }
 
-/// Checks that an account is the latest one of its user, and is either unused or has this password.
+/// Checks that a tenant may use `account`. The user must have no later account, and `account` must
+/// either be unused or already have `password`.
 fn check_account(
     account: &str,
     password: &str,
@@ -487,7 +496,8 @@ fn check_account(
         return Err(MetadataProblem::WaitsForBrokers(message));
     }
 
-    // An account that no group has is free only if the user has no earlier account either.
+    // If no broker group has this account, it counts as free only if the user has no earlier
+    // account either.
     let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.row(account)?.as_user()));
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))
@@ -511,7 +521,8 @@ fn name_taken(account: &str) -> MetadataProblem {
     ))
 }
 
-/// Removes the claims among `names` that have neither an object nor a note, and that no broker has.
+/// Releases the claims for those of `names` that are no longer in use. A name is in use if an
+/// object declares it, if `notes` lists it for deletion, or if a broker may still have it.
 pub fn release(
     claims: &mut TenantClaims,
     names: &BTreeSet<String>,

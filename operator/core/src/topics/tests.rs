@@ -230,7 +230,8 @@ fn a_topic_without_an_object_is_deleted_only_if_recorded_for_deletion() {
     ];
     let first = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
 
-    // The object of `orders` now has the policy Retain.
+    // Only `gone` stays recorded for deletion. `orders` is dropped from the record, because its
+    // object now has the deletion policy `Retain`.
     assert_eq!(first.notes, names(&["gone"]));
     let deletion = PlannedMetadataDeletion {
         name: "gone".to_owned(),
@@ -284,8 +285,8 @@ fn a_leaving_group_gets_no_new_topics_and_a_later_group_no_ordered_topic() {
         changes
     };
 
-    // Existing topics on the leaving group still follow their objects, so that stale settings are
-    // not copied from there.
+    // The topics that already exist on the leaving broker group are still updated from their
+    // objects. Otherwise stale settings could be copied from that group.
     assert_eq!(
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]
@@ -307,7 +308,8 @@ fn a_leaving_group_gets_no_new_topics_and_a_later_group_no_ordered_topic() {
     pin(&mut brokers, &["keyed".to_owned()]);
     assert_eq!(now(&brokers)[0], "broker-1 keyed");
 
-    // The ordered topic also stays on a group that is leaving or does not respond.
+    // The ordered topic is not moved to another broker group even if its own group is leaving or
+    // does not respond.
     brokers[0].is_leaving = true;
     pin(&mut brokers, &[]);
     assert_eq!(now(&brokers), ["broker-1 orders", "broker-2 orders"]);
@@ -488,8 +490,8 @@ fn the_crd_rules_reject_invalid_objects() {
     }
 }
 
-/// If such an object were not atomic, server-side apply would reject a change from `{a: 1}` to
-/// `{}`.
+/// An object in the CRD schema that may be empty must be marked as atomic. Otherwise server-side
+/// apply would reject a change from `{a: 1}` to `{}`.
 #[test]
 fn objects_that_may_be_empty_are_atomic() {
     for crd in crate::api::crds() {
@@ -558,8 +560,8 @@ fn a_quota_replaces_all_limits_and_without_the_field_they_stay() {
         assert_eq!(json!(quota.unwrap_or_default()), *expected, "{spec}");
     }
 
-    // The quota must have the form in which brokers report it, or every reconcile would send it
-    // again.
+    // An empty quota must be `None`, because brokers report it that way. Otherwise every reconcile
+    // would see a difference and send the quota again.
     assert_eq!(of_user.unwrap().as_user().unwrap().info.quota, None);
 }
 

@@ -31,12 +31,14 @@ const NAME_SERVER_KEYS: [&str; 6] = [
 /// Which brokers of a group are configured for failover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverStage {
-    /// No broker: the ordinals determine the roles.
+    /// No broker is configured for failover. Each broker has a fixed role, which its ordinal
+    /// determines.
     #[default]
     Off,
-    /// All brokers.
+    /// All brokers of the group are configured for failover.
     On(DataDurability),
-    /// Only the first broker, which is the master. Failover is being turned off.
+    /// Failover is being turned off. Only the first broker, which is the master, is still
+    /// configured for it.
     Leaving,
 }
 
@@ -51,7 +53,8 @@ pub struct FailoverSettings {
     pub staged: BTreeMap<i32, FailoverStage>,
     /// The number of name servers, if they host the controller.
     pub controllers: Option<i32>,
-    /// Some brokers do not sign their requests yet, so the controller must not ask for a user.
+    /// Whether some brokers do not sign their requests yet. If so, the controller must not require
+    /// authentication.
     pub has_unsigned_brokers: bool,
 }
 

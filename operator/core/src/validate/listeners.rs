@@ -1,4 +1,4 @@
-//! `spec.listeners`.
+//! Validates `spec.listeners`.
 
 use super::SpecFieldErrors;
 use crate::api::{ListenerSpec, PORTS_PER_BROKER, RocketClusterSpec};

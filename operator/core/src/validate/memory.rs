@@ -1,4 +1,5 @@
-//! A broker's memory limit must have room for what its keys reserve (`docs/memory.md`).
+//! Checks that a broker's memory limit has room for the memory that its config keys reserve
+//! (`docs/memory.md`).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! `spec.broker.names` and `spec.bootstrap.migration`, and the stages of a migration.
+//! Validates `spec.broker.names` and `spec.bootstrap.migration`, and defines the stages of a
+//! migration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,25 +17,27 @@ const SLAVE_ID_OFFSET: i64 = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationStage {
-    /// Like [`Self::Following`], but `takeOver` has named the group ever since the group was
-    /// created. Such an entry of `takeOver` may have been written for an earlier cluster, so it is
-    /// ignored.
+    /// Like [`Self::Following`], but the group has been listed in `takeOver` ever since the group
+    /// was created. That `takeOver` entry is ignored, because it may have been written for an
+    /// earlier cluster.
     #[default]
     Created,
-    /// All brokers of the group are slaves of the old master, which the operator has not changed.
+    /// All brokers of the group are slaves of the old master. The operator has not changed the old
+    /// master's configuration.
     Following,
-    /// Like [`Self::Following`], but the operator may have changed the old master.
+    /// Like [`Self::Following`], but the operator may have changed the old master's configuration.
     Closing {
         /// When the old master was last seen in the routes of producers, in seconds since 1970.
         since: i64,
-        /// The old master's configuration keys before the first change.
+        /// The values that the old master's configuration keys had before the operator first
+        /// changed them.
         before: BTreeMap<String, String>,
     },
-    /// The first broker is the master.
+    /// The group's first broker has taken over as master.
     TakenOver,
 }
 
-/// `spec.bootstrap.migration`, with the stages.
+/// `spec.bootstrap.migration`, together with the migration stage of each broker group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MigrationSettings {
     pub spec: MigrationSpec,
@@ -48,7 +51,8 @@ impl ValidatedBrokerSpec {
         group_name(&self.names, &self.name_prefix, group)
     }
 
-    /// The group that has this `brokerName`, or would have it.
+    /// Returns the number of the broker group whose `brokerName` is `name`. The group does not need
+    /// to exist.
     pub fn group_named(&self, name: &str) -> Option<i32> {
         let listed = (0..).zip(&self.names).find(|(_, listed)| *listed == name);
         let numbered = || {
@@ -58,7 +62,8 @@ impl ValidatedBrokerSpec {
                 .ok()
         };
 
-        // Check the result, because `names` may give the group with that number another name.
+        // Verify the result. If the number was parsed from `name`, the list `names` may give that
+        // group a different name.
         let group = listed.map(|(group, _)| group).or_else(numbered)?;
         (self.name(group) == name).then_some(group)
     }

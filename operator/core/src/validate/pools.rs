@@ -13,11 +13,11 @@ use crate::api::{
     AntiAffinity, ClusterMode, MAX_GROUPS, PoolPlacementSpec, RocketCluster, StorageSpec,
 };
 
-/// The settings with which the groups of a pool override those of `spec.broker`.
+/// A pool of broker groups, with the settings that override `spec.broker` for these groups.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BrokerPool {
-    /// Empty for the one pool of a spec without `pools`.
+    /// The name of the pool. A spec without `pools` has one implicit pool, whose name is empty.
     pub name: String,
     pub first_group: i32,
     pub size: Option<String>,
@@ -27,7 +27,7 @@ pub struct BrokerPool {
     pub pod_settings: PoolPodSettings,
 }
 
-/// The part of a pool that is in the pod template.
+/// The settings of a pool that go into the pod template.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolPodSettings {
@@ -35,8 +35,8 @@ pub struct PoolPodSettings {
     pub placement: PoolPlacementSpec,
 }
 
-/// The pools and their groups. The fields become those of [`ValidatedBrokerSpec`] with the same
-/// names.
+/// The pools and their broker groups. Each field ends up in the field of the same name in
+/// [`ValidatedBrokerSpec`].
 #[derive(Default)]
 pub(super) struct PoolLayout {
     pub(super) pools: Vec<Arc<BrokerPool>>,
@@ -50,8 +50,9 @@ impl ValidatedBrokerSpec {
         self.groups.keys().copied().collect()
     }
 
-    /// The pool of a group. For a group that this cluster does not have, it is the pool that would
-    /// get the group by growing, or else a pool without settings of its own.
+    /// Returns the pool of a broker group. If the cluster does not have this group, returns the
+    /// pool that would contain the group after scaling up. If there is no such pool either, returns
+    /// a pool without settings of its own.
     pub fn pool(&self, group: i32) -> Arc<BrokerPool> {
         let nearest_below = || {
             self.pools
@@ -69,7 +70,8 @@ impl ValidatedBrokerSpec {
         })
     }
 
-    /// Adds a group that exists, whether the spec has it or not.
+    /// Adds a broker group that exists in the cluster, even if the spec does not include that
+    /// group.
     pub fn add_group(&mut self, group: i32) {
         self.groups.insert(group, self.pool(group));
     }
@@ -85,15 +87,16 @@ impl ValidatedBrokerSpec {
     }
 }
 
-/// Checks `spec.broker.groups`, and returns the number of groups of the pool that has no count of
-/// its own.
+/// Checks `spec.broker.groups`. Returns the number of broker groups for the pool that does not set
+/// its own `groups`.
 fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
     const PATH: &str = "spec.broker.groups";
     let broker = &cluster.spec.broker;
     let mode = cluster.spec.mode;
 
-    // With pools, `spec.broker.groups` is the count of the one pool that has none. So either the
-    // field is set and exactly one pool lacks a count, or it is unset and all pools have one.
+    // If there are pools, `spec.broker.groups` applies to the one pool that does not set its own
+    // `groups`. So if `spec.broker.groups` is set, exactly one pool must omit `groups`. If it is
+    // unset, every pool must set `groups`.
     let pools_without_count = broker.pools.iter().filter(|pool| pool.groups.is_none());
     if !broker.pools.is_empty()
         && pools_without_count.count() != usize::from(broker.groups.is_some())
@@ -104,7 +107,8 @@ fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32
         );
     }
 
-    // Omitting the field must not remove groups, so the default is at least the current number.
+    // Omitting `spec.broker.groups` must not remove broker groups, so the default is at least the
+    // current number of groups.
     let current_groups = match mode {
         ClusterMode::SingleMaster => None,
         _ => cluster.status.as_ref().and_then(|status| status.groups),

@@ -10,20 +10,22 @@ use crate::names;
 pub struct SecuritySettings {
     /// Whether requests without a user are refused; `None` if the cluster has no users.
     pub authentication: Option<SecurityEnforcementMode>,
-    /// The passwords with which the brokers sign their requests, if there are users.
+    /// The generations of the password with which brokers sign their requests. Only used if the
+    /// cluster has users.
     pub password_rotation: PasswordRotation,
     pub tls: Option<ValidatedTlsSpec>,
-    /// Clients need a certificate, too, if TLS is enforced.
+    /// Whether clients must present a certificate when TLS is enforced.
     pub requires_client_certificates: bool,
 }
 
-/// The generations (`brokersPasswordRenewal`) of the password for requests between brokers. Each
-/// generation has a user of its own, because a user has only one password.
+/// Which generations (`brokersPasswordRenewal`) of the password for requests between brokers are in
+/// use. Each generation has its own user, because a user can have only one password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordRotation {
-    /// The generation with which brokers, console and operator sign.
+    /// The generation of the password with which the brokers, the console and the operator sign
+    /// their requests.
     pub signs_with: i32,
-    /// Another generation that brokers accept too, during a rotation.
+    /// A second generation of the password that brokers also accept during a rotation.
     pub also_accepts: Option<i32>,
 }
 
@@ -34,7 +36,8 @@ impl Default for PasswordRotation {
 }
 
 impl PasswordRotation {
-    /// No rotation is in progress: brokers sign with this generation, and accept no other.
+    /// Returns the state in which no rotation is in progress: brokers sign with the password
+    /// generation `signs_with`, and accept no other.
     pub(crate) fn only(signs_with: i32) -> Self {
         Self {
             signs_with,
@@ -48,8 +51,8 @@ impl PasswordRotation {
 pub struct ValidatedTlsSpec {
     /// The Secret with the server's certificates.
     pub secret: String,
-    /// Another Secret whose CA the server trusts, while the cluster moves from one Secret to the
-    /// other.
+    /// A second Secret whose CA the server also trusts. It is set while the cluster switches from
+    /// one certificate Secret to another.
     pub extra_ca: Option<String>,
     /// Whether the server verifies the certificates of the other servers.
     pub verifies_peers: bool,

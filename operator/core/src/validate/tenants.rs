@@ -1,4 +1,4 @@
-//! `spec.tenants`.
+//! Validates `spec.tenants`.
 
 use std::collections::BTreeMap;
 

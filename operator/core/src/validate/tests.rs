@@ -564,7 +564,8 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
     let refusal = |mode: &str, broker: Value, name_server: Value| {
         let object = cluster(json!({"mode": mode, "broker": broker, "nameServer": name_server}));
         let refusal = problems(&object);
-        // The API server cannot check keys.
+        // The CEL rules on the API server cannot check config keys, so skip the comparison for
+        // errors about a key.
         if !refusal.contains("belongs to") {
             assert_eq!(cel(&object).is_empty(), refusal.is_empty(), "{refusal}");
         }

@@ -70,7 +70,8 @@ pub(super) async fn write(
     }
 
     let mut refusal = None;
-    // A new user is updated too, because Apache's brokers ignore the status when they create one.
+    // Update even a user that was just created, because Apache's brokers ignore the user's status
+    // in a create request.
     if before.is_none_or(|before| before.info != after.info) {
         // Always send a quota, even an empty one. If the field were absent, the broker would keep a
         // quota that is to be removed.
@@ -79,7 +80,8 @@ pub(super) async fn write(
             ..after.info.clone()
         };
         if is_refused(admin.update_user(broker, &info).await, &mut refusal)? {
-            // The password may be the reason, so set the other fields without it.
+            // The broker may have refused the update because of the password, so retry with only
+            // the other fields.
             info.password = None;
             admin.update_user(broker, &info).await?;
         }
@@ -152,8 +154,8 @@ async fn write_permissions(
     Ok(())
 }
 
-/// Returns whether the broker refused a request, and stores the refusal in `first_refusal` if that
-/// is still empty. Other errors are propagated.
+/// Returns whether `result` is a refusal by the broker. The refusal is stored in `first_refusal`,
+/// unless an earlier one is already there. Other errors are propagated.
 fn is_refused(result: Result<()>, first_refusal: &mut Option<AdminError>) -> Result<bool> {
     match result {
         Err(refusal @ AdminError::Refused { .. }) => {

@@ -1,7 +1,8 @@
 //! The controller of `RocketBackup`, which makes backups on request.
 //!
-//! It polls the sidecar of each group's master until all of them have saved their stores. The
-//! sidecars store their parts under the name of the object, so repeating a request is harmless.
+//! The controller polls the backup sidecar of each broker group's master until all sidecars have
+//! saved their stores. Each sidecar saves its part of the backup under the name of the
+//! RocketBackup, so repeating a request is harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use super::{DEBOUNCE, new_controller, retry, run_per_namespace};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt, is_not_found};
 
-/// Time until the next request while a backup is being made.
+/// The interval at which the sidecars are polled while a backup is being made.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time until the next reconcile of a backup that waits for the user.
 const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
@@ -89,8 +90,8 @@ fn error_policy(
     )
 }
 
-/// The key under which a backup's failures are counted. It cannot collide with the name of an
-/// object, because those never contain a slash.
+/// Returns the key under which a backup's failed reconciles are counted. The key contains a slash,
+/// so it cannot collide with the name of a Kubernetes object.
 fn backoff_key(backup: &str) -> String {
     format!("{backup}/backup")
 }
@@ -103,8 +104,9 @@ pub async fn reconcile(
     let backup = match &object.0 {
         Ok(backup) => backup,
         Err(backup) => {
-            // Do not report this for a completed backup. Its status is never written again, so the
-            // report would stay even after the object becomes readable.
+            // Do not report an unreadable object if the backup is completed. The status of a
+            // completed backup is never written again, so the report would stay even after the
+            // object becomes readable.
             if backup.status["phase"] != serde_json::json!(BackupPhase::Completed) {
                 unreadable::report(&shared.context, &object).await;
             }

@@ -195,8 +195,9 @@ impl SecretReconciler<'_> {
         self.own_certificate(&tls_secret_name).await.map(drop)
     }
 
-    /// Returns a ready pod whose server cannot be reached with the `trial` credentials. The kubelet
-    /// takes a while to deliver a changed Secret to its pods.
+    /// Returns a ready pod whose server cannot be reached with the `trial` credentials. Such a pod
+    /// can exist for a while after a Secret has changed, because the kubelet takes time to deliver
+    /// the change.
     async fn unreachable_pod(
         &self,
         trial: &OperatorClientCredentials,

@@ -1,4 +1,4 @@
-//! Changes with which the servers do not work.
+//! Tests of spec changes that break the servers.
 
 use super::nodes::reconcile_times;
 use super::*;
@@ -90,7 +90,8 @@ async fn a_rollback_completes_whenever_the_operator_dies() {
         let fake = FakeKube::from(good.state().clone());
         fake.user_applies("demo", single_master("1", json!({"endsTheStart": true})));
         let context = fake.context();
-        // The first reconcile of a process applies all objects.
+        // The first reconcile of an operator process applies all objects. Run it before scheduling
+        // the crash, so that its calls are not counted.
         reconcile_times(&fake, &context, 1).await;
         fake.crash_after(call, when);
         converge(&fake, &context, "demo").await;
@@ -134,7 +135,7 @@ async fn a_group_that_starts_failing_sends_blocks_the_rolling_restart() {
         message.contains("demo-broker-0-0 no longer passes the send check"),
         "{message}"
     );
-    // A new setting is tried only in the failing group.
+    // After another change of the spec, only the failing group restarts to try the new setting.
     fake.user_applies("demo", spec(json!({"refusesSends": 2})));
     reconcile_times(&fake, &context, 10).await;
     assert_eq!(restarts(&fake), ["demo-broker-0-0"; 2]);

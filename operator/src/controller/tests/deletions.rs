@@ -37,7 +37,8 @@ fn volumes_of(fake: &FakeKube, group: i32) -> BTreeSet<String> {
     fake.state().volumes_of(&format!("demo-broker-{group}"))
 }
 
-/// Runs the commands that the `Degraded` message gives for one claim. Returns whether it has any.
+/// Runs the commands that the `Degraded` message suggests for saving the volume of one claim.
+/// Returns whether the message has such commands.
 pub(super) fn save_volume(fake: &FakeKube, message: &str) -> bool {
     let word_after = |text: &str| message.split_once(text)?.1.split([' ', '`']).next();
     let Some(volume) = word_after("`kubectl patch pv ") else {
@@ -49,8 +50,8 @@ pub(super) fn save_volume(fake: &FakeKube, message: &str) -> bool {
 }
 
 /// Deletes the claims of these pods, and then makes a change that would terminate one of the pods.
-/// The pods must stay until an administrator has saved their volumes, and only then is the change
-/// applied.
+/// Checks that the pods keep running until an administrator has saved their volumes, and that the
+/// change is applied only after that.
 async fn stay_until_saved(spec: Value, pods: &[&str], change: impl Fn(&FakeKube)) {
     let (fake, context) = running(spec.clone()).await;
     let pods = Vec::from_iter(pods.iter().map(|pod| format!("demo-{pod}")));
@@ -286,8 +287,8 @@ async fn a_scale_in_resumes_draining_when_the_cluster_is_recreated() {
 
         fake.user_applies("demo", one.clone());
         if rounds == 0 {
-            // The group was open, and is closed only after its master has reported that it has no
-            // ordered topics.
+            // Without earlier reconciles, the broker group still accepts sends. The operator closes
+            // it for sends only after its master has reported that it has no ordered topics.
             reconcile_times(&fake, &context, 3).await;
         }
         for _ in 0..8 {

@@ -1,4 +1,4 @@
-//! Clusters whose masters the name servers elect.
+//! Tests of clusters in which the name servers elect the masters.
 
 use super::*;
 
@@ -36,7 +36,8 @@ async fn lose(fake: &FakeKube, context: &Arc<ReconcileContext>, pod: &str) {
     reconcile_once(fake, context, "demo").await.unwrap();
 }
 
-/// The condition `Degraded` when all waits have lasted for 15 s.
+/// Backdates every wait in the cluster's status by 15 s and reconciles once. Returns the reason and
+/// message of the condition `Degraded`.
 async fn degraded_later(fake: &FakeKube, context: &Arc<ReconcileContext>) -> (String, String) {
     let since = status::now().0 - Duration::from_secs(15);
     fake.edit("rocketclusters", "demo", |cluster| {
@@ -86,7 +87,8 @@ async fn failover_is_turned_on_and_off_group_by_group() {
         ]
     );
     assert_eq!(fake.normalized_objects(), before);
-    // The in-sync sets from the earlier failover period must be ignored.
+    // Enable failover again. The in-sync sets that remain from the last time it was enabled must be
+    // ignored.
     change(&fake, &context, spec(2, json!({}))).await;
     assert_eq!(group_status(&fake)["lastElection"]["reason"], "Created");
 }
@@ -178,7 +180,7 @@ async fn a_master_hands_over_before_it_is_restarted_fenced_or_removed() {
     );
     assert_eq!(group["lastElection"]["reason"], "Requested");
 
-    // A former master may get an empty volume.
+    // The former master can be rebuilt, which replaces its volume with an empty one.
     let claim = || {
         fake.get("persistentvolumeclaims", "data-demo-broker-0-0")
             .unwrap()
@@ -245,7 +247,8 @@ async fn name_servers_are_not_scaled_while_they_run_the_controller() {
     assert!(fake.get("pods", "demo-namesrv-3").is_none());
 }
 
-/// The pod that a Service selects, or `ready` for all ready pods of the group.
+/// Returns the name of the pod that a Service selects, or `ready` if the Service selects all ready
+/// pods of the group.
 fn selected(fake: &FakeKube, service: &str) -> String {
     let spec = fake.get("services", service).unwrap()["spec"].take();
     let pod = spec["selector"]["statefulset.kubernetes.io/pod-name"].as_str();
@@ -329,7 +332,7 @@ async fn a_service_is_lent_only_to_the_member_that_was_watched() {
         service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"].take()
     };
 
-    // The leader of the other group gets the IP of a follower.
+    // Swap the IPs of two pods, so that the leader of the other group gets the IP of a follower.
     let pods = ["demo-broker-0-1", "demo-broker-1-0"];
     let ips = pods.map(|pod| fake.get("pods", pod).unwrap()["status"]["podIP"].take());
     for (pod, ip) in pods.into_iter().zip(ips.into_iter().rev()) {

@@ -1,4 +1,5 @@
-//! Many clusters at once: idle ones cost nothing, and one that cannot be reached delays no other.
+//! Tests with many clusters at once. Idle clusters cost nothing, and an unreachable cluster does
+//! not delay the others.
 
 use super::*;
 
@@ -19,7 +20,7 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     }
     assert_eq!(calls(&fake), before);
 
-    // A watch reports a change, which the operator reverts.
+    // Somebody edits a Service. A watch reports the edit, and the operator reverts it.
     let service = fake.get("services", "demo-namesrv").unwrap();
     fake.edit("services", "demo-namesrv", |o| {
         o["spec"]["ports"][0]["port"] = json!(1)
@@ -29,7 +30,8 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     let now = fake.get("services", "demo-namesrv").unwrap();
     assert_eq!(now["spec"], service["spec"]);
 
-    // The cluster is not read either while the operator only waits for a server.
+    // While the operator only waits for a server to respond, it does not read the cluster's objects
+    // from the API server again.
     context.snapshots.invalidate("shop", "demo");
     reconcile_once(&fake, &context, "demo").await.unwrap();
     let before = fake.state().reads;
@@ -37,7 +39,8 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     reconcile_once(&fake, &context, "demo").await.unwrap();
     assert_eq!(fake.state().reads, before);
     assert_eq!(condition(&fake, "demo", "Ready").0, "False");
-    // No change is based on cached data: a change of the spec causes a new read.
+    // The operator never changes anything based on cached data. So after a change of the spec, it
+    // reads the cluster's objects again.
     fake.user_applies(
         "demo",
         json!({"mode": "multi-master", "image": {"tag": "2.0"}}),
@@ -46,9 +49,9 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     assert!(fake.state().reads > before);
 }
 
-/// In an hour without changes, a cluster's objects are read only a few times. All other reconciles
-/// are omitted here, because `an_idle_cluster_is_neither_read_nor_written` shows that they cost
-/// nothing. `CLUSTERS=500` tests 500 clusters.
+/// In an hour without changes, only a few reconciles read a cluster's objects. This test runs only
+/// those reconciles, because `an_idle_cluster_is_neither_read_nor_written` shows that the others
+/// cost nothing. Set `CLUSTERS=500` to test 500 clusters.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     let clusters: u32 = std::env::var("CLUSTERS")

@@ -37,8 +37,8 @@ fn first_row(fake: &FakeKube) -> Value {
     fake.get("rocketclusters", "demo").unwrap()["status"]["migration"][0].clone()
 }
 
-/// Reconciles with a new operator process each time. No group may have two masters, and at least
-/// one must accept messages.
+/// Runs `count` reconciles, each with a new operator process. After each reconcile, asserts that no
+/// broker group has two masters, and that at least one group accepts messages.
 async fn rounds(fake: &FakeKube, count: usize) {
     for _ in 0..count {
         // A simulated crash appears as an error, so ignore the result.
@@ -140,7 +140,8 @@ async fn a_master_that_was_read_only_before_keeps_its_timer_messages() {
 async fn a_takeover_survives_a_crash_after_any_write() {
     let start = following().await;
     start.user_applies("demo", spec(&NAMES[..1]));
-    // Each reconcile of a new process applies all objects, so only some of the writes are tried.
+    // A new operator process applies all objects in each reconcile, which makes many writes. So
+    // simulate a crash only after every 13th call, not after each one.
     for calls in (1..120).step_by(13) {
         let fake = FakeKube::default();
         *fake.state() = start.state().clone();
@@ -217,8 +218,8 @@ fn delete_oldest_file(fake: &FakeKube, pod: &str) {
     fake.state().log_starts.insert(pod.to_owned(), SECOND_FILE);
 }
 
-/// Asserts that the first group still replicates from a writable master, and that `Degraded` says
-/// why it does not take over.
+/// Asserts that the first group still replicates from a writable master, and that the `Degraded`
+/// condition explains why the group does not take over.
 fn assert_incomplete(fake: &FakeKube, remedy: &str) {
     assert_eq!(first_row(fake)["step"], "Copying");
     assert_eq!(source_keys(fake, "broker-a"), "0 SYNC_MASTER 6");
@@ -252,7 +253,8 @@ async fn a_copy_without_the_oldest_messages_takes_over_only_after_a_rebuild() {
         rounds(&fake, 11).await;
         assert_eq!(first_row(&fake)["step"], "TakenOver");
 
-        // From now on, retention may delete what the old master still has.
+        // After the takeover, retention may delete log files that the old master still has, without
+        // making the cluster degraded.
         delete_oldest_file(&fake, pod);
         converge(&fake, &fake.context(), "demo").await;
         assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
@@ -308,7 +310,8 @@ async fn a_copy_that_is_about_to_delete_files_for_space_does_not_take_over() {
 #[tokio::test]
 async fn a_copy_keeps_its_volume_if_the_old_master_has_lost_its_store() {
     const POD: &str = "demo-broker-0-0";
-    // The new log of the old master ends before the copy, or within it.
+    // The old master has started a new log. That log ends either before the start of the pod's
+    // copy, or within the range of the copy.
     for log_end in [SECOND_FILE - 1, SECOND_FILE + 1] {
         let fake = following().await;
         let old_claims = claims(&fake);

@@ -1,4 +1,5 @@
-//! When others delete or reject objects, the operator limits the damage.
+//! Tests that the operator limits the damage when somebody else deletes or rejects its Kubernetes
+//! objects.
 
 use super::*;
 
@@ -38,7 +39,8 @@ async fn a_node_port_that_is_taken_holds_nothing_else_back() {
     assert_eq!(reason, "ObjectRefused");
     assert!(message.contains("firstPort in spec.listeners"), "{message}");
 
-    // External clients must not be sent to the Service that owns the port.
+    // Another Service already owns the first broker's node port. That broker must have no listener
+    // address, or external clients would be sent to the other Service.
     let brokers = fake.get("rocketclusters", "demo").unwrap()["status"]["brokers"].take();
     assert!(
         brokers[0]["listenerAddresses"].is_null() && brokers[1]["listenerAddresses"].is_object()
@@ -198,7 +200,7 @@ async fn a_change_that_restarts_no_pod_triggers_no_update() {
     fake.user_applies("demo", spec("2m-2s-async", None));
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), [""; 0]);
-    // The user asks for what the new version would choose anyway.
+    // The user now sets the image tag that the new operator version would choose anyway.
     fake.user_applies("demo", spec("2m-2s-async", Some("2")));
     converge(&fake, &context, "demo").await;
     assert_eq!(tags(&fake), ["2"; 4]);

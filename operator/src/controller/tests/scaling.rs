@@ -81,7 +81,7 @@ async fn a_new_group_takes_messages_when_it_has_the_topics() {
     }
 }
 
-/// A consumer group commits offsets for a topic on one broker group.
+/// Simulates a consumer group that commits offsets for a topic on one broker group.
 fn add_reader(fake: &FakeKube, group: i32, topic: &str, reader: &str) {
     let mut state = fake.state();
     let set = format!("demo-broker-{group}");
@@ -113,7 +113,7 @@ async fn a_group_learns_the_readers_that_it_has_missed_when_it_returns_and_when_
         scale(2).await;
         assert!(knows("nightly"), "{mode}");
 
-        // These consumers have only run while the second group was down.
+        // The consumer group `weekly` has only run while the second broker group was down.
         add_reader(&fake, 0, "orders", "weekly");
         scale(1).await;
         assert!(knows("weekly"), "{mode}");
@@ -265,7 +265,8 @@ async fn a_group_without_its_master_is_reported_until_the_user_declares_it_lost(
     backdate_absence(&fake, last);
     reconcile_once(&fake, &context, "demo").await.unwrap();
 
-    // To the user this is a scale-in, so the volumes are retained.
+    // From the user's point of view this is a scale-in and not a deletion, so the volumes are
+    // retained.
     let set = fake.get("statefulsets", last).unwrap();
     let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
     assert_eq!(policy["whenDeleted"], "Retain");

@@ -54,7 +54,7 @@ async fn passwords_and_keys_are_generated_once_and_stored_only_in_secrets() {
             .map(|(_, object)| object.to_string());
         let events = state.events.iter().cloned();
         for text in others.chain(events) {
-            // The second line of a key in PEM format begins its secret part.
+            // The secret part of a PEM key begins on the second line.
             let key = tls[PRIVATE_KEY].lines().nth(1).unwrap();
             for hidden in [&*admin[PASSWORD], &own[PASSWORD], key] {
                 assert!(!text.contains(hidden), "{text}");
@@ -69,7 +69,8 @@ async fn passwords_and_keys_are_generated_once_and_stored_only_in_secrets() {
     converge(&fake, &fake.context(), "demo").await;
     assert!(secrets(&fake) == made);
 
-    // Running brokers know only this password.
+    // The Secret must be recreated with the same password, because the running brokers know no
+    // other.
     fake.remove("secrets", "demo-rocketmq-internal");
     converge(&fake, &context, "demo").await;
     assert!(secrets(&fake) == made);
@@ -327,14 +328,16 @@ async fn ca_renewal_needs_no_restart_however_it_is_triggered_or_interrupted() {
 
         let mut versions = vec![secret(&fake, OWN_TLS)];
         for round in 0..12 {
-            // Each write of a Secret fails at some time.
+            // Crash at a different write in each round, so that every write of a Secret fails at
+            // least once.
             fake.crash_after(1 + round % 3, crash);
             reconcile_once(&fake, &context, "demo").await.ok();
             versions.push(secret(&fake, OWN_TLS));
         }
 
         versions.dedup();
-        // Servers get a changed Secret at different times.
+        // Servers receive a changed Secret at different times, so consecutive versions must accept
+        // each other.
         for pair in versions.windows(2) {
             assert!(
                 accepts(&pair[0], &pair[1]) && accepts(&pair[1], &pair[0]),

@@ -1,7 +1,7 @@
-//! Many short runs from random seeds. In each, users change a running cluster, and the operator is
-//! disturbed: its process dies before or after any call, calls fail or lose their responses, its
-//! watch is late, and the rest of Kubernetes acts between two of its calls. Every run must end as
-//! if nothing had happened, and no pod may be restarted out of turn.
+//! Many short runs from random seeds. In each run, users change a running cluster while the
+//! operator is disturbed. The operator's process dies before or after any call, calls fail or lose
+//! their responses, the watch is late, and the rest of Kubernetes acts between two calls. Every run
+//! must end in the same state as an undisturbed run, and no pod may be restarted out of turn.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
 
@@ -90,7 +90,8 @@ async fn reference_cluster(spec: Value) -> ReferenceCluster {
     ReferenceCluster { spec, state, end }
 }
 
-/// One topic that all groups have, and one that only two neighbours have.
+/// The topics of each broker group. One topic is on all groups, and another is only on the first
+/// two groups.
 fn topics() -> BTreeMap<String, BrokerMetadataInventory> {
     let topic = || TopicSummary {
         write_queues: 4,
@@ -167,8 +168,8 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
     }
 }
 
-/// Lets the user withdraw the remaining requests for empty volumes. Only requests for name servers,
-/// masters and leaders may remain.
+/// Simulates a user who withdraws the remaining requests to rebuild a pod on an empty volume. Fails
+/// if such a request remains for a pod that is not a name server, a master or a leader.
 fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
     for pod in fake.names("pods") {
         let mut asked = Value::Null;

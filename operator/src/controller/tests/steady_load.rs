@@ -1,4 +1,4 @@
-//! Traffic causes no write to the API server.
+//! Checks that message traffic does not make the operator write to the API server.
 
 use super::*;
 use crate::controller::backups::{self, BackupReconcileContext};
@@ -70,7 +70,8 @@ async fn no_controller_writes_while_offsets_and_lags_move() {
                 std::mem::take(&mut state.writes),
                 std::mem::take(&mut state.events),
             ];
-            // The first rounds report the new objects.
+            // The first rounds still write, because the controllers report on the new objects.
+            // Count only the writes of later rounds.
             if round > 3 {
                 writes.extend(written.concat());
             }

@@ -1,5 +1,5 @@
-//! The topics, consumer groups and users that watches have reported, and which of them have changed
-//! since the last reconcile.
+//! A cache of the topics, consumer groups and users that watches have reported. It also tracks
+//! which of them have changed since the last reconcile.
 //!
 //! A watch may lag, so an object that is missing from this cache may still exist: see
 //! [`super::deletion::confirmed`].
@@ -27,7 +27,7 @@ pub(super) struct MetadataSetKey {
 
 /// Kind, namespace and name of an object.
 type ObjectKey = (MetadataResourceKind, String, String);
-/// The name of an object in RocketMQ, and its [`DesiredMetadata::id`]. The name comes first, so
+/// An object's name in RocketMQ, and the object's [`DesiredMetadata::id`]. The name comes first, so
 /// that objects with the same name are adjacent in a sorted map.
 type RowKey = (String, (String, String));
 
@@ -37,15 +37,17 @@ struct MetadataSet {
     /// The RocketMQ names whose objects were created, changed or deleted since the last pass.
     changed: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
-    /// Whether to ignore the checkpoint, even one that a running pass stores later.
+    /// Whether the next pass must ignore the checkpoint. This also applies to a checkpoint that a
+    /// running pass has yet to store.
     needs_full_pass: bool,
 }
 
 #[derive(Default)]
 struct MetadataIndex {
-    /// Whether each watch has delivered its first list, by kind and namespace (`None`: all).
+    /// Whether each watch has delivered its first list. The key is the kind and the namespace,
+    /// where `None` means all namespaces.
     watches: HashMap<(MetadataResourceKind, Option<String>), bool>,
-    /// The set of each object, and its name in RocketMQ.
+    /// For each object: the set that it belongs to, and its name in RocketMQ.
     places: HashMap<ObjectKey, (MetadataSetKey, String)>,
     sets: HashMap<MetadataSetKey, MetadataSet>,
 }
@@ -124,7 +126,7 @@ impl MetadataObjectCache {
         *self.lock() = MetadataIndex::default();
     }
 
-    /// Whether the watch of the cluster's namespace has begun, and has not listed all objects yet.
+    /// Whether the watch of the cluster's namespace has started but has not yet listed all objects.
     pub(super) fn is_loading(&self, key: &MetadataSetKey) -> bool {
         self.lock().is_loading(key.kind, &key.namespace)
     }
@@ -353,10 +355,10 @@ impl MetadataCacheWriter {
     }
 }
 
-/// Returns the set of an object and what the object declares. An unreadable object declares its
-/// [`topics::placeholder`].
+/// Returns the set that an object belongs to, and the metadata that the object declares. An object
+/// that cannot be parsed is treated as if it declared its [`topics::placeholder`].
 ///
-/// Returns `None` if an object is too unreadable even for a placeholder. Also returns `None` for an
+/// Returns `None` if not even a placeholder can be built for the object. Also returns `None` for an
 /// object that is being deleted, which is treated as if it were already gone.
 pub(super) fn declared<K: KubeMetadataResource>(
     object: &DeserializeGuard<K>,

@@ -1,4 +1,5 @@
-//! Deletes topics, consumer groups and users whose objects are gone.
+//! Deletes topics, consumer groups and users from the brokers after their Kubernetes objects have
+//! been deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,13 @@
 //! The controller of topics, consumer groups and users: `RocketTopic`, `RocketConsumerGroup` and
 //! `RocketUser`.
 //!
-//! One reconcile handles all objects of one RocketCluster, because the oldest of several objects
-//! with the same name takes effect, and because brokers accept many changes in one request. Its
-//! steps are: find the objects to examine → read the brokers → plan → record what cannot be read
-//! from the brokers later → change and delete → status.
+//! One reconcile handles all objects of one RocketCluster together, for two reasons. If several
+//! objects have the same name, only the oldest takes effect. And brokers accept many changes in one
+//! request.
+//!
+//! A reconcile finds the objects to examine, reads the brokers, and makes a plan. It records the
+//! information that could not be read back from the brokers later. Then it applies the changes and
+//! deletions, and writes the statuses.
 //!
 //! The objects come from watches (`cache.rs`), so the cost of a reconcile is proportional to what
 //! has changed (`pass.rs`). The objects of tenants are in other namespaces than their cluster.
@@ -61,21 +64,23 @@ use crate::error::{Error, KubeResultExt};
 /// Time until the next reconcile of a cluster without topics and groups. A new object triggers a
 /// reconcile immediately.
 const EMPTY_RESYNC_INTERVAL: Duration = Duration::from_secs(1_800);
-/// Time until the next reconcile of a cluster that has only its initial user, whose password may
-/// change in its Secret.
+/// The time until the next reconcile of a cluster whose only metadata is its initial user. The
+/// reconcile picks up a changed password in that user's Secret.
 const INITIAL_USER_RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Maximum number of deleted clusters whose remaining objects get their status concurrently.
+/// The maximum number of deleted clusters that are handled concurrently. Handling such a cluster
+/// means writing the status of the objects that still refer to it.
 const MISSING_CLUSTER_CONCURRENCY: usize = 8;
 /// Maximum number of concurrent status writes for one cluster.
 const STATUS_CONCURRENCY: usize = 16;
-/// Maximum number of objects in one page of a list, which bounds the memory that it needs.
+/// The maximum number of objects in one page of a list request. It bounds the memory that listing
+/// needs.
 const LIST_PAGE_SIZE: u32 = 500;
 /// Maximum number of changes that are queued for the controller of a namespace. When its inbox is
 /// full, the watches that send to it wait.
 const INBOX_CAPACITY: usize = 1_024;
 
-/// The inbox of each namespace's controller, which receives the changes to the objects of its
-/// clusters.
+/// The inbox of each namespace's controller, by namespace. An inbox receives the changes to all
+/// objects that refer to a cluster in that namespace.
 type ControllerInboxes = Arc<HashMap<String, mpsc::Sender<MetadataSetKey>>>;
 
 /// State that all reconciles of this controller share.
@@ -141,11 +146,12 @@ fn scopes(namespaces: &[String]) -> Vec<Option<&str>> {
         .collect()
 }
 
-/// Returns the stream of changes for one controller, which knows only the clusters of its own
-/// namespace.
+/// Returns the stream of changes for one controller. A controller knows only the clusters of its
+/// own namespace, so changes for other namespaces are routed to other controllers.
 ///
-/// Each change in `watched` is forwarded to the inbox for its cluster's namespace, or kept if there
-/// is no such inbox. The stream yields the kept changes and those that arrive in `inbox`.
+/// Each change in `watched` is forwarded to the inbox of its cluster's namespace. If that namespace
+/// has no inbox, the change is yielded directly. The stream also yields the changes that arrive in
+/// `inbox`.
 fn route(
     watched: impl Stream<Item = MetadataSetKey> + Send + 'static,
     inboxes: ControllerInboxes,
@@ -237,9 +243,9 @@ fn watch<K: KubeMetadataResource>(
         })
 }
 
-/// Yields the clusters whose metadata record somebody has deleted, and requests a full pass for
-/// them. Only a full pass recreates the record, and it needs the topics in the brokers to do so, so
-/// it must run before a broker loses them.
+/// Yields the clusters whose metadata record has been deleted, and requests a full pass for each of
+/// them. Only a full pass recreates the record. The pass rebuilds the record from the topics in the
+/// brokers, so it must run before a broker loses those topics.
 fn watch_records(
     context: &Arc<ReconcileContext>,
     namespace: Option<&str>,
@@ -263,8 +269,9 @@ fn watch_records(
         })
 }
 
-/// Requests a full pass for all kinds of the cluster whose record `map` was deleted. Returns one of
-/// its keys, which is enough to trigger the reconcile.
+/// Handles the deletion of the metadata record `map`, by requesting a full pass over the cluster's
+/// topics, groups and users. Returns the key for one of these kinds, which is enough to trigger the
+/// cluster's reconcile.
 fn record_deleted(context: &ReconcileContext, map: &ObjectMeta) -> Option<MetadataSetKey> {
     let namespace = map.namespace.as_ref()?;
     let cluster = map.labels.as_ref()?.get(LABEL_CLUSTER)?;
@@ -279,8 +286,9 @@ fn record_deleted(context: &ReconcileContext, map: &ObjectMeta) -> Option<Metada
     keys.into_iter().next()
 }
 
-/// Writes the status of a watched object that cannot be read, and passes the event on. No reconcile
-/// would write that status, because the object may belong to no cluster.
+/// If a watched object cannot be parsed, reports that in the object's status. The watch event is
+/// passed on. The status is written here because the object may belong to no cluster, and then no
+/// reconcile would handle it.
 async fn report_unreadable<K: KubeMetadataResource>(
     context: Arc<ReconcileContext>,
     event: watcher::Result<watcher::Event<DeserializeGuard<K>>>,
@@ -307,8 +315,8 @@ fn error_policy(
     )
 }
 
-/// The key under which these failures are counted. It cannot collide with the name of an object,
-/// because those never contain a slash.
+/// Returns the key under which the failed metadata reconciles of `cluster` are counted for the
+/// backoff. The key cannot collide with an object name, because object names never contain a slash.
 fn backoff_key(cluster: &str) -> String {
     format!("{cluster}/topics")
 }
@@ -407,8 +415,9 @@ async fn reconcile_metadata(
     Ok(user_interval.min(topic_interval).min(group_interval))
 }
 
-/// Reports `blocker` in the status of these objects. If the user has stopped the cluster, for
-/// example by pausing it, an object keeps a final status that matches its spec.
+/// Reports `blocker` in the status of these objects. There is one exception, for a cluster that the
+/// user has stopped, for example by pausing it. An object then keeps its status if that status is
+/// `Ready` or `Stalled` for the current spec.
 ///
 /// Returns the RocketMQ names of the tenants' objects whose status could not be written.
 async fn report_blocked<K: KubeMetadataResource>(
@@ -439,8 +448,9 @@ fn set_key<K: KubeMetadataResource>(namespace: &str, cluster: &str) -> MetadataS
     }
 }
 
-/// Returns the objects with these RocketMQ names, or all objects if `names` is `None`. Without a
-/// watch, all objects are listed from the API server, regardless of `names`.
+/// Returns the objects with these RocketMQ names, or all objects if `names` is `None`. If there is
+/// no watch to provide the objects, all of them are listed from the API server, regardless of
+/// `names`.
 async fn objects<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -643,7 +653,7 @@ async fn write_status<K: KubeMetadataResource>(
     Ok(())
 }
 
-/// Reports in the status of all objects that refer to a RocketCluster that it does not exist.
+/// Reports a missing RocketCluster in the status of every object that refers to it.
 async fn report_missing_cluster(
     shared: &MetadataReconcileContext,
     namespace: &str,
@@ -673,8 +683,8 @@ async fn report_missing_for_kind<K: KubeMetadataResource>(
     let (tenant_objects, local_objects): (Vec<_>, Vec<_>) =
         declared.into_iter().partition(|d| d.is_tenant);
 
-    // Tenants must not learn whether the cluster exists, so they get the same status as without a
-    // grant.
+    // Tenants must not learn whether the cluster exists. Their objects get the same status as if
+    // the cluster existed but had no grant for them.
     report_blocked::<K>(
         context,
         &key,

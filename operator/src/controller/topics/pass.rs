@@ -1,9 +1,10 @@
-//! One pass over the objects of one kind: which of them to examine, and what is done for them.
+//! One reconciliation pass over the objects of one kind (topics, consumer groups or users). This
+//! module decides which objects to examine, and what to do for each.
 //!
-//! A pass normally examines only the objects that have changed. It makes a *full pass* over all of
-//! them if it has no [`MetadataCheckpoint`], if the cluster has changed, or if the version of a
-//! broker's table differs from that at the last full pass. A checkpoint only saves work: every
-//! change is decided from what the brokers have just reported.
+//! A pass normally examines only the objects that have changed. A *full pass* examines all objects.
+//! It is needed if there is no [`MetadataCheckpoint`], if the cluster has changed, or if the
+//! version of a broker's table has changed since the last full pass. A checkpoint only saves work:
+//! every change is decided from what the brokers have just reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,16 +33,18 @@ use crate::controller::status::now;
 use crate::controller::{REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL};
 use crate::error::Error;
 
-/// Maximum time between two full passes. Some changes alter no table version, for example that the
-/// messages in queues to be removed have expired.
+/// Maximum time between two full passes. Periodic full passes are needed because some events change
+/// no table version. An example is the expiry of the messages in a queue that is to be removed.
 pub(super) const FULL_PASS_INTERVAL: Duration = Duration::from_secs(600);
-/// This many changed objects at once are a burst: more changes will probably follow.
+/// If this many objects have changed at once, the changes count as a burst, which means that more
+/// changes will probably follow.
 const BURST_SIZE: usize = 10;
-/// Minimum duration of a pass during a burst. Brokers write their whole table after each request,
-/// so they should get few, large requests.
+/// Minimum duration of a pass during a burst of changes. A broker writes its whole table after each
+/// request, so changes should be collected into a few large requests.
 const BURST_PASS_TIME: Duration = Duration::from_secs(1);
 
-/// What the status of every object depends on, besides the brokers' tables.
+/// The facts about the cluster on which the status of every object depends, apart from the brokers'
+/// tables.
 #[derive(PartialEq)]
 struct ClusterView {
     uid: Option<String>,
@@ -59,7 +62,7 @@ pub(super) struct MetadataCheckpoint {
     full_pass_at: Instant,
     /// The versions of the brokers' tables before the last full pass.
     versions: Option<MetadataTableVersions>,
-    /// The RocketMQ names for which work remains.
+    /// The RocketMQ names of the topics, groups or users that still need work.
     pending: BTreeSet<String>,
     /// When the pending names are retried and the table versions are compared.
     due: Instant,
@@ -213,9 +216,9 @@ impl<'a> MetadataPass<'a> {
         Ok(due - started_at)
     }
 
-    /// Reconciles the objects in `declared`, or only reports why they are blocked. They are the
-    /// objects with the names in `scope`, or all objects if it is `None`. Returns the names for
-    /// which work remains.
+    /// Reconciles the objects in `declared`, or only reports why they are blocked. `declared` holds
+    /// the objects whose names are in `scope`, or all objects if `scope` is `None`. Returns the
+    /// names that still need work.
     async fn reconcile_or_report<K: KubeMetadataResource>(
         &mut self,
         key: &MetadataSetKey,
@@ -229,7 +232,8 @@ impl<'a> MetadataPass<'a> {
             self.cancel_deletions(K::KIND, &declared).await?;
         }
 
-        // Namespaces without a grant learn nothing about the cluster, not even that it is paused.
+        // An object in a namespace without a grant must reveal nothing about the cluster, not even
+        // that the cluster is paused.
         let (granted, ungranted): (Vec<_>, Vec<_>) = declared
             .into_iter()
             .partition(|object| tenants::has_grant(self.cluster, object));
@@ -244,9 +248,9 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Puts `whenDeleted: Retain` into effect even though the cluster is blocked, by removing the
-    /// notes that would delete these names. This has to happen before a status reports that
-    /// setting, because the user may then delete the object.
+    /// Puts `whenDeleted: Retain` into effect even though the cluster is blocked. To do so, removes
+    /// the deletion notes of the retained objects from the cluster's record. This has to happen
+    /// before an object's status reports `Retain`, because the user may then delete the object.
     async fn cancel_deletions(
         &self,
         kind: MetadataResourceKind,
@@ -503,7 +507,8 @@ impl<'a> MetadataPass<'a> {
     }
 }
 
-/// Whether an object with this status may become ready without being changed.
+/// Whether an object with this status may still become ready without an edit, so that a retry is
+/// worthwhile.
 fn needs_retry(object: &DesiredMetadata, status: &MetadataResourceStatus) -> bool {
     // A change to another object may free some of the quota.
     let waits_for_quota = matches!(object.problem, Some(MetadataProblem::QuotaExceeded(_)));
@@ -529,8 +534,8 @@ fn names_to_read(
     names
 }
 
-/// Compares users with the accounts that the brokers have. Protects existing accounts from new
-/// tenant users, and notes superseded accounts for deletion.
+/// Compares the declared users with the accounts on the brokers. Prevents a tenant's new user from
+/// taking over an existing account, and adds deletion notes for superseded accounts.
 fn check_accounts(
     declared: &mut [DesiredMetadata],
     users: &mut UserAccounts,
@@ -542,8 +547,8 @@ fn check_accounts(
         .superseded
         .retain(|name| !foreign_names.contains(accounts::split(name).0));
 
-    // Note every superseded account that a broker still has. A restore may have lost its note, or
-    // brought the account back.
+    // Add a deletion note for every superseded account that a broker still has. A restore may have
+    // lost the earlier note, or may have brought the account back.
     for table in brokers.iter().flat_map(|broker| &broker.table) {
         let leftovers = users
             .superseded

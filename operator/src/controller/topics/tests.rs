@@ -1,5 +1,5 @@
-//! Reconciles of topics and consumer groups against the simulated Kubernetes in `fixtures` and
-//! brokers in memory.
+//! Tests that reconcile topics and consumer groups. They run against the simulated Kubernetes in
+//! `fixtures`, and against fake in-memory brokers.
 
 mod credentials;
 mod placement;
@@ -24,18 +24,18 @@ use super::*;
 use crate::controller::{STALLED_REQUEUE_INTERVAL, secrets};
 use crate::fixtures::{CrashPoint, FakeKube};
 
-/// Fake brokers by address, each with its topics. Consumer groups use the same code path, so one
-/// table is enough.
+/// Fake brokers by address, each with its topics. The operator handles consumer groups with the
+/// same code as topics, so one table per broker is enough.
 #[derive(Clone, Default)]
 struct FakeMetadataAdmin {
     tables: Arc<Mutex<BTreeMap<String, BrokerMetadataTable>>>,
-    /// Addresses that do not answer.
+    /// The addresses of the brokers that are away, and so do not answer.
     away: Arc<Mutex<BTreeSet<String>>>,
     /// Calls that changed something.
     writes: Arc<Mutex<Vec<String>>>,
-    /// All calls that read or change tables, with the number of their rows.
+    /// All calls that read or change a broker's tables, each with its number of rows.
     calls: Arc<Mutex<Vec<String>>>,
-    /// Names that the brokers refuse.
+    /// The names of the table entries, such as topics, that the brokers refuse to write.
     refused: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -60,7 +60,7 @@ impl FakeMetadataAdmin {
         self.calls.lock().unwrap().push(what);
     }
 
-    /// Name and write queues of each topic of a broker.
+    /// Returns the name and the number of write queues of each topic that `broker` has.
     fn has(&self, broker: &str) -> Vec<String> {
         let tables = self.tables.lock().unwrap();
         tables
@@ -197,7 +197,7 @@ fn setup() -> (
     (fake, memory, shared)
 }
 
-/// A new operator process.
+/// Creates a fresh reconcile context, as a newly started operator process would have.
 fn shared(fake: &FakeKube, memory: &Arc<FakeMetadataAdmin>) -> Arc<MetadataReconcileContext> {
     Arc::new(MetadataReconcileContext {
         context: fake.context(),
@@ -206,7 +206,8 @@ fn shared(fake: &FakeKube, memory: &Arc<FakeMetadataAdmin>) -> Arc<MetadataRecon
 }
 
 fn apply(fake: &FakeKube, plural: &str, name: &str, spec: Value) {
-    // See `FakeKube::handle_request`.
+    // A `plural` of the form `<namespace>/<plural>` selects a namespace other than `shop`. See
+    // `FakeKube::handle_request`.
     let (namespace, unqualified) = plural.split_once('/').unwrap_or(("shop", plural));
     let kind = match unqualified {
         "rockettopics" => "RocketTopic",
@@ -322,7 +323,7 @@ async fn a_topic_is_created_on_all_groups_and_drift_is_reverted() {
         ["broker-0 orders", "broker-1 orders"]
     );
 
-    // An unchanged cluster is only read.
+    // If nothing has changed, a reconcile writes neither to Kubernetes nor to the brokers.
     fake.state().writes.clear();
     memory.writes.lock().unwrap().clear();
     reconcile_once(&fake, &shared).await.unwrap();
@@ -390,8 +391,8 @@ async fn objects_deleted_while_the_operator_was_down_are_detected() {
     );
 }
 
-/// The operator crashes before or after each of its writes, and the object is then deleted. Its
-/// topic must still be deleted.
+/// The operator crashes before or after each of its writes, and the RocketTopic is then deleted.
+/// The restarted operator must still delete the topic from the brokers.
 #[tokio::test]
 async fn no_topic_is_forgotten_when_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {
@@ -487,13 +488,15 @@ async fn a_paused_cluster_changes_no_topic() {
     );
     reconcile_once(&fake, &shared).await.unwrap();
     assert_eq!(ready(&fake, "rockettopics", "orders"), "False Paused");
-    // Otherwise `helm upgrade --wait` would wait until its timeout.
+    // The status must have the condition `Stalled`. Otherwise `helm upgrade --wait` would wait
+    // until its timeout.
     let status = fake.get("rockettopics", "orders").unwrap()["status"].take();
     assert_eq!(status["conditions"][1]["type"], "Stalled");
     assert!(memory.writes.lock().unwrap().is_empty());
 }
 
-/// Runs the cluster controller on the cluster, which now has users.
+/// Enables authentication in the cluster's spec, so that the cluster can have users, and runs the
+/// cluster controller.
 async fn with_users(fake: &FakeKube, shared: &Arc<MetadataReconcileContext>) {
     with_security(fake, shared, json!({"authentication": {}})).await;
 }
@@ -593,7 +596,7 @@ async fn a_secret_of_somebody_else_is_not_used() {
     let (fake, memory, shared) = setup();
     with_users(&fake, &shared).await;
 
-    // The username is `postgres`.
+    // This Secret belongs to another application: its username is `postgres`, in Base64.
     let other = json!({"metadata": {"name": "db", "namespace": "shop"}, "data": {"username": "cG9zdGdyZXM=", "password": "eA=="}});
     fake.insert("secrets", other);
     apply(
@@ -691,7 +694,8 @@ async fn setup_with_user() -> (
     (fake, memory, shared)
 }
 
-/// The password in a Secret, which all brokers must have, too.
+/// Returns the password in a Secret, and asserts that all brokers have the same password for that
+/// user.
 fn effective_password(fake: &FakeKube, memory: &FakeMetadataAdmin, secret: &str) -> String {
     let secret = fake.get("secrets", secret).expect("the Secret exists");
     let data = secrets::contents(&serde_json::from_value(secret).unwrap());

@@ -1,5 +1,5 @@
-//! The Secrets of users. Their passwords become settings of accounts in the brokers
-//! ([`operator_core::topics::accounts`]).
+//! The Secrets of users. The passwords in these Secrets are applied to the users' accounts on the
+//! brokers ([`operator_core::topics::accounts`]).
 //!
 //! The operator writes one Secret for each user, with addresses, certificates and, on request, a
 //! new password. The Secret in `passwordSecretRef` is only read; if it is missing, the user waits
@@ -40,8 +40,9 @@ const MAX_CACHE_ENTRIES: usize = 100_000;
 /// The kind that owns the Secret of a user.
 const OWNER_KIND: &str = "RocketUser";
 
-/// The uid of the object that uses a Secret, and the Secret's name, or `name/key` if only one key
-/// is read. An object that is created again has another uid.
+/// The cache key of a Secret. The first part is the uid of the object that uses the Secret; a
+/// recreated object has a new uid. The second part is the Secret's name, or `name/key` if only one
+/// key is read.
 type UserSecretKey = (String, String);
 
 /// The Secret of a user. This type does not implement `Debug`, so that it cannot end up in a log.
@@ -68,8 +69,8 @@ impl UserSecret {
         accounts::split(&self.data[USERNAME]).1
     }
 
-    /// Returns the user's current account if this Secret holds an older one, whose password may
-    /// have been revoked.
+    /// Returns the name of the user's current account if this Secret holds an older account. The
+    /// password of the older account may have been revoked.
     fn successor<'a>(&self, user: &'a DesiredMetadata) -> Option<&'a str> {
         let current = user.credentials()?.username.as_str();
         let (_, current_generation) = accounts::split(current);
@@ -140,7 +141,8 @@ enum PasswordOrigin {
 }
 
 impl PasswordOrigin {
-    /// The account of the generation that the spec asks for, with its password.
+    /// Returns the account name and password for the password generation that the spec asks for.
+    /// Returns `None` if the password is unavailable.
     fn new_account(&self, user: &DesiredMetadata) -> Result<Option<SecretData>, Error> {
         let account = accounts::name(&user.name, user.options.renewal.generation);
         Ok(match self {
@@ -166,8 +168,8 @@ struct PreparedUser {
 /// The accounts of a cluster's users.
 #[derive(Default)]
 pub(super) struct UserAccounts {
-    /// The accounts that have no object: the cluster's initial user, and previous accounts during
-    /// their overlap period.
+    /// The accounts that have no RocketUser of their own: the cluster's initial user, and replaced
+    /// accounts that are still valid during the overlap period after a password renewal.
     pub(super) without_object: Vec<DesiredMetadata>,
     /// The names of all accounts that a renewal has replaced.
     pub(super) superseded: BTreeSet<String>,
@@ -308,8 +310,8 @@ impl UserAccounts {
 /// Returns the value of a successful `result`. If it is an error that concerns only this user,
 /// stores the error in `user.problem` and returns `None`, so that the other users can proceed.
 ///
-/// That applies to errors that only a person can resolve, and to any error in a tenant's namespace.
-/// Other errors are propagated.
+/// An error concerns only this user if a person has to resolve it, or if it occurs in a tenant's
+/// namespace. All other errors are propagated.
 pub(super) fn note_problem<T>(
     user: &mut DesiredMetadata,
     result: Result<T, Error>,

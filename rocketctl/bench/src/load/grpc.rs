@@ -35,7 +35,8 @@ const WINDOW: u32 = 16 << 20;
 /// The length of the prefix of each gRPC message, which holds a compression flag and the message's
 /// length.
 const PREFIX_LEN: usize = 5;
-/// The long-polling timeout. Upstream's proxy rejects a receive with less than a few seconds.
+/// The long-polling timeout of a receive call. Upstream's proxy rejects a timeout of less than a
+/// few seconds.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 const INVISIBLE_TIME: Duration = Duration::from_mins(1);
 
@@ -76,7 +77,8 @@ pub(crate) fn run(load: &BenchWorkload, address: SocketAddr) -> Result<BenchLoad
     runtime.block_on(measure(load, address, kind))
 }
 
-/// Connects all clients, and returns a worker for each request that they keep in flight.
+/// Connects all clients, and returns their workers. A client has one worker for each request that
+/// it keeps in flight.
 async fn connect_workers(
     load: &BenchWorkload,
     address: SocketAddr,
@@ -167,7 +169,8 @@ struct GrpcBenchWorker {
     client: GrpcBenchClient,
     topic: String,
     consumer_group: String,
-    /// The number of the worker's first message. Further ones follow at `message_number_step`.
+    /// The number of the worker's first message. Each further message has a number that is
+    /// `message_number_step` higher.
     first_message_number: u64,
     message_number_step: u64,
 }
@@ -325,7 +328,7 @@ fn ensure_ok(status: Option<&Status>) -> Result<()> {
     Ok(())
 }
 
-/// A connection with one client.
+/// One gRPC client with its own connection.
 #[derive(Clone)]
 struct GrpcBenchClient {
     requests: SendRequest<Bytes>,

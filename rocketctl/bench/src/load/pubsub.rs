@@ -1,4 +1,4 @@
-//! Producers and waiting consumers at the same time, as applications use a broker.
+//! A load that runs producers and long-polling consumers at the same time, as real applications do.
 //!
 //! Each send goes to a random queue, with a key and a tag. Every consumer group has a long poll on
 //! every queue, and commits its offset with each pull, as Java's push consumer does. Without a
@@ -20,12 +20,13 @@ use crate::frames::{BenchResponseView, write_request};
 use crate::process;
 use crate::socket::BufferedConnection;
 
-/// The consumers of a load. Its topics must exist, with [`BenchWorkload::queues`] queues each.
+/// The consumers of a benchmark load. The load's topics must already exist, with
+/// [`BenchWorkload::queues`] queues each.
 #[derive(Clone, Copy, Debug)]
 pub struct BenchSubscribers {
     pub topics: u32,
     pub consumer_groups: u32,
-    /// The connections that all pulls share.
+    /// The number of connections, which all pulls share.
     pub connections: usize,
 }
 
@@ -49,7 +50,7 @@ const LONG_POLL_MS: u32 = 15_000;
 /// Where the body of a record with IPv4 hosts begins.
 const BODY_POSITION: usize = 88;
 
-/// Where a message goes, and what it carries besides its body.
+/// The topic, queue, key and tag of a message that the benchmark sends.
 pub(super) struct PubSubMessage {
     pub(super) topic: usize,
     queue: u64,
@@ -59,7 +60,7 @@ pub(super) struct PubSubMessage {
 
 impl PubSubMessage {
     pub(super) fn new(number: u32, topics: usize, queues: u32) -> Self {
-        // The finalizer of SplitMix64 spreads consecutive numbers.
+        // The finalizer of SplitMix64 turns consecutive message numbers into pseudo-random values.
         let random = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb_u64]
             .into_iter()
             .fold(u64::from(number), |x, factor| {
@@ -74,7 +75,7 @@ impl PubSubMessage {
     }
 }
 
-/// The sends and deliveries of a load, over either protocol.
+/// Statistics about the sends and deliveries of a load, for both remoting and gRPC.
 pub(super) struct PubSubStats {
     /// Distinguishes the messages of this load from those that an earlier load has left behind.
     run_id: [u8; 8],
@@ -118,8 +119,8 @@ impl PubSubStats {
         })
     }
 
-    /// Builds a body that starts with the run id and with `due`, the time since the start of the
-    /// load at which the message is due. It is padded to `size` bytes.
+    /// Builds a message body that starts with the run id and `due`, and is padded to `size` bytes.
+    /// `due` is the time at which the message should be sent, measured from the start of the load.
     pub(super) fn timed_body(&self, size: usize, due: Duration) -> Vec<u8> {
         let mut body = [self.run_id, (due.as_micros() as u64).to_be_bytes()].concat();
         body.resize(size.max(body.len()), b'x');
@@ -154,8 +155,8 @@ impl PubSubStats {
         }
     }
 
-    /// Records the delivery of a [`Self::timed_body`]. `elapsed` is the time since the start of the
-    /// load. A message of an earlier run is ignored.
+    /// Records the delivery of a message whose body was built by [`Self::timed_body`]. `elapsed` is
+    /// the time since the start of the load. A message from an earlier run is ignored.
     pub(super) fn record_delivery(&mut self, elapsed: Duration, body: &[u8]) {
         let Some(due) = body
             .strip_prefix(&self.run_id)
@@ -172,7 +173,8 @@ impl PubSubStats {
         self.unanswered == 0 && self.undelivered == 0
     }
 
-    /// Ends the warm-up and starts the measurement. Failures during the warm-up are kept.
+    /// Ends the warm-up and starts the measurement. Failures that occurred during the warm-up still
+    /// count.
     pub(super) fn begin_measurement(&mut self, load: &BenchWorkload) -> Result<MeasurementStart> {
         self.sends = LoadGeneratorStats {
             failures: self.sends.failures,
@@ -208,8 +210,8 @@ impl PubSubStats {
         })
     }
 
-    /// Adds the final failures to a report. Responses and deliveries that are still missing count
-    /// as one failure.
+    /// Adds the failures of the run to `report`. If any responses or deliveries are still missing,
+    /// they together count as one more failure.
     pub(super) fn with_failures(&mut self, report: BenchLoadReport) -> BenchLoadReport {
         if !self.is_idle() {
             let responses = self.unanswered;
@@ -247,7 +249,8 @@ struct PubSubGenerator<'a> {
     /// The schedule of sends, if the load has a fixed rate.
     schedule: Option<SendSchedule>,
     sent_count: u32,
-    /// When each send without a response was due, by its number.
+    /// The sends that have no response yet. Maps the number of each message to the time at which it
+    /// was due.
     in_flight: HashMap<u32, Instant>,
     stats: PubSubStats,
 }

@@ -1,5 +1,6 @@
-//! Users with their permissions, and quotas. Each broker group stores its own, so a row names the
-//! brokers to which it applies. Settings that differ between brokers get one row for each variant.
+//! The pages for users with their permissions, and for quotas. Each broker group stores its own
+//! users and quotas, so a row names the brokers to which it applies. If a setting differs between
+//! brokers, each variant gets its own row.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ pub(crate) struct AccessPage<T> {
     pub(crate) rows: Vec<T>,
     /// The number of broker groups.
     pub(crate) broker_count: usize,
-    /// The brokers that do not authenticate clients, so that users and their quotas have no effect
-    /// there.
+    /// The brokers that do not authenticate clients. On these brokers, users and their quotas have
+    /// no effect.
     pub(crate) without_authentication: Vec<String>,
     #[serde(flatten)]
     pub(crate) missing: UnresponsiveBrokers,
@@ -36,7 +37,8 @@ pub(crate) struct UserRow {
     brokers: Vec<String>,
 }
 
-/// The rows of the users with these names. `tables` has the name and the users of each broker.
+/// Builds the table rows for the users with the given names. `tables` holds, for each broker, the
+/// broker's name and its users.
 pub(crate) fn user_rows(
     names: &[String],
     tables: &[(&String, &BTreeMap<String, UserSettings>)],

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::Pagination;
 
-/// Every Java client registers this group, also one that only consumes.
+/// Every Java client registers this producer group, even a client that only consumes.
 const CLIENT_INNER_PRODUCER_GROUP: &str = "CLIENT_INNER_PRODUCER";
 
 #[derive(Debug, Serialize)]

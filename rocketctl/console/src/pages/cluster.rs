@@ -34,11 +34,11 @@ pub(crate) struct ClusterPage {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerDetailPage {
     pub(crate) cluster: String,
-    /// The name of its broker group.
+    /// The name of the broker's group.
     pub(crate) name: String,
     #[serde(flatten)]
     pub(crate) broker: ClusterPageBrokerRow,
-    /// The other members of its group.
+    /// The other members of the broker's group.
     pub(crate) peers: Vec<ClusterPageBrokerRow>,
     pub(crate) not_ready_reason: Option<String>,
     pub(crate) health: Option<BrokerHealthReport>,
@@ -47,22 +47,23 @@ pub(crate) struct BrokerDetailPage {
     pub(crate) statistics: Option<BTreeMap<String, String>>,
 }
 
-/// The brokers with the same name.
+/// The table row for one broker group, which consists of the brokers with the same `brokerName`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerGroupRow {
     pub(crate) cluster: String,
     pub(crate) name: String,
     pub(crate) has_master: bool,
-    /// The replica counts, which include the master as in the health findings. `None` for a single
-    /// broker, or if they are unknown.
+    /// The group's replica counts. They include the master, as the counts in the health findings
+    /// do. `None` if the group has a single broker, or if the counts are unknown.
     pub(crate) replicas: Option<ReplicaCounts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failover: Option<BrokerGroupFailoverRow>,
     pub(crate) brokers: Vec<ClusterPageBrokerRow>,
 }
 
-/// The failover state of a group in controller mode, according to the member with the newest state.
+/// The failover state of a group in controller mode. It is taken from the member that reports the
+/// newest state.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BrokerGroupFailoverRow {
@@ -317,16 +318,17 @@ fn group_row(
     }
 }
 
-/// The replica counts of a group, as its master reports them. `registered` is the number of the
-/// group's brokers in the route. Returns `None` if that broker is no longer the master, or has not
-/// reported its replication.
+/// Returns the replica counts of a group, as its master reports them. `registered` is the number of
+/// the group's brokers in the route. Returns `None` if the broker behind `master` is no longer the
+/// master, or has not reported its replication status.
 fn replica_counts(master: &BrokerStatusReport, registered: usize) -> Option<ReplicaCounts> {
     if let Some(health) = &master.runtime.health {
         return health
             .is_master
             .then(|| health.replicas.with_registered(registered));
     }
-    // Apache's brokers report only their connections.
+    // Apache's brokers send no health report, so derive the counts from the master's replication
+    // connections.
     let slaves = &master.replication.as_ref()?.ha_connection_info;
     Some(ReplicaCounts {
         expected: registered,
@@ -370,7 +372,8 @@ mod tests {
         }
     }
 
-    /// A group of a master with this report, and of slaves whose logs are empty.
+    /// Builds the row of a broker group whose master has the report `master`. The group has
+    /// `slaves` slaves with empty logs.
     fn group_of(mut master: BrokerStatusReport, slaves: i64) -> BrokerGroupRow {
         let addresses: BTreeMap<_, _> = (0..=slaves).map(|id| (id, format!("b:{id}"))).collect();
         let table = serde_json::json!({"brokerAddrTable": {"a": {"brokerAddrs": addresses}}});

@@ -16,7 +16,8 @@ pub(crate) struct ConsumerGroupListPage {
     #[serde(flatten)]
     pub(crate) paged: Pagination,
     pub(crate) groups: Vec<ConsumerGroupRow>,
-    /// The brokers that have not responded. Their groups may be missing from the list.
+    /// The brokers that have not responded. The consumer groups on these brokers may be missing
+    /// from the list of groups.
     #[serde(flatten)]
     pub(crate) missing: UnresponsiveBrokers,
 }
@@ -33,7 +34,7 @@ pub(crate) struct ConsumerGroupRow {
     pub(crate) rates: ConsumerGroupTrend,
 }
 
-/// How far a group is behind; `None` if a broker has not answered.
+/// How far a consumer group is behind. The fields are `None` if any broker has not answered.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsumerGroupLagSummary {
@@ -42,7 +43,8 @@ pub(crate) struct ConsumerGroupLagSummary {
     pub(crate) lag_ms: Option<i64>,
     /// Change of the lag per second.
     pub(crate) lag_change: Option<f64>,
-    /// The time until the lag is gone, if it keeps shrinking at the current rate.
+    /// The time until the lag reaches zero, in milliseconds, if the lag keeps shrinking at the
+    /// current rate.
     pub(crate) gone_in_ms: Option<i64>,
 }
 
@@ -58,7 +60,7 @@ pub(crate) struct ConsumerGroupDetailPage {
     pub(crate) group: ConsumerGroupDescription,
 }
 
-/// The queues of a group, from the responses of its brokers.
+/// Collects the queues of a consumer group from the responses of the brokers.
 pub(crate) fn queues<'a>(
     progress: impl Iterator<Item = &'a CachedAdminResponse<BrokerConsumeProgress>>,
 ) -> Vec<QueueProgressRow> {
@@ -179,7 +181,7 @@ mod tests {
 
         let queues = queues([&known].into_iter());
         assert_eq!((queues[0].lag_percent, queues[1].lag_percent), (60, 0));
-        // One broker is silent: the sum is unknown.
+        // If one broker has not responded, the total lag is unknown.
         assert_eq!(
             lag(&[&known, &CachedAdminResponse::default()], rates),
             ConsumerGroupLagSummary::default()

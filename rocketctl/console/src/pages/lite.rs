@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use protocol::body::{GetLiteTopicInfoResponseBody, GetParentTopicInfoResponseBody};
 use serde::Serialize;
 
-/// The lite topics of a parent on all its brokers.
+/// A summary of the lite topics of one parent topic, across all brokers that have the parent topic.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LiteParentTopicSummary {
@@ -13,9 +13,9 @@ pub(crate) struct LiteParentTopicSummary {
     pub(crate) count: Option<i64>,
     /// The shortest time after which a broker removes an idle lite topic; `None` for never.
     pub(crate) expiration_ms: Option<i64>,
-    /// The consumer groups that are bound to the parent.
+    /// The consumer groups that are bound to the parent topic.
     pub(crate) groups: BTreeSet<String>,
-    /// The lite topic that the user looks for, on each broker.
+    /// One row for each broker, with the details of the lite topic that the user has searched for.
     pub(crate) found: Vec<LiteTopicRow>,
 }
 
@@ -24,7 +24,7 @@ pub(crate) struct LiteParentTopicSummary {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LiteTopicRow {
     pub(crate) broker: String,
-    /// `None` if the broker has not answered.
+    /// What the broker reports about the lite topic; `None` if the broker has not answered.
     pub(crate) info: Option<GetLiteTopicInfoResponseBody>,
 }
 

@@ -10,14 +10,14 @@ use protocol::trace::TraceRecord;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-/// Bytes of a body that a page shows.
+/// The maximum number of bytes of a message body that a page shows.
 pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
 /// The maximum length of an indented JSON document, as a multiple of the display limit. A document
 /// that would be longer is shown as it was sent.
 const MAX_INDENTED: usize = 4;
 /// The number of bytes of a body that a list shows.
 const PREVIEW: usize = 200;
-/// The limits of a search whose progress nobody sees.
+/// The limits of a search that shows no progress to the user while it runs.
 pub(crate) const LIMITS: MessageSearchLimits = MessageSearchLimits {
     max_matches: 50,
     max_scanned: 10_000,
@@ -38,7 +38,7 @@ pub(crate) struct RenderedMessageBody {
     pub(crate) text: String,
     /// The size of the body as it is stored, in bytes.
     pub(crate) size: usize,
-    /// Whether `text` is only the beginning.
+    /// Whether `text` was cut off, so that it shows only the beginning of the body.
     pub(crate) cut: bool,
     pub(crate) compressed: bool,
     /// Whether the content is not text.
@@ -350,7 +350,8 @@ mod tests {
 
     #[test]
     fn json_that_indentation_makes_far_too_long_stays_as_it_is() {
-        // As deep as serde_json reads, with many short values at the end.
+        // Nest arrays almost as deeply as serde_json allows, and put many short values into the
+        // innermost array.
         let depth = 100;
         let values = vec!["1"; 5_000].join(",");
         let text = format!("{}{values}{}", "[".repeat(depth), "]".repeat(depth));

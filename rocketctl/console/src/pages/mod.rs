@@ -57,7 +57,7 @@ pub(crate) struct Pagination {
     pub(crate) names: Vec<String>,
 }
 
-/// The names that contain `search`, in any letter case, cut into pages.
+/// Selects the names that contain `search`, ignoring case, and splits them into pages.
 pub(crate) fn paginate(
     names: impl Iterator<Item = String>,
     search: &str,
@@ -85,8 +85,8 @@ pub(crate) fn paginate(
     }
 }
 
-/// The change of a counter per second between two samples, each a pair of a time in milliseconds
-/// and a value. Returns `None` if the counter was reset, or less than half a second has passed.
+/// The change of a counter per second between two samples. Each sample is a time in milliseconds
+/// and a value. Returns `None` if the counter was reset, or if less than half a second has passed.
 pub(crate) fn rate(before: (i64, i64), now: (i64, i64)) -> Option<f64> {
     let seconds = (now.0 - before.0) as f64 / 1000.0;
     let change = now.1 - before.1;

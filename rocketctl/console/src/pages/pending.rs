@@ -14,11 +14,11 @@ pub(crate) struct PendingMessagesPage {
     /// Whether any broker supports timer messages. `None` if none of the responding brokers does,
     /// and some brokers have not responded.
     pub(crate) timers: Option<bool>,
-    /// The messages with a delivery time, by topic. `None` if none are known and a broker has not
-    /// responded.
+    /// The counts of timer messages, by topic. `None` if no broker has reported such messages and
+    /// at least one broker has not responded.
     pub(crate) topics: Option<Vec<TimerMessagesByTopicRow>>,
-    /// The messages with a delay level, by level. Levels without messages are left out. `None` if
-    /// none are known and a broker has not responded.
+    /// The counts of delayed messages, by delay level. Levels without messages are left out. `None`
+    /// if no broker has reported such messages and at least one broker has not responded.
     pub(crate) levels: Option<Vec<DelayLevelRow>>,
     pub(crate) transactions: Vec<PendingTransactionsRow>,
     #[serde(flatten)]
@@ -31,7 +31,8 @@ pub(crate) struct PendingMessagesPage {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TimerMessagesByTopicRow {
     pub(crate) name: String,
-    /// The sum over all brokers; `None` if one has not answered.
+    /// The number of waiting messages, summed over all brokers. `None` if a broker has not
+    /// responded.
     pub(crate) messages: Option<i64>,
 }
 
@@ -41,7 +42,8 @@ pub(crate) struct DelayLevelRow {
     pub(crate) level: u32,
     /// The delay of the level, such as `10s`, or `None` if no broker reports it.
     pub(crate) delay: Option<String>,
-    /// The sum over all brokers; `None` if one has not answered.
+    /// The number of waiting messages, summed over all brokers. `None` if a broker has not
+    /// responded.
     pub(crate) messages: Option<i64>,
 }
 
@@ -220,8 +222,8 @@ mod tests {
             };
             (MessageQueue::new(SCHEDULE_TOPIC, "a", id), offsets)
         };
-        // Level 2 has delivered 5 messages, the first 3 of level 4 are deleted, and level 3 never
-        // had one.
+        // Level 2 has 9 messages, of which 5 are delivered. Level 3 never had a message. Level 4
+        // had 5 messages, of which the first 3 are deleted.
         let levels = TopicStatsTable {
             offset_table: [queue(1, 0, 9), queue(2, 0, 0), queue(3, 3, 5)]
                 .into_iter()

@@ -25,7 +25,8 @@ pub(crate) struct NameServerRow {
     brokers: Option<usize>,
     /// Addresses of brokers that only other name servers know.
     missing_brokers: Vec<String>,
-    /// `leader` or `follower`; `None` without a controller.
+    /// The name server's role in the controller, `leader` or `follower`; `None` if it runs no
+    /// controller.
     controller_role: Option<&'static str>,
 }
 

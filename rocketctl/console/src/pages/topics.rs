@@ -24,13 +24,13 @@ pub(crate) struct TopicListPage {
 pub(crate) struct TopicRow {
     pub(crate) name: String,
     pub(crate) kind: TopicKind,
-    /// `None` if the route is not known.
+    /// The number of queues, or `None` if the topic's route is not known.
     pub(crate) queues: Option<usize>,
     #[serde(flatten)]
     pub(crate) sums: TopicTotals,
 }
 
-/// Sums over all queues; `None` if a broker has not answered.
+/// Sums over all queues of a topic. A sum is `None` if a broker has not answered.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TopicTotals {
@@ -59,7 +59,7 @@ pub(crate) struct TopicDetailPage {
     /// Whether users may send to the topic by hand. Retry topics and the brokers' own topics are
     /// not meant for that.
     pub(crate) sendable: bool,
-    /// `None` unless the topic is a parent of lite topics.
+    /// A summary of the topic's lite topics, or `None` if the topic is not a parent of lite topics.
     pub(crate) lite: Option<LiteParentTopicSummary>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct TopicBrokerRow {
     pub(crate) read_queues: i32,
     pub(crate) write_queues: i32,
     pub(crate) perm: String,
-    /// `None` if the broker has not answered.
+    /// The topic's configuration on this broker, or `None` if the broker has not answered.
     pub(crate) config: Option<TopicConfig>,
 }
 
@@ -86,17 +86,21 @@ pub(crate) struct TopicQueueRow {
     pub(crate) last_message_ms: Option<i64>,
     pub(crate) in_per_second: Option<f64>,
     pub(crate) backlog: Option<i64>,
-    /// The length of the rate's bar, in percent of the longest.
+    /// The length of the bar that shows this queue's message rate, as a percentage of the longest
+    /// such bar.
     pub(crate) rate_percent: u32,
-    /// The length of the bar of stored messages, in percent of the longest.
+    /// The length of the bar that shows this queue's stored messages, as a percentage of the
+    /// longest such bar.
     pub(crate) stored_percent: u32,
-    /// The length of the backlog's bar, in percent of the longest.
+    /// The length of the bar that shows this queue's backlog, as a percentage of the longest such
+    /// bar.
     pub(crate) backlog_percent: u32,
 }
 
-/// A hot queue receives more than this many times the average rate of the topic's queues.
+/// To count as hot, a queue must receive more than this many times the average rate of the topic's
+/// queues.
 const HOT_FACTOR: f64 = 3.0;
-/// A hot queue receives at least this many messages per second.
+/// To count as hot, a queue must receive at least this many messages per second.
 const MIN_HOT_RATE: f64 = 1.0;
 
 /// Builds one table row for each queue of a topic.
@@ -153,8 +157,8 @@ pub(crate) fn queues(
     queues
 }
 
-/// The smallest backlog that can fill its bar. Every running group is some messages behind, and
-/// that should not look alarming.
+/// The smallest backlog that can be drawn as a full bar. Every running consumer group is a few
+/// messages behind, and such a small backlog should not look alarming.
 pub(crate) const SMALL_BACKLOG: f64 = 100.0;
 
 /// The length of a bar, in percent of `max`. A small positive value still gets a visible bar.

@@ -33,13 +33,13 @@ struct DeadLetterListPage {
 #[serde(rename_all = "camelCase")]
 struct DeadLetterQueueRow {
     group: String,
-    /// `None` if the group has no such topic.
+    /// The totals of the group's dead-letter topic; `None` if the group has no such topic.
     dead: Option<topics::TopicTotals>,
     retries: Option<topics::TopicTotals>,
 }
 
-/// The totals of `topic`. Returns `None` if it is not among `names`, which are all existing topics,
-/// or if its route is not available.
+/// Returns the totals of `topic`. `names` lists all existing topics. Returns `None` if `topic` is
+/// not in that list, or if its route is not available.
 async fn topic_totals(
     cache: &CacheReader,
     names: &BTreeSet<String>,

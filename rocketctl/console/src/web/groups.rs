@@ -21,8 +21,8 @@ use super::topics::{encoded, route};
 use crate::cache::{CacheReader, CachedAdminResponse, DETAIL_TTL, LIST_TTL};
 use crate::pages::groups;
 
-/// Records the offsets that the masters report for a group in its history, and returns that
-/// history.
+/// Adds the offsets that the masters report for a consumer group to the group's history, and
+/// returns that history.
 ///
 /// `progress` has one response for each master. If any of them has no value, the totals would be
 /// incomplete, so nothing is recorded and an empty history is returned.
@@ -209,7 +209,8 @@ pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContex
     }
 }
 
-/// Parses the target of an offset reset: `start`, `end`, or a time since 1970.
+/// Parses the target of an offset reset: `start`, `end`, or a date and time that is not before
+/// 1970.
 fn reset_target(text: &str, locale: &DisplayLocale) -> Option<OffsetResetTarget> {
     match text {
         "start" => Some(OffsetResetTarget::Start),

@@ -1,4 +1,4 @@
-//! The lite topics section of a topic's page.
+//! The section of a topic's page that shows its lite topics.
 
 use futures::future::join_all;
 use protocol::lite::is_parent;

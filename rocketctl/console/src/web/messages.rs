@@ -44,7 +44,8 @@ struct MessageSearchPage {
     /// Whether the messages are streamed to the browser as they are found.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     streams: bool,
-    /// The saved searches: the query string of this page, by the name of the search.
+    /// The saved searches. Maps the name of each search to the query string that runs it on this
+    /// page.
     kept: BTreeMap<String, String>,
     #[serde(flatten)]
     found: MessageSearchResults,
@@ -150,8 +151,8 @@ pub(super) async fn search(request: ConsoleRequestContext) -> Response {
     }
 }
 
-/// Saves the search in the form under a name, for all users. If the form has no topic, deletes the
-/// saved search with that name instead.
+/// Saves the submitted search under the name given in the form. The saved search is visible to all
+/// users. If the form has no topic, deletes the saved search with that name instead.
 pub(super) async fn save_search(change: ChangeForm) -> Response {
     let name = change.get("name");
     if name.is_empty() || name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
@@ -292,7 +293,8 @@ impl StreamingMessageSearch {
         false
     }
 
-    /// Moves the final results into the page, and renders the part of it after [`MORE`].
+    /// Moves the final search results into the page, and renders the part of the page that follows
+    /// the [`MORE`] marker.
     fn render_page_bottom(&mut self) -> Result<String, minijinja::Error> {
         self.page.found = self
             .search
@@ -497,7 +499,8 @@ mod tests {
             !page.contains("None.") && !page.contains("no timers"),
             "{page}"
         );
-        // The two totals are unknown, and so is the transaction count of each of the two brokers.
+        // The page shows four unknown values as `?`: the two totals, and the transaction count of
+        // each of the two brokers.
         assert_eq!(page.matches(">?</span>").count(), 4, "{page}");
     }
 

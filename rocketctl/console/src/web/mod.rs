@@ -1,7 +1,7 @@
 //! The console's web server.
 //!
-//! [`request_context`] extracts what a request asks for, [`sign_in`] and [`proxy`] authenticate the
-//! user, [`mutation`] checks requests that change the cluster, and [`locale`] translates texts and
+//! [`request_context`] extracts what a request asks for. [`sign_in`] and [`proxy`] authenticate the
+//! user. [`mutation`] checks requests that change the cluster. [`locale`] translates texts, and
 //! formats numbers and times. The other modules serve the pages.
 
 mod access;
@@ -50,7 +50,7 @@ pub const DEFAULT_PORT: u16 = 8090;
 
 /// The maximum number of open connections. One browser opens up to six.
 const MAX_CONNECTIONS: usize = 256;
-/// The maximum size of a form, which may contain a message to send.
+/// The maximum size of a submitted form. A form may contain a message that the user wants to send.
 const MAX_FORM_BYTES: usize = 2 << 20;
 /// The maximum size of the sign-in and sign-out forms, which are accepted without a session.
 const MAX_SIGN_IN_FORM_BYTES: usize = 16 << 10;
@@ -66,11 +66,12 @@ pub struct ConsoleSettings {
     /// An authenticating proxy that passes on the name of the signed-in user. Takes effect only
     /// with `requires_sign_in`.
     pub auth_proxy: Option<AuthProxySettings>,
-    /// The host names, besides `localhost`, that browsers may use to reach a console that listens
-    /// on a loopback address.
+    /// If the console listens on a loopback address, the host names that browsers may use to reach
+    /// it, in addition to `localhost`.
     pub allowed_hosts: BTreeSet<String>,
     /// The path under which a proxy serves the console, such as `/console`, or empty for the root.
-    /// It applies if the proxy does not send `X-Forwarded-Prefix`. See [`is_valid_base_path`].
+    /// This setting applies only if the proxy does not send `X-Forwarded-Prefix`. See
+    /// [`is_valid_base_path`].
     pub path_prefix: String,
     /// How often the credentials of a session are checked again with the brokers. The default is 30
     /// seconds.
@@ -81,8 +82,8 @@ struct ConsoleAppState {
     cluster: Arc<ClusterCache>,
     settings: ConsoleSettings,
     templates: Templates,
-    /// The CSRF token for visitors without a session. Only pages that this process serves contain
-    /// it, so other sites cannot submit forms.
+    /// The CSRF token for visitors without a session. The token appears only in pages that this
+    /// process serves, so other sites cannot submit forms.
     csrf_token: String,
     /// Whether the console listens on a loopback address, so that only this computer can reach it.
     is_loopback_only: bool,
@@ -92,7 +93,8 @@ struct ConsoleAppState {
 
 /// Serves the console until `stop` completes.
 ///
-/// `admin` is the client for the cluster's servers. Its timeout applies to each request to them.
+/// `admin` is the client for the cluster's servers. The client's timeout applies to each request to
+/// those servers.
 pub async fn serve(
     listener: TcpListener,
     admin: AdminClient,
@@ -273,8 +275,8 @@ fn is_allowed_host(host: &str, allowed_hosts: &BTreeSet<String>) -> bool {
     name == "localhost" || name.ends_with(".localhost") || allowed_hosts.contains(name)
 }
 
-/// Adds the security headers of every response: pages may load only the console's own files, and
-/// other sites may not embed them in a frame.
+/// Adds the security headers to a response. They let a page load only the console's own files, and
+/// forbid other sites to embed the page in a frame.
 async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 

@@ -18,8 +18,8 @@ use crate::cache::CacheReader;
 /// How long the body of a form may take to arrive after its headers.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A form that was submitted from one of the console's own pages. A handler that extracts this type
-/// is allowed to change the cluster.
+/// A form that was submitted from one of the console's own pages. A handler that takes this type as
+/// an extractor is allowed to change the cluster.
 pub(super) struct ChangeForm {
     pub(super) context: ConsoleRequestContext,
     form: CsrfVerifiedForm,
@@ -106,7 +106,8 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
         return site == "same-origin" || site == "none";
     }
 
-    // Without that header, compare `Origin` with the host to which the request was sent.
+    // If there is no `Sec-Fetch-Site` header, compare `Origin` with the host to which the request
+    // was sent.
     let Some(origin) = header(ORIGIN) else {
         return true;
     };
@@ -134,8 +135,8 @@ impl CsrfVerifiedForm {
 }
 
 impl ChangeForm {
-    /// Returns a cache reader that waits longer for the servers than a page's reader does, because
-    /// no page refresh retries a change.
+    /// Returns a cache reader with a longer timeout than the reader for ordinary pages. A page can
+    /// fetch missing data when it is refreshed, but a change is not retried.
     pub(super) fn reader(&self) -> CacheReader {
         self.context.cluster.reader_within(AdminClient::TIMEOUT)
     }
@@ -170,7 +171,8 @@ impl ChangeForm {
 pub(super) struct ChangeResultsPage {
     pub(super) title: &'static str,
     pub(super) subject: String,
-    /// The path of the page to continue with, without the proxy's prefix.
+    /// The path of the page that the user continues with after seeing the results. It does not
+    /// include the reverse proxy's path prefix.
     pub(super) back: String,
     pub(super) failed: usize,
     pub(super) results: Vec<TargetOutcome>,

@@ -1,5 +1,5 @@
-//! The pages about brokers, producers, and messages that brokers have not yet released for
-//! delivery.
+//! Serves the console pages about brokers, about producers, and about messages that the brokers
+//! have not yet released for delivery.
 
 use std::collections::BTreeMap;
 
@@ -115,8 +115,8 @@ pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
     });
     let responses = join_all(requests).await;
 
-    // Each broker gets `Ok` with both responses or, if either is missing, `Err` with whether the
-    // broker has refused a request.
+    // Build a `Result` for each broker. It is `Ok` with the report and the statistics if both have
+    // arrived. Otherwise it is `Err` with a flag that says whether the broker refused a request.
     let mut brokers = Vec::new();
     for ((name, _), (report, stats)) in masters.into_iter().zip(&responses) {
         let values = report.value.as_deref().zip(stats.value.as_deref());

@@ -1,9 +1,9 @@
-//! Authentication by a proxy, at which users sign in, for example with OpenID Connect. The proxy
-//! sends the user's name in a header.
+//! Authentication by a reverse proxy. Users sign in at the proxy, for example with OpenID Connect,
+//! and the proxy sends the user's name to the console in a header.
 //!
-//! The console then acts as the brokers' user of the same name, so that user's permissions apply in
-//! the console too. To do so, it fetches the user's password from a broker, which reveals it only
-//! to a super user.
+//! The console then signs its requests as the broker user of the same name, so that user's
+//! permissions apply in the console too. To sign them, the console fetches the user's password from
+//! a broker. Brokers reveal passwords only to a super user.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -35,8 +35,8 @@ pub struct AuthProxySettings {
 }
 
 impl AuthProxySettings {
-    /// If `trusted_addresses` is empty, only the loopback addresses are trusted, which suits a
-    /// proxy on the same computer or in the same pod.
+    /// Creates the settings. If `trusted_addresses` is empty, only the loopback addresses are
+    /// trusted, which suits a proxy on the same computer or in the same pod.
     pub fn new(user_header: HeaderName, mut trusted_addresses: Vec<IpNet>) -> Self {
         if trusted_addresses.is_empty() {
             let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -73,8 +73,8 @@ pub(super) fn user(app: &ConsoleAppState, request: &Request) -> Option<String> {
         return None;
     }
 
-    // Reject a repeated header: a client may have forged one, and a proxy that only appends its own
-    // would pass the forged one on.
+    // Reject the request if the user header occurs more than once. A client may have forged the
+    // header, and some proxies append their own value without removing the forged one.
     let mut values = request.headers().get_all(&proxy.user_header).iter();
     let (Some(value), None) = (values.next(), values.next()) else {
         return None;

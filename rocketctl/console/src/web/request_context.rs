@@ -46,8 +46,8 @@ pub(super) struct ConsoleUserContext {
 }
 
 impl ConsoleUserContext {
-    /// Creates the context of a user. `cluster` is the response cache of another session with the
-    /// same credentials, if there is one to share.
+    /// Creates the context of a user. If another session has the same credentials, `cluster` is
+    /// that session's response cache, which the two sessions then share.
     pub(super) fn new(
         app: &ConsoleAppState,
         credentials: &Credentials,
@@ -84,8 +84,8 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
     }
 }
 
-/// Everything that a handler knows about a request: its user, its query parameters, and how to
-/// present the response. Handlers call it `visit`.
+/// Everything that a handler knows about a request: the user, the query parameters, and how to
+/// present the response. Handlers receive this context in a parameter named `visit`.
 pub(super) struct ConsoleRequestContext {
     app: Arc<ConsoleAppState>,
     /// The cluster as the signed-in user sees it.

@@ -85,8 +85,8 @@ impl ConsoleSessionStore {
 
     /// Returns the user of the session that matches the predicate.
     ///
-    /// If the credentials are due to be checked and the brokers reject them, all sessions with
-    /// these credentials end. While no broker responds, the sessions stay valid, and the pages
+    /// If the session's credentials are due for a check and the brokers reject them, all sessions
+    /// with these credentials end. If no broker responds, the sessions stay valid, and the pages
     /// report the outage.
     async fn viewer(
         &self,
@@ -172,7 +172,7 @@ fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Opti
     }
 
     // A user at the per-user limit loses their own least recently used session. At the overall
-    // limit, the user with the most sessions does.
+    // limit, the user with the most sessions loses one.
     let candidates = sessions
         .iter()
         .filter(|(_, owner, _)| !is_at_user_limit || *owner == user);
@@ -181,8 +181,8 @@ fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Opti
     evicted.map(|(key, ..)| *key)
 }
 
-/// Returns whether at least one master refuses the user and none accepts them. One refusal is not
-/// enough, because a new master may not have all users yet.
+/// Returns whether at least one master refuses the user and no master accepts the user. A refusal
+/// does not count if another master accepts, because a new master may not have all users yet.
 async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool {
     let masters = app.cluster.reader().masters().await.unwrap_or_default();
     let mut checks: FuturesUnordered<_> = masters

@@ -89,7 +89,8 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     visit.show("topics.html", &page)
 }
 
-/// Builds a topic's row in the topic list. Its figures are unknown if the route is not available.
+/// Builds a topic's row in the topic list. The row's figures are unknown if the topic's route is
+/// not available.
 async fn topic_row(cache: &CacheReader, name: &str) -> topics::TopicRow {
     let route_response = cache.route(name).await.value;
     let mut row = topics::TopicRow {
@@ -330,8 +331,8 @@ fn patch_from_form(change: &ChangeForm) -> Result<TopicConfigPatch, ConsolePageE
     Ok(patch)
 }
 
-/// Returns the changes that the form would make on `masters`. Reads their current settings
-/// directly, because the cache may be stale.
+/// Returns the changes that the form would make on `masters`. Reads the current topic settings
+/// directly from the masters, because the cache may be stale.
 async fn plan(
     change: &ChangeForm,
     name: &str,
@@ -379,7 +380,7 @@ pub(super) async fn create(change: ChangeForm) -> Response {
     };
 
     let problem = match plan(&change, name, &masters).await {
-        // Creating an existing topic would silently change its settings.
+        // Refuse an existing topic, because creating it again would silently change its settings.
         Ok(changes) if changes.iter().any(|c| c.before.is_some()) => ConsolePageError::new(
             StatusCode::CONFLICT,
             format!("The topic {name} exists already."),

@@ -68,8 +68,8 @@ fn fail_sends(cluster: &mut ClusterObservation) {
     first(cluster).recent_send_failures = [("SYSTEM_BUSY".to_owned(), 3)].into();
 }
 
-/// A test case: a change to the healthy cluster, the resulting numbers of online and expected
-/// brokers, and the resulting messages.
+/// A test case. It consists of a change to the healthy cluster, the numbers of online and expected
+/// brokers after the change, and the messages that the assessment should report.
 type Case = (
     fn(&mut ClusterObservation),
     (usize, usize),
@@ -101,7 +101,8 @@ const CASES: &[Case] = &[
         (0, 0),
         &["No broker is registered."],
     ),
-    // Another name server still lists the group `a`.
+    // One name server reports the groups `a` and `b` as missing. Only `b` counts, because another
+    // name server still lists `a`.
     (
         |c| c.name_servers[0].missing_broker_groups = ProbeResult::Ok(vec!["a".into(), "b".into()]),
         (2, 3),

@@ -115,9 +115,9 @@ impl HelperPlanner<'_> {
         Ok(Some(process))
     }
 
-    /// Gives the restore process the files of its ConfigMap, and the sidecar addresses of the other
-    /// members of its group. Only the member with ordinal 0 contacts the others, so the list starts
-    /// at ordinal 1.
+    /// Gives the restore process its inputs: the files of its ConfigMap, and the sidecar addresses
+    /// of the other members of the broker group. Only the member with ordinal 0 contacts the
+    /// others, so the list of addresses starts at ordinal 1.
     fn add_restore_inputs(&self, local: &mut HelperContainerSpec, spec: &PodSpec) -> Result<()> {
         let group = self
             .all_pods

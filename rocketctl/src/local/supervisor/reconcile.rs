@@ -1,4 +1,5 @@
-//! The operator's observe → plan → execute, with processes in place of Kubernetes.
+//! Runs the operator's cycle of observing, planning and executing, with local processes in place of
+//! Kubernetes.
 //!
 //! As long as the servers respond, the operator's own planner makes all decisions. This file does
 //! what the API server and the StatefulSet controller would do.
@@ -36,7 +37,8 @@ const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
 /// If a ready server returns no report for this long, it is assumed to reject the supervisor's
 /// requests.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The revision of every StatefulSet, and of the pods that need no restart.
+/// The fixed revision name that is reported for every StatefulSet, and for each pod that needs no
+/// restart.
 const CURRENT_REVISION: &str = "current";
 
 /// One step of a change to users or TLS. These settings are rolled out in steps, so that the
@@ -50,8 +52,8 @@ struct SecurityStep {
 /// Whether the reconcile may proceed based on health probes alone, without the servers' status
 /// reports. Servers refuse to report if their access control was configured by hand.
 ///
-/// Probes suffice only if no group elects its master, no migration or removal of a group is in
-/// progress, and all pods are ready.
+/// Probes suffice only if all of these hold: no broker group elects its master, no migration is in
+/// progress, no group is being removed, and all pods are ready.
 fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
     let has_elections = cluster.mode == ClusterMode::DLedger
         || cluster.failover.is_wanted()
@@ -65,8 +67,8 @@ fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) ->
     !has_elections && !is_migrating && keeps_all_groups && are_all_ready
 }
 
-/// Describes the removal of a broker group and its remedy, if the removal cannot continue without
-/// the user.
+/// If the removal of a broker group cannot continue without the user, returns a description of the
+/// problem and its remedy.
 fn scale_in_problem(plan: &ReconcilePlan) -> Option<String> {
     let group = plan.scaling.scale_in.as_ref()?;
     let is_stuck = group
@@ -218,9 +220,12 @@ impl Supervisor {
         }
     }
 
-    /// The next pod to restart when only probes are available, slaves before their master. A pod is
-    /// outdated if its spec has changed in a way that needs a restart, or if its dynamic keys have
-    /// changed and it returns no reports, so that they cannot be set at runtime.
+    /// Returns the next outdated pod to restart when only health probes are available. Slaves
+    /// restart before their master.
+    ///
+    /// A pod is outdated if its spec has changed in a way that needs a restart. A pod that returns
+    /// no status reports is also outdated if its dynamic config keys have changed, because the keys
+    /// cannot be set at runtime on such a pod.
     fn next_outdated(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -235,12 +240,13 @@ impl Supervisor {
         })
     }
 
-    /// Rebuilds the applied objects from the broker groups, failover stage and migration of the
-    /// previous run, if there was one.
+    /// Reconstructs the Kubernetes objects that the supervisor's previous run had applied, if there
+    /// was such a run. They are derived from that run's broker groups, failover stage and
+    /// migration.
     ///
-    /// The planner then sees the new manifest as a change to a running cluster: a group that was
-    /// added meanwhile gets the topics, an unfinished removal continues, and failover is turned on
-    /// or off in the usual stages.
+    /// The planner then sees the new manifest as a change to a running cluster. So a newly added
+    /// group gets the topics of the other groups, an unfinished removal continues, and failover is
+    /// turned on or off in the usual stages.
     fn restore_groups(&mut self, cluster: &ValidatedClusterSpec) -> Result<()> {
         if let Some(groups) = self.directory.groups()? {
             let mut previous = cluster.clone();
@@ -368,9 +374,10 @@ impl Supervisor {
     /// Adjusts the parts of the servers' reports that differ from what they would report in
     /// Kubernetes.
     fn adapt_reports(&self, observed: &mut ObservedCluster) {
-        // When pods share one address, a broker learns of a new name server only by restarting. The
-        // planner would delay that restart until the broker has registered everywhere and the new
-        // name server is ready, which would never happen. So pretend that both are already true.
+        // When pods share one address, a broker learns of a new name server only by restarting. But
+        // the planner delays that restart until the broker has registered with all name servers and
+        // the new name server is ready. That would never happen, so pretend that both conditions
+        // already hold.
         let has_stale_list = |pod: &LocalPodSpec| {
             self.desired_pod(&pod.name)
                 .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
@@ -379,8 +386,9 @@ impl Supervisor {
 
         for pod in &mut observed.pods {
             if let (Some(report), Some(handle)) = (&mut pod.server, self.pods.get(&pod.name)) {
-                // The process hashes a file with local paths, but the planner expects the hash of
-                // the file in the ConfigMap.
+                // The server reports the hash of its config file, which contains local paths.
+                // Replace it with the hash of the file in the ConfigMap, which is what the planner
+                // expects.
                 report.config_hash.clone_from(&handle.pod.config_hash);
                 report.registered |= has_stale_list(&handle.pod);
                 pod.ready |=
@@ -389,8 +397,8 @@ impl Supervisor {
         }
     }
 
-    /// Replaces the address of a DLedger member that is being added with its local address. When
-    /// pods share one address, members do not use the standard port.
+    /// If the plan adds a DLedger member, replaces the member's address in the plan with its local
+    /// address. When pods share one address, members do not use the standard port.
     fn adapt_member_address(&self, plan: &mut ReconcilePlan) {
         if let Some(DisruptivePlanStep::ChangeMembers(step)) = &mut plan.disruption
             && let PlannedMembershipChange::Add { id, address } = &mut step.change

@@ -163,7 +163,8 @@ fn values_are_parsed_like_kubectl() {
             (Ok(read), Some(expected)) => {
                 read == expected || read.is_f64() && read.as_f64() == expected.as_f64()
             }
-            // `null` cannot be distinguished from no value here.
+            // `expected` is `None` both for `null` and for a rejected file, so check the text
+            // itself.
             (Ok(read), None) => read.is_null() && *sent == "null",
             (Err(_), _) => *sent == "!",
         };

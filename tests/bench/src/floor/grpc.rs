@@ -1,6 +1,6 @@
 //! The minimal server (the "floor") for gRPC clients. It has one thread, uses the same HTTP/2
-//! library as our broker, and makes one `pwrite` per message. It keeps no leases, so it responds to
-//! acknowledgements without processing them.
+//! library as our broker, and makes one `pwrite` per message. It does not track leases of received
+//! messages, so it responds to acknowledgements without processing them.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -25,7 +25,8 @@ use tokio::task::{LocalSet, spawn_local};
 const PREFIX: usize = 5;
 const WINDOW: u32 = 4 << 20;
 
-/// A consumer group on a topic. It has at most one receive in flight.
+/// The subscription of a consumer group to a topic. At most one receive call is in flight for each
+/// subscription.
 #[derive(Default)]
 struct FloorSubscription {
     messages: VecDeque<Message>,

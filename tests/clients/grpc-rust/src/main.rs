@@ -18,7 +18,7 @@ use rocketmq::{Producer, SimpleConsumer};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// A wait fails when no message has come for this long.
+/// A wait for messages fails if no message has arrived for this long.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 fn now() -> Duration {
@@ -75,7 +75,8 @@ fn options() -> ClientOption {
     if !has_default_timeouts() {
         options.set_timeout(Duration::from_secs(30));
     }
-    // Keep polls short, because a receive asks only one queue, which may stay empty forever.
+    // Keep long polls short, because each `receive` call polls only one queue, and that queue may
+    // stay empty forever.
     options.set_long_polling_timeout(Duration::from_secs(2));
     options
 }
@@ -104,8 +105,9 @@ async fn receive(topic: &str, tags: &str, count: usize) -> Outcome<Vec<MessageVi
             return Err(format!("{} of {count} messages came", found.len()).into());
         }
         let messages = match consumer.receive(topic, &filter).await {
-            // This client's deadline is the time of the long poll itself. The broker ends an empty
-            // poll half a second earlier, which is not always enough on a busy machine.
+            // This client's request deadline equals the long-poll time. The broker ends an empty
+            // poll half a second before that deadline, but on a busy machine the client may still
+            // time out.
             Err(error)
                 if !has_default_timeouts() && error.to_string().contains("Timeout expired") =>
             {

@@ -17,11 +17,12 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 pub(super) static STEP_MS: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// The name of the host that is running. It is empty between the steps of hosts.
+    /// The name of the host that is currently running. It is empty while no host runs.
     static CURRENT_HOST: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Writes events to stderr. `RUST_LOG` selects them by level and target, but not by span.
+/// Installs a subscriber that writes events to stderr. `RUST_LOG` selects events by level and
+/// target, but not by span.
 pub(super) fn init() {
     let prefix: fn(&mut Writer<'_>) -> fmt::Result = |out| {
         let now_ms = STEP_MS.load(Ordering::Relaxed);
@@ -38,9 +39,9 @@ pub(super) fn init() {
     HostSubscriber { events }.init();
 }
 
-/// A subscriber that forwards events, and keeps only the host's name from spans. `turmoil` creates
-/// a span for each host in each tick, and storing these spans would be a large part of the cost of
-/// an idle tick.
+/// A subscriber that forwards events, but does not store spans. It takes only the host's name from
+/// a span. `turmoil` creates a span for each host in each tick, and storing these spans would be a
+/// large part of the cost of an idle tick.
 struct HostSubscriber<S> {
     events: S,
 }

@@ -16,8 +16,8 @@ pub use self::runner::{run_seeds, step};
 pub use self::server::SimulatedServer;
 pub use seeds::selected_seeds;
 
-/// The Unix time at which a simulation starts. Real files have later timestamps, so none of them
-/// expires by itself.
+/// The Unix time at which a simulation starts. Real files have later timestamps, so no file expires
+/// during a simulation unless a test makes it expire.
 const EPOCH: Duration = Duration::from_secs(1_000_000_000);
 /// The number of unread writes that a connection buffers before its sender has to wait.
 const TCP_CAPACITY: usize = 4_096;
@@ -25,7 +25,7 @@ const LOOPBACK_LATENCY: Duration = Duration::from_millis(2);
 /// The limit of a test's simulated time. Only a test that hangs reaches it.
 const TEST_LIMIT: Duration = Duration::from_secs(600);
 
-/// A simulation without hosts, in which a message takes about one `tick`.
+/// Creates a simulation without hosts, in which a network message takes about one `tick` to arrive.
 pub fn new(seed: u64, tick: Duration) -> turmoil::Sim<'static> {
     turmoil::Builder::new()
         .rng_seed(seed)

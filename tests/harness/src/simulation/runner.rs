@@ -22,7 +22,8 @@ const MAX_OPEN_FILES: u64 = 10_240;
 /// Whether this process runs a history.
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
-/// Replaces libc's function, from which hash maps and tokio's `select!` get their seeds.
+/// Replaces libc's `getrandom`, from which hash maps and tokio's `select!` get their seeds. In a
+/// history, the bytes come from the seeded generator.
 ///
 /// # Safety
 ///
@@ -47,8 +48,8 @@ pub fn step(sim: &mut turmoil::Sim<'_>) {
     STEP_MS.store(sim.elapsed().as_millis() as u64, Ordering::Relaxed);
 }
 
-/// Runs `history` with each seed. If any seeds fail, it panics with the log of the first one and
-/// the failure reasons of all.
+/// Runs `history` with each seed. If any seeds fail, panics with the log of the first failed seed
+/// and with the reason for each failure.
 pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
     let seeds = Mutex::new(seeds);
@@ -78,7 +79,8 @@ pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
     }
 }
 
-/// Fails unless two runs of each seed have the same log, with all times and responses.
+/// Runs each seed twice, and fails unless both runs produce the same log, including all times and
+/// responses.
 #[cfg(target_os = "linux")]
 pub fn replay_seeds(seeds: Range<u64>, history: fn(u64)) {
     let test = enter(history);
@@ -103,7 +105,8 @@ fn run_child(test: &str, seed: u64) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Returns the name of the calling test. In a child process, it runs the history and exits.
+/// In the parent process, returns the name of the calling test. In a child process, runs the
+/// history and exits.
 fn enter(history: fn(u64)) -> String {
     let Some(seed) = crate::env_number(CHILD_SEED) else {
         return thread::current().name().unwrap().to_owned();

@@ -1,4 +1,4 @@
-//! Servers in simulated processes of their own, on the host of the test.
+//! Runs servers on the test's simulated host, each in its own simulated process.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ pub struct SimulatedServer {
 }
 
 impl SimulatedServer {
-    /// Starts a server, and blocks until `start` has returned the function to run on `SIGTERM`. For
-    /// each pair in `proxies`, the server's connections to the first address are redirected to the
-    /// second.
+    /// Starts a server by running `start`, and blocks until `start` has returned. The result of
+    /// `start` is the function to run on `SIGTERM`. For each pair in `proxies`, the server's
+    /// connections to the first address are redirected to the second.
     pub fn start<F: Future<Output = ()> + Send>(
         proxies: &[(SocketAddr, SocketAddr)],
         start: impl Future<Output = impl FnOnce() -> F + Send> + Send + 'static,

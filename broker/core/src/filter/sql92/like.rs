@@ -1,7 +1,7 @@
 //! Patterns of the `LIKE` operator: `%` matches any text, and `_` one character.
 
-/// Longer patterns are rejected, because matching time grows with the pattern's length times the
-/// text's length.
+/// The maximum length of a pattern. Longer patterns are rejected, because the time to match is
+/// proportional to the product of the pattern's length and the text's length.
 pub(super) const MAX_PATTERN: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 //!
 //! An expression is parsed once, and evaluated directly on the encoded properties in the log,
 //! without allocating. The logic is three-valued: a message for which the result is unknown is not
-//! delivered. Grammar and results match upstream's, except where upstream never delivered what the
-//! expression asks for; docs/migration.md lists the differences.
+//! delivered. Grammar and results match upstream's, except in cases where upstream fails to deliver
+//! the messages that an expression selects. docs/migration.md lists the differences.
 
 mod like;
 mod number;
@@ -24,15 +24,15 @@ use self::number::SqlNumber;
 pub use self::parser::SqlSyntaxError;
 use super::ALLOCATION_BYTES;
 
-/// How many of an expression's properties have their values cached, so that each is looked up only
-/// once per message.
+/// The number of property values that are cached while an expression is evaluated. A cached
+/// property is looked up only once per message.
 const CACHED_PROPERTIES: usize = 8;
 
 /// A parsed SQL92 condition on a message's properties.
 #[derive(Debug)]
 pub struct SqlExpression {
     root: SqlNode,
-    /// One finder for each distinct property that the expression names.
+    /// One finder for each distinct property that occurs in the expression.
     property_finders: Vec<MessagePropertyFinder>,
     /// The first word of the ignored trailing text (see [`Self::first_ignored_word`]).
     first_unparsed_word: Option<String>,
@@ -51,8 +51,8 @@ enum SqlNode {
     Property(usize),
     /// A property with a minus sign.
     Negated(usize),
-    /// A property used as a condition. Upstream never treats it as true, whatever its value
-    /// (`UnaryExpression.createBooleanCast`).
+    /// A property that is used as a condition on its own. Upstream never evaluates such a condition
+    /// to true, whatever the property's value (`UnaryExpression.createBooleanCast`).
     Flag(usize),
     Not(Box<SqlNode>),
     And(SqlLogicalOperands),
@@ -62,8 +62,8 @@ enum SqlNode {
     IsNull(Box<SqlNode>),
     /// `IN`: the index of a property, and the sorted list of values.
     In(usize, Vec<Box<[u8]>>),
-    /// `CONTAINS`, `STARTSWITH` or `ENDSWITH`, optionally with `NOT`. Either form is false if the
-    /// property is missing.
+    /// `CONTAINS`, `STARTSWITH` or `ENDSWITH`, optionally with `NOT`. If the property is missing,
+    /// the condition is false, with or without `NOT`.
     Part {
         whole: Box<SqlNode>,
         part: SqlSubstringMatcher,
@@ -352,8 +352,8 @@ impl SqlComparisonOperator {
     /// Compares two values as upstream's `ComparisonExpression` does. Returns `None` if the result
     /// is unknown.
     ///
-    /// Unlike upstream, it compares numbers by value. Upstream parses the property as the literal's
-    /// type, and so fails on values that do not fit that type.
+    /// Unlike upstream, this function compares numbers by value. Upstream parses the property as
+    /// the literal's type, and so fails on values that do not fit that type.
     fn compare(self, left: SqlValue<'_>, right: SqlValue<'_>) -> Option<bool> {
         // The ordering operators apply only to numbers, and to text that parses as one.
         if self != Self::Equal {

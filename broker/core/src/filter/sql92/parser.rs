@@ -13,13 +13,14 @@ use super::{
     SqlSubstringMatcher,
 };
 
-/// Maximum length of an expression in bytes. Some consumers send their expression with every pull.
+/// The maximum length of an expression in bytes. The limit matters because some consumers send
+/// their expression with every pull.
 const MAX_LENGTH: usize = 64 * 1024;
-/// Maximum nesting depth of brackets, signs and chained comparisons, because expressions are parsed
-/// and evaluated recursively.
+/// The maximum nesting depth of brackets, signs and chained comparisons. The limit is needed
+/// because expressions are parsed and evaluated recursively.
 const MAX_DEPTH: usize = 64;
-/// Maximum number of distinct properties in an expression, because each message is searched for all
-/// of them.
+/// The maximum number of distinct properties in an expression. The limit is needed because each
+/// message is searched for all of these properties.
 const MAX_NAMES: usize = 256;
 
 /// Why a text is not a valid expression.
@@ -106,8 +107,8 @@ struct SqlParser<'t> {
     token_start: usize,
     token: SqlToken<'t>,
     property_names: Vec<Box<str>>,
-    /// The nesting depth, which [`MAX_DEPTH`] limits: the current recursion depth, plus one for
-    /// each comparison so far that was chained to another one, as in `a = b = c`.
+    /// The nesting depth, which is limited to [`MAX_DEPTH`]. It is the current recursion depth,
+    /// plus one for each chained comparison so far, as in `a = b = c`.
     depth: usize,
 }
 
@@ -221,13 +222,14 @@ fn negate_if(is_negated: bool, node: SqlNode) -> SqlNode {
     }
 }
 
-/// Builds the node for `value BETWEEN low AND high`. For NOT BETWEEN, the caller sets `is_negated`
-/// and wraps the node in a NOT itself. The flag only skips the check that `low` is at most `high`.
+/// Builds the node for `value BETWEEN low AND high`. `is_negated` is set for NOT BETWEEN, and only
+/// skips the check that `low` is at most `high`. The caller must wrap the node in a NOT itself.
 fn between_node(value: SqlNode, low: SqlNode, high: SqlNode, is_negated: bool) -> SqlParseResult {
     if let (SqlNode::Number(low), SqlNode::Number(high)) = (&low, &high)
         && !is_negated
         && low.compare(*high) == Ordering::Greater
-        // Upstream checks the bounds only if they are literals without a minus sign.
+        // Skip the check if `high` is negative, because upstream checks the bounds only if they are
+        // literals without a minus sign.
         && high.compare(SqlNumber::Whole(0)) != Ordering::Less
     {
         return Err(SqlSyntaxError::ReversedBounds);
@@ -606,7 +608,7 @@ impl<'t> SqlParser<'t> {
     }
 }
 
-/// Whether a name can begin with this byte. Later bytes may also be digits.
+/// Whether a name can begin with this byte. After the first byte, a name may also contain digits.
 fn is_name_start(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || matches!(byte, b'_' | b'$')
 }

@@ -161,7 +161,8 @@ fn an_error_says_what_is_wrong_and_where() {
     }
 }
 
-/// A condition as a tree; numbers are tenths, so that the reference compares whole numbers only.
+/// A filter condition as a tree, for the reference implementation. Numbers are stored in tenths, so
+/// that the reference implementation compares only integers.
 #[derive(Clone, Debug)]
 enum ReferenceCondition {
     Number(&'static str, &'static str, i64),

@@ -1,9 +1,10 @@
 //! Consumer offsets of light queues, of which there may be millions.
 //!
-//! Such an offset has a *cell* (its own locked entry), like any other offset, only while it has
-//! more state than its value: for example, while it is not in the state log yet, or a reset is
-//! pending. Afterwards it becomes *idle*, and is stored as a plain number in a compact map. An
-//! offset is never in both places, and moves only while the table of cells is locked for writing.
+//! The offset of a light queue has a *cell* (its own locked entry, like any other offset) only
+//! while there is more to store than its value. For example, the offset may not be in the state log
+//! yet, or a reset may be pending. Afterwards the offset becomes *idle*, and is stored as a plain
+//! number in a compact map. An offset is never in both places, and moves only while the table of
+//! cells is locked for writing.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -14,11 +15,13 @@ use store::LightQueueMap;
 
 use super::{ConsumerOffsetManager, GroupTopicOffsets, OffsetCell};
 
-/// If there are more light queue offsets than this, and the state log has them, they are omitted
-/// from the JSON file and from the response to GET_ALL_CONSUMER_OFFSET (43). The value is the
-/// number of light queues that Apache's broker allowed before 5.5.
+/// The maximum number of light queue offsets that are exported. If there are more, and the state
+/// log has them, they are all omitted from the JSON file and from the response to
+/// GET_ALL_CONSUMER_OFFSET (43). The value is the number of light queues that Apache's broker
+/// allowed before 5.5.
 const MAX_EXPORTED: usize = 20_000;
-/// How many cells that could not become idle earlier are retried in each round, oldest first.
+/// Cells that could not become idle are retried in later rounds, oldest first. This is the number
+/// of such cells that one round retries.
 const RETRIED_CELLS: usize = 4096;
 /// How many cells or offsets are handled for each acquisition of a lock.
 const PAGE: usize = 512;
@@ -36,7 +39,7 @@ pub(super) struct CompactionQueue {
 /// Where the offsets of a group on a topic are stored.
 pub(super) enum OffsetLocation {
     Cell(Arc<OffsetCell>),
-    /// There is no cell. Holds the idle offset of queue 0, if there is one.
+    /// The offsets have no cell. The variant holds the idle offset of queue 0, if there is one.
     Idle(Option<i64>),
 }
 
@@ -142,8 +145,9 @@ impl ConsumerOffsetManager {
         Arc::new(cell)
     }
 
-    /// Creates a cell for each idle offset whose queue and value `select` accepts. The cells cannot
-    /// become idle again until the returned vector is dropped.
+    /// Calls `select` with the queue and the value of each idle offset, and creates a cell for each
+    /// offset that it accepts. The cells cannot become idle again until the returned vector is
+    /// dropped.
     pub(super) fn create_cells_for_idle(
         &self,
         select: impl Fn(&str, i64) -> bool,
@@ -279,7 +283,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The groups that have an offset on any lite topic of the parent topics of these lite queues.
+    /// Takes the parent topics of these lite queues, and returns the groups that have an offset on
+    /// any lite topic of those parents.
     fn groups_on_parents_of(&self, queues: &[&str]) -> BTreeSet<Box<str>> {
         let parents: BTreeSet<&str> = queues
             .iter()
@@ -309,8 +314,8 @@ impl ConsumerOffsetManager {
         groups
     }
 
-    /// Number of consumer offsets on light queues, of all groups. It is approximate while they
-    /// change.
+    /// The number of consumer offsets on light queues, summed over all groups. The number is
+    /// approximate while offsets are changing.
     pub fn light_offset_count(&self) -> usize {
         let idle_count = count(&self.compact_light_queue_offsets.read());
         idle_count + self.light_cell_count()

@@ -33,8 +33,9 @@ fn has_reached(count: &AtomicUsize, limit: i32) -> bool {
 }
 
 impl ConsumerOffsetManager {
-    /// Checks that the group already has offsets on the topic, or that there is room for them. The
-    /// group's retry topic is always allowed, because its messages would be stuck otherwise.
+    /// Checks that the group may commit offsets for the topic: either it already has offsets there,
+    /// or the limit leaves room for new ones. The group's retry topic is always allowed, because
+    /// retried messages would otherwise be stuck.
     ///
     /// # Errors
     ///

@@ -16,8 +16,8 @@ pub(crate) struct ConsumerOffsetRow {
     pub(crate) topic: String,
     /// Queue id and offset; `None` removes the offset.
     pub(crate) queues: Vec<(i32, Option<i64>)>,
-    /// The queues in `queues` whose offset is the target of a reset that no consumer has received
-    /// yet.
+    /// The ids of the queues in `queues` that have a pending reset: their offset was reset, and no
+    /// consumer has received the new offset yet.
     #[serde(rename = "resets", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) reset_queue_ids: Vec<i32>,
 }
@@ -44,7 +44,8 @@ impl StateLogConsumerOffset {
 pub(crate) struct StateLogOffsetTable {
     /// All offsets that are not in [`Self::light_queues`], by group, topic and queue id.
     by_group_topic_queue: HashMap<String, HashMap<String, BTreeMap<i32, StateLogConsumerOffset>>>,
-    /// The light queue offsets that can be idle. [`NO_OFFSET`] marks a removed offset.
+    /// The offsets of light queues that have no pending reset, in compact form. [`NO_OFFSET`] marks
+    /// a removed offset.
     pub(super) light_queues: LightQueueOffsetsByGroup,
 }
 
@@ -112,8 +113,9 @@ impl StateLogOffsetTable {
 }
 
 impl GroupTopicOffsets {
-    /// Applies an offset that the master has logged. An offset that was committed to this slave is
-    /// kept instead, unless the master has reset, deleted or overtaken it.
+    /// Applies an offset that the master has logged. If a consumer has committed an offset to this
+    /// slave, that commit is kept instead, unless the master has since reset, deleted or overtaken
+    /// the offset.
     fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
         let commit_base = self.master_offsets_at_slave_commit.remove(&queue_id);
         let offset = match (self.committed.remove(&queue_id), commit_base) {
@@ -166,8 +168,9 @@ impl GroupTopicOffsets {
 }
 
 impl ConsumerOffsetManager {
-    /// Restores the light queue offsets from the state log if the file had none. This applies even
-    /// if the file is newer than the log, because the file may have omitted them.
+    /// Restores the light queue offsets from the state log if the offset file contained none. This
+    /// is done even if the file is newer than the log, because the file may have been written
+    /// without light queue offsets.
     pub(crate) fn restore_omitted(&self, mut logged: StateLogOffsetTable) {
         remove_deleted(&mut logged.light_queues);
         let _groups = self.offsets_by_group.write();
@@ -176,8 +179,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The queue offset in the state log from which on a snapshot replaces this table. Snapshots
-    /// before that offset are older than the table.
+    /// The queue offset in the state log at which snapshots become newer than this table. A
+    /// snapshot at or after this offset replaces the table, and an earlier snapshot does not.
     ///
     /// Returns `None` if the table comes from a file that another program has written. The table is
     /// then newer than the whole log.
@@ -191,7 +194,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Queues the offset of a queue for the state log. Does nothing on a replica.
+    /// Marks the consumer offset of a queue as changed, so that it will be written to the state
+    /// log. Does nothing on a replica.
     pub(super) fn mark_unlogged(
         &self,
         (group, topic): (&str, &str),
@@ -209,21 +213,23 @@ impl ConsumerOffsetManager {
         offsets.queue_ids_pending_state_log.insert(queue_id);
     }
 
-    /// Whether offsets may have been committed to this slave that its master does not have.
+    /// Whether this slave may hold committed offsets that its master does not have.
     pub(crate) fn may_have_own_commits(&self) -> bool {
         self.may_have_slave_commits.load(Ordering::Acquire)
     }
 
-    /// The queue offset in the state log up to which the commits to this slave have been checked
-    /// against the log's records.
+    /// How far the state log has been checked against the offsets that consumers committed to this
+    /// slave. The value is a queue offset in the state log.
     pub(crate) fn slave_commits_checked_offset(&self) -> &AtomicI64 {
         &self.slave_commits_state_log_offset
     }
 
-    /// Filters the commits to this slave that are waiting to reach the master. A commit stops
-    /// waiting, but keeps its offset, unless `keep` accepts its group, topic and queue id. It also
-    /// stops waiting if it equals the master's logged offset, because the master would write no
-    /// record to confirm it.
+    /// Filters the offset commits that this slave still has to pass on to the master. A commit
+    /// stays pending only if `keep` accepts its group, topic and queue id. The committed offset
+    /// itself is always kept.
+    ///
+    /// A commit that equals the master's logged offset also stops being pending, because the master
+    /// would write no record to confirm it.
     pub(crate) fn retain_slave_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
         if !self.may_have_slave_commits.swap(false, Ordering::AcqRel) {
             return;
@@ -252,7 +258,7 @@ impl ConsumerOffsetManager {
         !self.group_topics_pending_state_log.lock().is_empty()
     }
 
-    /// Forgets which offsets have changed, because a snapshot includes or replaces all of them.
+    /// Forgets which offsets have changed, because a snapshot includes or replaces all offsets.
     pub(crate) fn clear_unlogged(&self) {
         let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         for cell in keys

@@ -2,9 +2,9 @@
 //! replicates them ([`crate::state_log`]); `config/consumerOffset.json` is written for Apache's
 //! broker.
 //!
-//! When an offset is reset on the broker (request 222), the target of the reset stays pending until
-//! the next pull of its queue, which receives it exactly once. Until then, commits for this queue
-//! are ignored. The offset up to which each group has *pulled* is kept only in memory.
+//! When an offset is reset on the broker (request 222), the target offset of the reset stays
+//! pending. The next pull of that queue receives the target, exactly once. Until then, commits for
+//! the queue are ignored. The offset up to which each group has *pulled* is kept only in memory.
 //!
 //! # Locks
 //!
@@ -70,9 +70,11 @@ struct GroupTopicOffsets {
     pulled: ConsumerOffsetsByQueue,
     pending_resets: ConsumerOffsetsByQueue,
     /// On a slave: the queues whose offset was committed to this slave and has not reached the
-    /// master yet, each with the master's offset at the time of the commit.
+    /// master yet. The value for each queue is the offset that the master had at the time of the
+    /// commit.
     master_offsets_at_slave_commit: ConsumerOffsetsByQueue,
-    /// On a master: queues whose offset or reset is not in the state log yet.
+    /// On a master: the queues whose committed offset or pending reset has not been written to the
+    /// state log yet.
     queue_ids_pending_state_log: BTreeSet<i32>,
     /// Whether the topic is among the group's [`ConsumerOffsetManager::active_topics`].
     has_consumed_here: bool,
@@ -92,8 +94,8 @@ pub struct SlaveOffsetCommit {
 /// The consumer offsets of all groups. See the [module documentation](self).
 pub struct ConsumerOffsetManager {
     path: PathBuf,
-    /// Whether the file has the format of `lmqConsumerOffset.json`, with a separate table for light
-    /// queues.
+    /// Whether the offset file has the format of `lmqConsumerOffset.json`, with a separate table
+    /// for light queues.
     has_lmq_file_format: bool,
     clock: Arc<dyn Clock>,
     offsets_by_group: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
@@ -103,7 +105,8 @@ pub struct ConsumerOffsetManager {
     light_queue_compaction_queue: Mutex<CompactionQueue>,
     /// Whether the state log has all offsets; see [`Self::set_logged`].
     uses_state_log: AtomicBool,
-    /// Whether the file must contain all light queue offsets; see [`Self::export_light_offsets`].
+    /// Whether the offset file must contain the offsets of all light queues. See
+    /// [`Self::export_light_offsets`].
     exports_light_queue_offsets: AtomicBool,
     data_version: Mutex<DataVersion>,
     commit_count: AtomicU64,
@@ -111,20 +114,22 @@ pub struct ConsumerOffsetManager {
     /// Held while the table is encoded and queued for writing, so that an older version of the file
     /// never replaces a newer one.
     persist_lock: Mutex<()>,
-    /// Whether this table is a copy of a master's. If so, commits to this broker are tracked until
-    /// the master has them.
+    /// Whether this table is a copy of a master's table. If so, each offset that is committed to
+    /// this broker is tracked until the master has it.
     is_replica: AtomicBool,
     /// Whether any cell may have entries in [`GroupTopicOffsets::master_offsets_at_slave_commit`].
     may_have_slave_commits: AtomicBool,
+    /// The queue offset in the state log up to which the commits to this slave have been checked.
     /// See [`Self::slave_commits_checked_offset`].
     slave_commits_state_log_offset: AtomicI64,
-    /// By topic: the queues whose end [`Self::clamp_to_queue_ends`] is still waiting for, and the
-    /// offsets that may be past that end.
+    /// The offsets that [`Self::clamp_to_queue_ends`] could not check yet, by topic. The end of
+    /// their queue is not known yet, so they may lie past that end.
     offsets_to_clamp_by_topic: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
     /// The `(group, topic)` pairs whose [`GroupTopicOffsets::queue_ids_pending_state_log`]
     /// is not empty. Locked after a cell.
     group_topics_pending_state_log: Mutex<Vec<(Box<str>, Box<str>)>>,
-    /// See [`Self::state_log_offset`].
+    /// The queue offset in the state log from which snapshots are newer than this table. See
+    /// [`Self::state_log_offset`].
     state_log_resume_queue_offset: Mutex<Option<i64>>,
     /// Size of the file when it was last written.
     file_bytes: AtomicUsize,
@@ -157,7 +162,8 @@ struct ExportedTables {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetCommitOutcome {
     Stored,
-    /// The commit was ignored, because the queue's next pull will receive the target of a reset.
+    /// The commit was ignored, because an offset reset is pending. The queue's next pull will
+    /// receive the target offset of that reset.
     ResetPending,
 }
 
@@ -184,7 +190,7 @@ impl ConsumerOffsetManager {
     }
 
     /// Loads the offsets from whichever of the two offset files in `directory` was written last.
-    /// They will be saved to the file that `has_light_queues` selects.
+    /// `has_light_queues` selects the file to which the offsets are saved afterwards.
     ///
     /// With light queues (`enableLmq`), all offsets are saved in `lmqConsumerOffset.json` instead
     /// of `consumerOffset.json` (upstream `LmqConsumerOffsetManager`). Reading the newer file
@@ -330,8 +336,9 @@ impl ConsumerOffsetManager {
         self.is_replica.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the broker is master; otherwise this table is a replica. A new master queues
-    /// the offsets that were committed to it as a slave for the state log.
+    /// Sets whether the broker is the master. On any other broker, this table is a replica. When a
+    /// slave becomes master, the offsets that were committed to it in the meantime are queued for
+    /// the state log.
     pub(crate) fn set_role(&self, is_master: bool) {
         self.is_replica.store(!is_master, Ordering::Relaxed);
         if !is_master {
@@ -350,8 +357,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Sets a committed offset, and queues it for the state log or, on a slave, for the master.
-    /// `key` is `(group, topic)`. Returns the previous offset.
+    /// Sets a committed offset, and returns the previous one. A master queues the new offset for
+    /// the state log, and a slave queues it to be sent to the master. `key` is `(group, topic)`.
     fn set(
         &self,
         key: (&str, &str),
@@ -373,7 +380,8 @@ impl ConsumerOffsetManager {
         previous
     }
 
-    /// Takes the target of a queue's pending reset. `key` is `(group, topic)`.
+    /// Ends a queue's pending offset reset, and returns the reset's target offset. `key` is
+    /// `(group, topic)`.
     fn end_reset(
         &self,
         key: (&str, &str),
@@ -557,22 +565,24 @@ impl ConsumerOffsetManager {
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Clamps offsets that are past the end of their queue to that end, because consumers would
-    /// otherwise skip the next messages. Such offsets occur if the log was removed, truncated or
-    /// replaced, or if the table came from another broker. Call this before a master accepts its
-    /// first message.
+    /// Lowers each offset that is past the end of its queue to that end. Consumers would otherwise
+    /// skip the next messages. Such offsets occur if the log was removed, truncated or replaced, or
+    /// if the offset table came from another broker. Call this before a master accepts its first
+    /// message.
     ///
     /// `cached_end_offset` returns `None` for a queue whose files have not been read yet. Such a
     /// queue is clamped later, when the caller reports its end with [`Self::report_queue_end`].
     ///
-    /// Before a queue is checked, `extend_queue` receives its topic and its highest committed
-    /// offset. It may move the end of the queue to that offset, so that nothing has to be clamped.
+    /// Before a queue is checked, `extend_queue` is called with the queue's topic and highest
+    /// committed offset. The callback may move the end of the queue to that offset, so that nothing
+    /// has to be clamped.
     pub fn clamp_to_queue_ends(
         &self,
         cached_end_offset: impl Fn(&str, i32) -> Option<i64>,
         extend_queue: impl Fn(&str, i64),
     ) {
-        // Idle offsets need a cell if they may have to be clamped.
+        // Only offsets in cells can be clamped. Idle light queues have no cell, so create one for
+        // each idle offset that may be past the end of its queue.
         let _cells = self.create_cells_for_idle(|queue, offset| {
             cached_end_offset(queue, 0).is_none_or(|end| offset > end)
         });
@@ -585,8 +595,9 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // Store the unchecked offsets before asking for the ends. The files of a queue may be read
-        // at any time, and the resulting call of `report_queue_end` must find these offsets.
+        // Store the unchecked offsets before asking for the queue ends. The files of a queue may be
+        // read at any time. That triggers a call of `report_queue_end`, which must find these
+        // offsets.
         *self.offsets_to_clamp_by_topic.lock() = unchecked;
         for (topic, queue_id, max_offset) in queues {
             extend_queue(&topic, max_offset);
@@ -620,8 +631,8 @@ impl ConsumerOffsetManager {
         by_topic
     }
 
-    /// Cancels [`Self::clamp_to_queue_ends`], because another broker's log now decides where queues
-    /// end.
+    /// Cancels the clamping that [`Self::clamp_to_queue_ends`] has left pending, because another
+    /// broker's log now determines where the queues end.
     fn cancel_clamping(&self) {
         self.offsets_to_clamp_by_topic.lock().clear();
     }
@@ -745,8 +756,8 @@ impl ConsumerOffsetManager {
         (offset >= 0).then_some(offset)
     }
 
-    /// The position of a popping group in a queue, as `(reset target, committed offset)`. A pending
-    /// reset is consumed by this call.
+    /// Returns the position of a group that pops from a queue, as
+    /// `(reset target, committed offset)`. This call also ends any pending reset.
     pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
         let cell = match self.locate(group, topic) {
             OffsetLocation::Cell(cell) => cell,
@@ -767,9 +778,9 @@ impl ConsumerOffsetManager {
         offsets.pulled.insert(queue_id, offset);
     }
 
-    /// The topics from which the group has received messages, or for which it has committed an
-    /// offset, on this broker since the last [`Self::clear_active_topics`]. Lite queues are
-    /// excluded.
+    /// Returns the topics that the group has used on this broker since the last
+    /// [`Self::clear_active_topics`]. A topic counts if the group has received messages from it or
+    /// committed an offset for it. Lite queues are excluded.
     pub fn active_topics(&self, group: &str) -> BTreeSet<String> {
         topics_where(self.offsets_by_group.read().get(group), |offsets| {
             offsets.has_consumed_here
@@ -808,7 +819,7 @@ impl ConsumerOffsetManager {
         self.changed_backwards();
     }
 
-    /// Takes the target of a queue's pending reset.
+    /// Ends a queue's pending offset reset, and returns the reset's target offset.
     pub fn take_reset(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
         let cell = self.cell(group, topic)?;
         self.end_reset((group, topic), &mut cell.offsets.lock(), queue_id)
@@ -825,12 +836,13 @@ impl ConsumerOffsetManager {
 
     /// The topics for which the group has committed offsets, excluding lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
-        // The lock keeps a light queue from moving between the two tables.
+        // Holding this lock keeps a light queue's offset from moving between `offsets_by_group` and
+        // `compact_light_queue_offsets`.
         let groups = self.offsets_by_group.read();
         let mut topics = topics_where(groups.get(group), |offsets| !offsets.committed.is_empty());
 
-        // Add the light queues with idle offsets. The empty parent topic selects those that are not
-        // lite queues.
+        // Add the light queues whose offsets are idle and have no cell. Passing an empty parent
+        // topic selects the light queues that are not lite queues.
         if let Some(idle) = self.compact_light_queue_offsets.read().get(group) {
             idle.visit_page("", 0, usize::MAX, |queue, _| {
                 topics.insert(queue.to_owned());
@@ -897,7 +909,8 @@ impl ConsumerOffsetManager {
         let mut offsets = cell.offsets.lock();
         let key = (destination, topic);
 
-        // Remove the offsets of queues for which the source has none.
+        // Remove the destination group's offsets in the queues for which the source group has no
+        // offset.
         let old_offsets = offsets.committed.clone();
         for queue in old_offsets
             .keys()
@@ -1146,8 +1159,8 @@ impl ConsumerOffsetManager {
     }
 
     /// Marks the table as changed after an offset was lowered or deleted. A master advances the
-    /// version at once, because only the version distinguishes this table from an older one with
-    /// the higher offset.
+    /// data version at once. Without a new version, this table could not be told apart from an
+    /// older table that still has the higher offset.
     fn changed_backwards(&self) {
         self.dirty.store(true, Ordering::Relaxed);
         if !self.is_replica() {
@@ -1159,7 +1172,8 @@ impl ConsumerOffsetManager {
 /// Splits a `topic@group` key into `(topic, group)`.
 ///
 /// The names of light queues and of their groups may contain `@` themselves, as in the MQTT name
-/// `GID@@@device`. Such a group is recognized by its prefix. Any other group follows the last `@`.
+/// `GID@@@device`. Such a group name is recognized by its prefix. For any other group, the key is
+/// split at the last `@`.
 pub fn split_key(key: &str) -> Option<(&str, &str)> {
     let light_group_marker = format!("{TOPIC_GROUP_SEPARATOR}{LIGHT_QUEUE_PREFIX}");
     match key.find(&light_group_marker) {
@@ -1308,8 +1322,8 @@ mod tests {
         manager.report_queue_end("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(60));
 
-        // Offsets in messages that arrived and were consumed after the end of the queue was
-        // requested.
+        // Simulate a race: after the end of the queue was read as 60, a new message arrives and a
+        // consumer commits 61. That offset must not be clamped.
         let known = |topic: &str, queue| {
             if (topic, queue) == ("T", 1) {
                 manager.commit("G", "T", 1, 61);

@@ -151,8 +151,8 @@ impl SubscriptionGroupManager {
             return None;
         }
 
-        // `QuotaLimiter::new` returns the old limiter if the quota is unchanged. Store any other
-        // one.
+        // `QuotaLimiter::new` returns the old limiter if the quota is unchanged. If it returns a
+        // new limiter, store that one.
         let mut limiters = self.quota_limiters.lock();
         let old_limiter = limiters.get(&group.group_name);
         let limiter = QuotaLimiter::new(QuotaScope::Group, quota, old_limiter)?;
@@ -309,8 +309,8 @@ impl SubscriptionGroupManager {
         names
     }
 
-    /// Whether a 5.x tool has forbidden an operation of the group on the topic (request 353). `bit`
-    /// selects the operation; reading is bit 2, as in permissions.
+    /// Whether a 5.x tool has forbidden the group to perform an operation on the topic (request
+    /// 353). `bit` selects the operation. Reading is bit 2, as in permissions.
     pub fn is_forbidden(&self, group: &str, topic: &str, bit: u32) -> bool {
         let inner = self.inner.read();
         let bits = inner

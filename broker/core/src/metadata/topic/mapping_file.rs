@@ -1,8 +1,8 @@
 //! `config/topicQueueMapping.json`, where Apache's broker keeps the mappings of static topics.
 //!
-//! In this broker, a mapping is part of its topic's settings, so it is logged, replicated and
-//! deleted with them. The file is read only if Apache's broker used the store last, and is written
-//! so that Apache's broker can use the store again.
+//! In this broker, a mapping is part of its topic's settings. It is logged, replicated and deleted
+//! together with those settings. This broker reads the file only if Apache's broker was the last to
+//! use the store. It writes the file so that Apache's broker can use the store again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,8 +28,8 @@ pub(super) fn path(topics_file: &Path) -> PathBuf {
     topics_file.with_file_name("topicQueueMapping.json")
 }
 
-/// Adds the mappings from the mapping file to `topics`, if another program has written
-/// `topics_file`.
+/// Adds the mappings from the mapping file to `topics`. This is done only if `topics_file` was last
+/// written by another program, such as Apache's broker.
 pub(super) fn take_over(
     topics_file: &Path,
     topics: &mut [TopicConfig],

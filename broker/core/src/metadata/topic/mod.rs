@@ -45,23 +45,24 @@ const BENCHMARK_QUEUES: i32 = 1024;
 const CLUSTER_TOPIC_QUEUES: i32 = 16;
 const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
 const OFFSET_MOVED_EVENT: &str = "OFFSET_MOVED_EVENT";
-/// Half messages, which belong to transactions whose producers have not decided yet.
+/// The topic of half messages. A half message belongs to a transaction that its producer has not
+/// committed or rolled back yet.
 pub const TRANS_HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
-/// Op messages, which say which half messages are finished.
+/// The topic of op messages. An op message marks half messages as finished.
 pub const TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
 /// The half messages of an Apache broker with `transRocksDBEnable`.
 pub const ROCKSDB_TRANS_HALF_TOPIC: &str = "RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC";
 /// The op messages of an Apache broker with `transRocksDBEnable`.
 pub const ROCKSDB_TRANS_OP_HALF_TOPIC: &str = "RMQ_SYS_ROCKSDB_TRANS_OP_HALF_TOPIC";
-/// Half messages that were abandoned, because their producers were checked too often or the
-/// messages are too old.
+/// The topic of abandoned half messages. A half message is abandoned if it is too old, or if its
+/// producer has been asked for a decision too often.
 pub const TRANS_CHECK_MAX_TIME_TOPIC: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 /// The leases of popped messages, see [`crate::pop`].
 pub const LEASE_TOPIC: &str = "rmq_sys_pop_leases";
 /// The records of [`crate::state_log`]. This topic is not in the topic table, so clients cannot
 /// read it.
 pub const STATE_TOPIC: &str = store::STATE_TOPIC;
-/// Upstream's topic for POP checkpoints is this prefix and the name of the cluster.
+/// The prefix of upstream's topic for POP checkpoints. The name of the cluster follows the prefix.
 pub const REVIVE_TOPIC_PREFIX: &str = "rmq_sys_REVIVE_LOG_";
 const SYSTEM_TOPIC_PREFIX: &str = "rmq_sys_";
 
@@ -130,19 +131,20 @@ pub struct Topic {
     pub is_compacted: bool,
     /// Whether the topic is the parent of lite topics (`message.type=LITE`).
     pub is_lite_parent: bool,
-    /// Enforces the quota in the attributes, if there is one.
+    /// Enforces the quota that the topic's attributes set; `None` if they set no quota.
     pub quota: Option<Arc<QuotaLimiter>>,
     /// Set if the topic's message groups or lite topics are spread over all broker groups.
     pub order_queue_layout: Option<Box<OrderTopicQueueLayout>>,
-    /// Whether the topic is registered with the name servers. Until it is, send responses are
-    /// delayed briefly, so that a client that then requests the route finds the topic.
+    /// Whether the topic is registered with the name servers. Until then, the responses to sends
+    /// are delayed briefly. A client that requests the route after its send therefore finds the
+    /// topic.
     is_registered_with_namesrv: AtomicBool,
-    /// Created on first use, because a broker may have 100,000 topics, most of which are never
-    /// used.
+    /// The topic's queues and statistics. They are created on first use, because a broker may have
+    /// 100,000 topics, most of which are never used.
     runtime_state: OnceLock<Box<TopicRuntimeState>>,
 }
 
-/// The queues and statistics of a topic, which it needs only once it has a message or a reader.
+/// The queues and statistics of a topic. A topic needs them only once it has a message or a reader.
 #[derive(Default)]
 struct TopicRuntimeState {
     queues: Box<[OnceLock<Arc<ConsumeQueue>>]>,
@@ -151,8 +153,8 @@ struct TopicRuntimeState {
 }
 
 impl Topic {
-    /// Creates a topic with these settings. If it replaces `previous`, it inherits the open queues,
-    /// the quota usage and the registration state from that topic.
+    /// Creates a topic with these settings. If the new topic replaces `previous`, it inherits the
+    /// open queues, the quota usage and the registration state of `previous`.
     pub fn new(config: TopicConfig, previous: Option<&Self>) -> Self {
         let runtime_state = match previous.and_then(|topic| topic.runtime_state.get()) {
             Some(old_state) => {
@@ -219,14 +221,14 @@ impl Topic {
         &self.config.topic_name
     }
 
-    /// The write queue counts of all broker groups, if this topic is spread over them and the
-    /// counts are known.
+    /// The topic's number of write queues in each broker group. Returns `None` if the topic is not
+    /// spread over the broker groups, or if the numbers are not known.
     pub fn order_queues(&self) -> Option<&OrderTopicQueueCounts> {
         self.order_queue_layout.as_ref()?.queue_counts.as_ref()
     }
 
     /// Maps the queue id of a message that was sent earlier to a queue that still exists. The topic
-    /// may have fewer queues now, and nobody would read the removed ones.
+    /// may have fewer queues now, and nobody would read a message in a removed queue.
     pub fn existing_queue_id(&self, queue_id: i32) -> i32 {
         let queues = self
             .config
@@ -323,7 +325,8 @@ pub struct TopicConfigManager {
     /// Whether light queues are served (`enableLmq`).
     serves_light_queues: bool,
     path: PathBuf,
-    /// Whether there are or were static topics, so that their file must be kept up to date.
+    /// Whether the broker has or had static topics. If so, the file with their queue mappings must
+    /// be kept up to date.
     saves_queue_mappings: AtomicBool,
     config_writer: Arc<ConfigFileWriter>,
     clock: Arc<dyn Clock>,
@@ -420,8 +423,8 @@ impl TopicConfigManager {
     /// The implicit topic of a light queue; `None` if the name is not that of a light queue, or
     /// light queues are disabled.
     ///
-    /// Every light queue exists with a single queue, and none is in the table. A lite topic has the
-    /// permission and the quota of its parent topic.
+    /// A light queue need not be created: it always exists as a topic with a single queue, and is
+    /// never in the topic table. A lite topic has the permission and the quota of its parent topic.
     pub fn light_queue(&self, topic: &str) -> Option<Arc<Topic>> {
         if !self.serves_light_queues || !store::is_light_queue(topic) {
             return None;
@@ -589,13 +592,13 @@ impl TopicConfigManager {
         self.insert(&old_table, config)
     }
 
-    /// Replaces the table with the master's response to GET_ALL_TOPIC_CONFIG (21), keeping system
-    /// topics that exist only on this broker. Returns false, and changes nothing, if the versions
-    /// are equal.
+    /// Replaces the table with the master's response to GET_ALL_TOPIC_CONFIG (21). System topics
+    /// that exist only on this broker are kept. Returns false, and changes nothing, if the table
+    /// already has the master's version.
     ///
-    /// If the master has deleted a topic, only its settings are removed here. Its queues are kept
-    /// until its messages are deleted from the log, because only the topic's next message shows
-    /// whether it was created again.
+    /// If the master has deleted a topic, this method removes only the topic's settings. The
+    /// topic's queues are kept until their messages are deleted from the log. The reason is that
+    /// only the next message of the topic shows whether the topic was created again.
     pub fn sync_from_master(
         &self,
         version: DataVersion,
@@ -628,9 +631,9 @@ impl TopicConfigManager {
     /// Restores the table from a slave's response to GET_ALL_TOPIC_CONFIG (21). Call this only if
     /// the state log does not have the table.
     ///
-    /// If `has_lost_table` is set, this broker has lost its own table, so the slave's is always
-    /// used. Otherwise the slave's table is used only if it has seen more changes. Topics that
-    /// exist only on this broker are kept.
+    /// If `has_lost_table` is set, this broker has lost its own table, so the slave's table is
+    /// always used. Otherwise the slave's table is used only if its version counter is higher.
+    /// Topics that exist only on this broker are kept.
     pub fn recover_from_slave(
         &self,
         mut version: DataVersion,
@@ -679,7 +682,8 @@ impl TopicConfigManager {
         self.publish(&old_table, topics);
     }
 
-    /// Replaces the table. System topics that are not among the new ones are kept.
+    /// Replaces the table with the topics in `configs`. System topics are kept even if `configs`
+    /// lacks them.
     pub(crate) fn replace(&self, configs: Vec<TopicConfig>) {
         let _writing = self.write_lock.lock();
         let old_table = self.table.load_full();
@@ -702,8 +706,8 @@ impl TopicConfigManager {
         self.system_topics.iter().filter_map(|name| table.get(name))
     }
 
-    /// The settings of all topics, sorted by name and including all unlogged changes. System topics
-    /// are omitted, because each broker creates them itself.
+    /// The settings of all topics, sorted by name. They include the changes that are not in the
+    /// state log yet. System topics are omitted, because each broker creates them itself.
     pub fn rows(&self) -> Vec<TopicConfig> {
         // Wait for a writer that has queued a change but not yet published it.
         drop(self.write_lock.lock());
@@ -716,8 +720,9 @@ impl TopicConfigManager {
             .collect()
     }
 
-    /// Removes a topic from the table. Returns false if it does not exist. The state log then
-    /// appends the deletion record, and calls [`UnloggedMetadataChanges::end_topic_deletion`].
+    /// Removes a topic from the table. Returns false if the topic does not exist. After a removal,
+    /// the state log appends the deletion record and calls
+    /// [`UnloggedMetadataChanges::end_topic_deletion`].
     pub(crate) fn delete(&self, topic: &str) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
         self.changes_pending_state_log.begin_topic_deletion(topic)?;
@@ -811,8 +816,8 @@ impl TopicConfigManager {
             .topics_changed(vec![AUTO_CREATE_TOPIC_KEY_TOPIC.to_owned()]);
     }
 
-    /// Advances the version and registers all topics again. Call this when the broker's permission
-    /// has changed.
+    /// Advances the table's version and registers all topics with the name servers again. Call this
+    /// when the broker's permission has changed.
     pub fn advance_version(&self) {
         let _writing = self.write_lock.lock();
         let old_table = self.table.load_full();
@@ -844,7 +849,8 @@ impl TopicConfigManager {
         Ok(topic)
     }
 
-    /// Replaces the table with `topics`, under the version that follows that of `old_table`.
+    /// Replaces the table with `topics`. The new table gets the next version after that of
+    /// `old_table`.
     fn publish(&self, old_table: &TopicTable, topics: TopicsByName) {
         let mut version = old_table.version;
         version.next_version(self.clock.now_ms());
@@ -870,8 +876,8 @@ impl TopicConfigManager {
                 .save_later(path, move || mapping_file::encode(&table));
         }
 
-        // Encoding a large table is slow, and there may be many changes at once, so the table is
-        // encoded later.
+        // Defer the encoding of the table. Encoding a large table is slow, and more changes may
+        // follow immediately.
         self.config_writer.save_later(self.path.clone(), move || {
             let text = json::to_string_pretty(&table.wrapper(table.sorted()));
             config_file::with_checksum(&text)
@@ -879,8 +885,9 @@ impl TopicConfigManager {
     }
 }
 
-/// The table entry for a topic that was replicated from a master, which has already registered it
-/// with the name servers. Reuses `previous` if its settings are unchanged.
+/// Returns the table entry for a topic that was replicated from a master. The topic counts as
+/// registered, because the master has already registered it with the name servers. Reuses
+/// `previous` if its settings are unchanged.
 fn replicated_topic(previous: Option<&Arc<Topic>>, config: &TopicConfig) -> Arc<Topic> {
     let topic = match previous {
         Some(topic) if topic.config == *config => Arc::clone(topic),
@@ -900,8 +907,9 @@ fn topic_config(name: &str, queues: i32, perm: i32) -> TopicConfig {
     }
 }
 
-/// The template for automatically created topics. It has the inherit permission, without which no
-/// topic can be created from it, only if `autoCreateTopicEnable` is set.
+/// Returns the template for automatically created topics. Topics can be created from the template
+/// only if it has the inherit permission. It gets that permission only if `autoCreateTopicEnable`
+/// is set.
 fn template(config: &BrokerConfig) -> TopicConfig {
     let inherit_bit = if config.auto_create_topic_enable {
         perm::INHERIT
@@ -970,8 +978,8 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     topics
 }
 
-/// Whether a topic that has messages should have settings in the table of topics. The state log and
-/// light queues have none.
+/// Whether a topic that has messages should also have settings in the topic table. This is false
+/// for the state log's topic and for light queues.
 pub fn needs_settings(topic: &str) -> bool {
     topic != STATE_TOPIC && !store::is_light_queue(topic)
 }
@@ -1026,8 +1034,8 @@ pub fn validate_config(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
     Ok(())
 }
 
-/// Rejects a topic whose attributes or mapping need a kind of storage that this broker does not
-/// have. Otherwise its messages would be lost or misread later.
+/// Rejects a topic whose attributes or queue mapping need a kind of storage that this broker does
+/// not have. If such a topic were accepted, its messages would later be lost or misread.
 pub fn check_attributes(config: &TopicConfig) -> Result<(), InvalidTopicConfig> {
     let mapping = config.mapping_detail.as_ref();
     if let Some(queue) = mapping.and_then(|mapping| mapping.remapped_queue()) {

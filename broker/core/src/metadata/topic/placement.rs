@@ -1,8 +1,9 @@
 //! How a broker group learns the [`OrderTopicQueueCounts`] of its topics.
 //!
-//! The name servers know only the broker groups that are up. So each group keeps the list of all
-//! queues in a topic attribute, and its master updates the list in *sync rounds*, in which it
-//! queries the other masters (`docs/adr/0013-owner-queues.md`).
+//! The name servers know only the broker groups that are up. So each broker group keeps its own
+//! list of a topic's queues on all groups, in an attribute of the topic. The group's master updates
+//! this list in *sync rounds*, in which it queries the other masters
+//! (`docs/adr/0013-owner-queues.md`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,8 +17,9 @@ use tokio::sync::{Notify, watch};
 use super::{Topic, TopicConfigManager};
 use crate::metadata::changes::MetadataChange;
 
-/// The attribute that names the broker group that has written [`ORDER_QUEUES`]. A group's name
-/// defaults to the host name, so a store can be restarted under a different name.
+/// The topic attribute that holds the name of the broker group that wrote [`ORDER_QUEUES`]. The
+/// name is recorded because it can change: it defaults to the host name, so a broker may restart
+/// with the same store under a different name.
 pub const ORDER_WRITER: &str = "order.writer";
 
 fn message_type(config: &TopicConfig) -> &str {
@@ -30,13 +32,13 @@ fn message_type(config: &TopicConfig) -> &str {
 /// Sets the placement attributes of a topic that is being created or changed. `before` and `after`
 /// are its old and new settings, and `checks_types` is `enableTopicMessageTypeCheck`.
 ///
-/// If the topic only now begins to accept message groups from gRPC clients, [`PLACEMENT_CLUSTER`]
-/// becomes its default. A topic that accepted them before keeps its placement, so that existing
-/// message groups stay in their queues.
+/// If the topic did not accept message groups from gRPC clients before and now does, its placement
+/// defaults to [`PLACEMENT_CLUSTER`]. A topic that already accepted message groups keeps its
+/// placement, so that existing message groups stay in their queues.
 ///
-/// The queue list is discarded if the topic is not spread over broker groups. It is also discarded
-/// for a new topic, which may be a copy from another cluster whose broker groups would never
-/// respond.
+/// The topic's queue list (`ORDER_QUEUES`) is discarded if the topic is not spread over broker
+/// groups. The list is also discarded if the topic is new. A new topic may have been copied from
+/// another cluster, and its list would then contain broker groups that never respond.
 pub fn set_default_placement(
     before: Option<&TopicConfig>,
     after: &mut TopicConfig,
@@ -66,14 +68,14 @@ pub fn keep_order_queues(before: &TopicConfig, after: &mut TopicConfig) {
     }
 }
 
-/// The queue layout of a [`Topic`] whose keys are spread over all broker groups.
+/// The queue layout of a [`Topic`] whose message groups are spread over all broker groups.
 pub struct OrderTopicQueueLayout {
     /// The queue counts of all broker groups. `None` until a sync round has reached all registered
     /// masters.
     pub queue_counts: Option<OrderTopicQueueCounts>,
-    /// The number of the sync round that was requested by the first send to this topic. Earlier
-    /// rounds do not suffice: tools create or change a topic on one broker group after another, so
-    /// such a round may have seen only part of the change.
+    /// The number of the sync round that the first send to this topic requested. The result of an
+    /// earlier round is not good enough. Tools create or change a topic on one broker group after
+    /// another, so an earlier round may have seen the change on only some of the groups.
     pub first_sync_round: OnceLock<u64>,
 }
 
@@ -83,7 +85,8 @@ impl OrderTopicQueueLayout {
             return None;
         }
 
-        // If the writable queues have changed, the next send must request a new round.
+        // Keep `first_sync_round` only if the number of writable queues is unchanged. Otherwise the
+        // next send must request a new sync round.
         let first_sync_round = previous
             .filter(|topic| topic.config.writable_queues() == config.writable_queues())
             .and_then(|topic| topic.order_queue_layout.as_ref())
@@ -97,8 +100,8 @@ impl OrderTopicQueueLayout {
 }
 
 impl Topic {
-    /// The name under which this store has written [`ORDER_QUEUES`], if that differs from the
-    /// current `broker_name`.
+    /// Returns the broker name that this broker had when it wrote [`ORDER_QUEUES`], if that name
+    /// differs from the current `broker_name`.
     pub fn former_order_writer(&self, broker_name: &str) -> Option<&str> {
         let writer = self.config.attributes.get(ORDER_WRITER)?;
         (writer != broker_name).then_some(writer.as_str())
@@ -122,8 +125,8 @@ impl LayoutSyncTracker {
         number
     }
 
-    /// Requests a round that also makes the other masters start their own, because this broker
-    /// group has changed.
+    /// Requests a sync round because this broker group has changed. The round also tells the other
+    /// masters to start a sync round of their own.
     pub fn announce(&self) {
         self.must_notify_other_masters.store(true, Ordering::SeqCst);
         self.request();
@@ -146,12 +149,13 @@ impl LayoutSyncTracker {
         self.last_finished_round.send_replace(current);
     }
 
-    /// Wakes all current and future waiters, because no further round will run.
+    /// Signals that no further sync round will run. All current and future waits for a round end at
+    /// once.
     pub fn close(&self) {
         self.last_finished_round.send_replace(u64::MAX);
     }
 
-    /// Waits for the end of this round.
+    /// Waits until the sync round with the number `round` has ended.
     pub async fn wait(&self, round: u64) {
         if *self.last_finished_round.borrow() < round {
             let mut finished = self.last_finished_round.subscribe();
@@ -169,7 +173,8 @@ impl TopicConfigManager {
             .any(|topic| topic.order_queue_layout.is_some())
     }
 
-    /// Notifies the other masters of a change in this broker that may affect all its queues.
+    /// Notifies the other masters that this broker has changed in a way that may affect all of its
+    /// queues.
     pub fn announce_placement(&self) {
         if self.has_placed_topics() {
             self.order_layout_sync_tracker.announce();

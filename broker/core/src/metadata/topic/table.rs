@@ -13,12 +13,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Topic;
 
-/// Number of shards in the table. A change copies one pointer for each shard, plus the topics of
-/// one shard.
+/// The number of shards in the topic table. Changing a topic copies only the topics of its shard,
+/// plus one pointer for each shard.
 const SHARDS: usize = 128;
 
-/// A topic in a set that is searched by name. The name is stored only once, because there may be
-/// 100,000 topics.
+/// A topic that is hashed and compared by its name, so that a set can be searched by name. Unlike a
+/// map, such a set stores each name only once, which matters with 100,000 topics.
 #[derive(Clone)]
 struct NameKeyedTopic(Arc<Topic>);
 
@@ -111,8 +111,8 @@ impl TopicsByName {
 pub struct TopicTable {
     pub(super) topics: TopicsByName,
     pub(super) version: DataVersion,
-    /// The topics sorted by name. Created when the table is first read in pages, because each page
-    /// begins where the previous one ended.
+    /// The topics sorted by name. The list is built when the table is first read in pages. Paging
+    /// needs a fixed order, because each page begins where the previous one ended.
     sorted_topics: OnceLock<Box<[Arc<Topic>]>>,
 }
 
@@ -166,9 +166,9 @@ impl TopicTable {
         &self.version
     }
 
-    /// A serializable view of `topics`, in the format of the file and of the response to
-    /// GET_ALL_TOPIC_CONFIG (21). It is encoded like a `TopicConfigSerializeWrapper`, but copies
-    /// nothing.
+    /// Returns a serializable view of `topics`, in the format of `topics.json` and of the response
+    /// to GET_ALL_TOPIC_CONFIG (21). The view is encoded like a `TopicConfigSerializeWrapper`, but
+    /// copies nothing.
     pub fn wrapper<'a>(&'a self, topics: &'a [Arc<Topic>]) -> impl Serialize + 'a {
         TopicConfigTableJsonView {
             data_version: &self.version,
@@ -177,8 +177,9 @@ impl TopicTable {
     }
 }
 
-/// `topics.json` as it is read at startup. The topics are read into a list, whose memory is freed
-/// in one piece; a map would leave many small gaps between the topics on the heap.
+/// The content of `topics.json`, as it is read at startup. The topics are read into a list, because
+/// a list's memory is freed in one piece. Freeing a map would leave many small gaps between the
+/// topics on the heap.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct TopicsJsonFile {

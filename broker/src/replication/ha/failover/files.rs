@@ -13,14 +13,14 @@ use controller::member::{PersistentReplicaState, ReplicaStateMachine};
 use protocol::controller::ReplicaId;
 use store::{LastShutdown, MessageStore};
 
-/// The maximum number of bytes that are kept of one truncation.
+/// The maximum number of truncated bytes that are saved when the log is truncated.
 const MAX_KEPT_BYTES: u64 = 64 << 20;
-/// The number of truncations whose bytes are kept.
+/// The maximum number of truncations for which a copy of the truncated bytes is kept.
 const MAX_KEPT_COPIES: usize = 4;
 /// The size of the chunks in which truncated bytes are copied.
 const COPY_BYTES: u64 = 256 << 10;
-/// The size of a spare file, which reserves disk space for [`write`](fn@write), is a multiple of
-/// this block size.
+/// The block size to which the size of a spare file is rounded up. A spare file reserves disk space
+/// for [`write`](fn@write).
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// The content of a member's [`ReplicaStateFiles`].
@@ -47,7 +47,7 @@ pub(crate) struct ReplicaStateFiles {
     identity_path: PathBuf,
     epochs_path: PathBuf,
     state_path: PathBuf,
-    /// `cluster#name#`, with which `brokerIdentity` begins.
+    /// The prefix `cluster#name#`, with which the content of `brokerIdentity` begins.
     cluster_and_broker_name_prefix: String,
     saved: PersistedMemberState,
 }
@@ -71,13 +71,16 @@ impl ReplicaStateFiles {
         }
     }
 
-    /// Marks the member as untrusted after a power cut, and removes the epochs of a replaced log.
-    /// Call it before anything else that can fail at startup: after a failed start, the next one
-    /// would no longer know of the power cut.
+    /// Marks the member as untrusted if there was a power cut. If the log was replaced, also
+    /// removes the epochs of the old log.
+    ///
+    /// Call this at startup before anything else that can fail. If the start failed first, the next
+    /// start would no longer detect the power cut.
     pub(crate) fn record_power_loss(&self, store: &MessageStore) -> io::Result<()> {
         if store.was_log_replaced() {
-            // The epochs of another log would cause a wrong truncation of this one. Without epochs,
-            // the logs are compared by checksums.
+            // The saved epochs belong to the old log, and would cause the new log to be truncated
+            // at the wrong position. Without epochs, the member compares its log with the master's
+            // by checksums.
             remove(&self.epochs_backup())?;
             remove(&self.epochs_path)?;
         }
@@ -138,16 +141,16 @@ impl ReplicaStateFiles {
         Ok(corrected)
     }
 
-    /// Reads the epochs, from the backup if the file has none. Upstream overwrites the file in
-    /// place, after it has made that backup.
+    /// Reads the epochs from the epoch file, or from its backup if the file has no epochs. Upstream
+    /// first makes that backup, and then overwrites the epoch file in place.
     fn read_epochs(&self) -> io::Result<MasterEpochHistory> {
         let main_file = read(&self.epochs_path, MasterEpochHistory::decode);
         if main_file.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
             return main_file;
         }
 
-        // A backup that cannot be decoded was left incomplete by a crash, and is ignored. An I/O
-        // error is returned, because the unreadable backup may contain all epochs.
+        // Ignore a backup that cannot be decoded, because a crash has left it incomplete. But
+        // return an I/O error, because a backup that cannot be read may still contain all epochs.
         let decode = |text: &str| Ok::<_, Infallible>(MasterEpochHistory::decode(text).ok());
         let backup = read(&self.epochs_backup(), decode)?;
         backup
@@ -184,8 +187,8 @@ impl ReplicaStateFiles {
         Ok(())
     }
 
-    /// Removes the epochs and the member state. This is for a broker with a fixed role, whose
-    /// messages belong to no epoch.
+    /// Removes the epochs and the member state. Call this when the broker starts with a fixed role,
+    /// because the messages of such a broker belong to no epoch.
     pub(super) fn remove(&self) -> io::Result<()> {
         let paths = [&self.state_path, &self.epochs_backup(), &self.epochs_path];
         paths
@@ -206,7 +209,7 @@ fn with_path(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::other(format!("{}: {error}", path.display()))
 }
 
-/// Reads and decodes a file. A file that is missing or empty gives the default value.
+/// Reads and decodes a file. Returns the default value if the file is missing or empty.
 fn read<T: Default, E: std::fmt::Display>(
     path: &Path,
     decode: impl FnOnce(&str) -> Result<T, E>,
@@ -220,9 +223,10 @@ fn read<T: Default, E: std::fmt::Display>(
     }
 }
 
-/// Replaces a file durably, using the space of a spare file if the disk is full. A member with a
-/// full disk must still begin an epoch if it has the only complete log, so that the others can copy
-/// that log.
+/// Replaces a file durably. If the disk is full, uses the space that a spare file has reserved.
+///
+/// This must work on a full disk, because the member may have the only complete log. It must then
+/// be able to begin an epoch, so that the other members can copy that log.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let spare = spare_path(path);

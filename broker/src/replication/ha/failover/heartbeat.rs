@@ -17,21 +17,22 @@ use tokio::time::{Instant, sleep, timeout};
 use super::FailoverService;
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
-/// Shorter outages of the controller are not logged: the name servers elect their leader in less
-/// time.
+/// Outages of the controller that are shorter than this are not logged, because a normal leader
+/// election among the name servers causes such a short outage.
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
-/// How long a master that stops waits for the name servers to elect their own leader.
+/// How long a stopping master waits for the name servers, which host the controller, to elect a
+/// leader among themselves.
 const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
-/// A member may not lead if it reaches the controller, but cannot register for this many election
-/// timeouts: no client would find it.
+/// If a member reaches the controller, but cannot register with any name server for this many
+/// election timeouts, it becomes ineligible to lead. No client would be able to find it.
 const UNREGISTERED_TIMEOUTS: u32 = 3;
 /// How often the other members are asked for the group's state while the controller does not
 /// respond.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a request to another member.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long heartbeats go through a follower, in election timeouts, once the leader has been
-/// unreachable for two heartbeats in a row.
+/// If the controller's leader is unreachable for two heartbeats in a row, heartbeats are sent
+/// through one of its followers instead. This is how long that lasts, in election timeouts.
 const FORWARDING_TIMEOUTS: u32 = 5;
 
 /// How heartbeats reach the controller's leader: directly, or through a follower.
@@ -42,7 +43,8 @@ struct ControllerLeaderRoute {
     forwarder: Option<HeartbeatForwarder>,
 }
 
-/// A follower that forwards heartbeats to a leader that this member does not reach.
+/// A follower of the controller that forwards this member's heartbeats, because this member cannot
+/// reach the controller's leader directly.
 struct HeartbeatForwarder {
     address: String,
     /// The leader's id in `controllerDLegerPeers`.
@@ -245,7 +247,8 @@ async fn send(
 }
 
 /// Sends a heartbeat through the route's forwarder. Returns `None` if the route has no forwarder,
-/// or if the leader does not respond through it. In the second case the forwarder is forgotten.
+/// or if the leader does not respond through the forwarder. In the second case, the forwarder is
+/// removed from the route.
 async fn forward(
     failover: &FailoverService,
     route: &mut ControllerLeaderRoute,
@@ -267,8 +270,8 @@ async fn invoke(
     address: &str,
     request: RemotingCommand,
 ) -> Result<RemotingCommand, InvokeError> {
-    // A response may wait for a commit. The other half of the election timeout is left for trying
-    // another name server.
+    // Allow half an election timeout, because the controller may have to commit a change before it
+    // responds. The other half is left for trying another name server.
     let limit = failover.broker.node.settings.election_timeout.duration() / 2;
     let client = &failover.client;
     client.invoke_or_disconnect(address, request, limit).await

@@ -137,10 +137,10 @@ impl FailoverService {
         self.heartbeat_requested.notify_one();
     }
 
-    /// Ends the leadership of this epoch, unless an electable member lacks part of the written log.
-    /// Returns whether the leadership has ended.
+    /// Ends this member's leadership in `epoch`, unless a member that could be elected lacks a part
+    /// of the written log. Returns whether the leadership has ended.
     pub(super) fn resign(&self, epoch: u64) -> bool {
-        // Give up the lease first, so that nothing that is written after the check below is
+        // Give up the lease first. This ensures that no message written after the check below is
         // acknowledged.
         self.broker.replicas.set_marks(0, None, true);
         let has_resigned = self
@@ -163,8 +163,9 @@ impl FailoverService {
         let mut member = self.member();
         member.master_confirmed(epoch, confirm, store.written_offset());
 
-        // A starting broker has its whole log visible, even an unconfirmed end. So it serves as a
-        // slave only once the master has confirmed everything that is visible.
+        // When a broker starts, its whole log is visible, even an unconfirmed part at the end. So
+        // the broker serves as a slave only once the master has confirmed everything that is
+        // visible.
         let is_following = role.role() == ReplicaRole::Slave && role.current().term == epoch;
         if !is_following && store.confirm_offset() <= confirm {
             let id = i64::try_from(member.id()).unwrap_or(i64::MAX);
@@ -172,7 +173,7 @@ impl FailoverService {
         }
     }
 
-    /// Returns when the member's current state is on disk.
+    /// Saves the member's current state, and waits until it is on disk.
     pub(super) async fn save(&self) -> io::Result<()> {
         let is_saved = |files: MutexGuard<'_, ReplicaStateFiles>| {
             files.is_saved(&PersistedMemberState::of(&self.member()))
@@ -202,8 +203,9 @@ impl FailoverService {
         files.save(&content)
     }
 
-    /// Marks this member as untrusted and saves that. Call it before a truncation that may remove
-    /// confirmed messages, so that this member is not elected until it has copied them again.
+    /// Marks this member as untrusted and saves the mark. Call this before a truncation that may
+    /// remove confirmed messages, so that this member is not elected until it has copied those
+    /// messages again.
     pub(super) async fn distrust(&self) -> io::Result<()> {
         self.member().distrust();
         self.broker.metadata_sync.set_initial_copy(true);

@@ -1,4 +1,5 @@
-//! The entries of the journal and of the table of light queues. Plain data without I/O.
+//! The entries of the two files that store light queues: the journal and the table. This module has
+//! only plain data, and does no I/O.
 //!
 //! | length 2 | kind 1 | log point 8 | fields of the kind | name of the queue | length 2 | CRC 4 |
 //!
@@ -24,8 +25,8 @@ pub(super) const TRAILER: usize = 6;
 /// Maximum size of an encoded entry.
 pub(super) const MAX_ENTRY: usize = 11 + 2 * (32 + 8 * LEVELS) + MAX_TOPIC + TRAILER;
 
-/// The links of a unit, as positions in the journal. The link of level `l` points to the newest
-/// earlier unit whose offset plus one is a multiple of `16^l`.
+/// The skip list links of a unit. Each link is a position in the journal. The link of level `l`
+/// points to the newest earlier unit for which `offset + 1` is a multiple of `16^l`.
 pub(super) type LightQueueSkipListLinks = SmallVec<[u64; LEVELS]>;
 
 /// Number of links of the unit with this offset.
@@ -33,8 +34,9 @@ pub(super) fn levels(offset: i64) -> usize {
     LEVELS.min(1 + (offset.wrapping_add(1).trailing_zeros() / LEVEL_BITS) as usize)
 }
 
-/// Chooses the link of the unit at offset `from` that gets closest to the earlier offset `target`
-/// without passing it. Returns the journal position and the offset of the unit that it leads to.
+/// Chooses the skip list link to follow on the way from the unit at offset `from` back to the
+/// offset `target`. The best link leads closest to `target` without passing it. Returns the journal
+/// position and the offset of the linked unit.
 pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i64)> {
     links.iter().enumerate().rev().find_map(|(level, link)| {
         let bits = level as u32 * LEVEL_BITS;
@@ -43,24 +45,26 @@ pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i
     })
 }
 
-/// The head of a light queue: the part of it that is in memory. The default is a queue that does
-/// not exist.
+/// The head of a light queue, which is the part of the queue that is kept in memory. The default
+/// value stands for a queue that does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LightQueueState {
     pub(super) min_offset: i64,
     pub(super) max_offset: i64,
     pub(super) last_store_timestamp: i64,
-    /// Units with this queue's name before this position of the log have expired or were removed.
+    /// The lowest log position that still belongs to this queue. Units that have this queue's name
+    /// and an earlier position have expired or were removed.
     pub(super) min_phy_offset: u64,
-    /// The link that the next unit would have on the lowest level. Short queues need no other link.
+    /// The journal position of the queue's last unit. The next unit will use it as its link on the
+    /// lowest level of the skip list. Short queues need no other link.
     last_unit_journal_position: u64,
-    /// The links that the next unit would have on the levels above that of
-    /// [`Self::last_unit_journal_position`].
+    /// The links that the next unit would have on the upper levels of the skip list. The link of
+    /// the lowest level is [`Self::last_unit_journal_position`].
     upper_skip_links: Option<Box<[u64; LEVELS - 1]>>,
 }
 
 impl LightQueueState {
-    /// A queue without units whose next offset is `end`.
+    /// Creates the state of an empty queue. The next unit gets the offset `end`.
     pub(super) fn empty(end: i64, last_timestamp: i64) -> Self {
         Self {
             min_offset: end,
@@ -81,7 +85,8 @@ impl LightQueueState {
         links
     }
 
-    /// The links from which a search starts.
+    /// Returns the links of all levels of the skip list. A search for a unit starts from these
+    /// links.
     pub(super) fn all_links(&self) -> LightQueueSkipListLinks {
         self.links(self.stored_levels())
     }
@@ -130,8 +135,8 @@ impl LightQueueState {
     }
 }
 
-/// One message of a light queue. Its record is at the [`CommitLogPoint::position`]
-/// of the entry.
+/// The index entry for one message of a light queue. The message's record is in the commit log, at
+/// the [`CommitLogPoint::position`] of the journal entry that holds this unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LightQueueUnit {
     pub(super) queue_offset: i64,
@@ -143,13 +148,14 @@ pub(super) struct LightQueueUnit {
     pub(super) links: LightQueueSkipListLinks,
 }
 
-/// Which part of the journal the saved table covers. It is the last entry of the table.
+/// Describes which part of the journal is included in the saved table. This value is stored as the
+/// last entry of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SnapshotCoverage {
-    /// The table has all entries below this position.
+    /// The table includes all journal entries below this position of the journal.
     pub(super) fully_included_until: u64,
-    /// The table has no entry from this position on. It may have the entries between
-    /// [`Self::fully_included_until`] and this position.
+    /// The table includes no journal entry at or after this position. It may include the entries
+    /// between [`Self::fully_included_until`] and this position.
     pub(super) partly_included_until: u64,
     /// The table's minimum offsets already exclude all units below this position of the journal.
     pub(super) expiry_applied_until: u64,
@@ -158,16 +164,16 @@ pub(super) struct SnapshotCoverage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum JournalPayload {
     Unit(LightQueueUnit),
-    /// Replaces a queue's head by the first value. In the journal, the second value is the former
-    /// head, which is needed to undo the entry. In the table it is `None`.
+    /// Replaces a queue's head with the first value. In the journal, the second value is the former
+    /// head, which is needed to undo the entry. In the table, the second value is `None`.
     Head(LightQueueState, Option<LightQueueState>),
     /// Records only how far the log has been dispatched.
     Progress,
     TableEnd(SnapshotCoverage),
 }
 
-/// A point in the log: at a record, or just before it. The points of the journal's entries never
-/// decrease.
+/// A point in the commit log: either at a record, or just before a record. Each journal entry has
+/// such a point, and the points never decrease from one entry to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CommitLogPoint(u64);
 

@@ -16,9 +16,10 @@ use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at};
 
-/// How many written bytes stay in memory, for consumers that keep up: about 45,000 messages.
+/// The number of bytes that stay in memory after they have been written to a file, so that
+/// consumers that keep up need not read from disk. This is enough for about 45,000 messages.
 const RETAINED_BYTES: usize = 4 << 20;
-/// Read size of a scan.
+/// The number of bytes that a scan of the journal reads at a time.
 const SCAN_BYTES: usize = 256 << 10;
 
 pub(super) struct LightQueueJournal {
@@ -41,7 +42,7 @@ struct JournalWatermarks {
 
 #[derive(Default)]
 struct JournalTail {
-    /// Position of the first of [`Self::bytes`]. Never greater than
+    /// The journal position of the first byte in [`Self::bytes`]. It is never greater than
     /// [`JournalWatermarks::written_position`].
     start_position: u64,
     bytes: Vec<u8>,
@@ -101,12 +102,14 @@ impl LightQueueJournal {
         !self.files_by_start_position.read().is_empty()
     }
 
-    /// Path of an empty file beside the directory, which shows that a journal has existed.
+    /// Returns the path of the marker, an empty file next to the journal's directory. The marker
+    /// shows that a journal has existed.
     fn marker(&self) -> PathBuf {
         self.dir.with_extension("used")
     }
 
-    /// Whether a journal has existed, but all its files have been deleted from outside.
+    /// Whether a journal has existed, but something other than the broker has deleted all its
+    /// files.
     pub(super) fn is_lost(&self) -> bool {
         !self.has_files() && self.marker().exists()
     }
@@ -131,7 +134,8 @@ impl LightQueueJournal {
         position
     }
 
-    /// Reads from memory. Returns `None` if `position` is no longer in memory.
+    /// Copies the journal's bytes at `position` from memory into `buffer`, and returns their
+    /// number. Returns `None` if `position` is no longer in memory.
     pub(super) fn read_from_memory(&self, position: u64, buffer: &mut [u8]) -> Option<usize> {
         let tail = self.tail.lock();
         let from = usize::try_from(position.checked_sub(tail.start_position)?).ok()?;
@@ -141,7 +145,8 @@ impl LightQueueJournal {
         Some(n)
     }
 
-    /// Reads from memory or from one file. Returns 0 if the file has been deleted.
+    /// Reads the journal's bytes at `position` into `buffer`, from memory or from a single file.
+    /// Returns the number of bytes read, which is 0 if the file has been deleted.
     pub(super) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
         if let Some(n) = self.read_from_memory(position, buffer) {
             return Ok(n);
@@ -155,7 +160,7 @@ impl LightQueueJournal {
         read_full_at(&file, buffer, position - base)
     }
 
-    /// Writes the new entries, if there are so many that they should not wait in memory.
+    /// Writes the new entries to the files, but only if the in-memory tail has grown too large.
     pub(super) fn write_if_large(&self) -> Result<(), StoreError> {
         if self.tail.lock().bytes.len() < 2 * RETAINED_BYTES {
             return Ok(());
@@ -163,7 +168,7 @@ impl LightQueueJournal {
         self.write()
     }
 
-    /// Writes the new entries.
+    /// Writes the new entries from memory to the files.
     pub(super) fn write(&self) -> Result<(), StoreError> {
         let mut watermarks = self.watermarks.lock();
         let from = watermarks.written_position;
@@ -192,8 +197,8 @@ impl LightQueueJournal {
         Ok(())
     }
 
-    /// Returns the file that receives the entries from `position` on, and its start position.
-    /// Creates a new file if the last one is full.
+    /// Returns the start position and the handle of the file to which the entries from `position`
+    /// on are written. Creates a new file if the last file is full.
     fn file_for(&self, position: u64) -> io::Result<(u64, Arc<LongLivedFile>)> {
         if let Some((base, file)) = self.files_by_start_position.read().last_key_value()
             && position - base < self.file_size
@@ -286,7 +291,8 @@ impl LightQueueJournal {
             .is_some()
     }
 
-    /// Deletes the files that end at or below `position`. The last one always stays.
+    /// Deletes the files that end at or below `position`. The journal's newest file is never
+    /// deleted.
     pub(super) fn remove_below(&self, position: u64) -> Result<(), StoreError> {
         let _watermarks = self.watermarks.lock();
         while self.has_file_below(position) {
@@ -297,7 +303,7 @@ impl LightQueueJournal {
         Ok(())
     }
 
-    /// Deletes the directory. The next entry has the position 0.
+    /// Deletes the journal's directory. The next entry that is appended gets position 0.
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         let mut watermarks = self.watermarks.lock();
         remove_directory(&self.dir)?;
@@ -311,8 +317,9 @@ impl LightQueueJournal {
     }
 }
 
-/// Calls `visit` with each entry from `position` on, and its position, until `visit` returns false.
-/// Returns the position of that entry, or of the first entry that is missing or damaged.
+/// Calls `visit` with the position and content of each entry, starting at `position`. The scan
+/// stops when `visit` returns false, or when an entry is missing or damaged. Returns the position
+/// of the entry at which the scan stopped.
 pub(super) fn scan(
     read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     mut position: u64,

@@ -1,9 +1,9 @@
 //! Saves and loads the heads of the light queues, and shortens the journal at both ends.
 //!
-//! The file `table` has an entry for each queue, followed by a
-//! [`SnapshotCoverage`]. It is written page by page while messages arrive, so
-//! some heads are newer than others. Replaying the journal from where it ended before the first
-//! page brings all of them up to date.
+//! The file `table` has an entry for each queue, followed by a [`SnapshotCoverage`]. The file is
+//! written page by page while messages arrive, so some heads in it are newer than others. To bring
+//! all heads up to date, the journal is replayed from the position at which it ended before the
+//! first page was written.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,18 +22,20 @@ use crate::fs::disk::{read_full_at, write_all_at};
 
 const TABLE: &str = "table";
 const NEW_TABLE: &str = "table.tmp";
-/// The table is saved when the journal has grown by this much or by [`BYTES_PER_QUEUE`] for each
-/// queue, whichever is more. This limits how much of the journal startup must replay, while saving
-/// a large table stays a fixed share of the work.
+/// The minimum growth of the journal between two saves of the table. With many queues, the journal
+/// must grow by [`BYTES_PER_QUEUE`] for each queue instead, if that is more. The threshold limits
+/// how much of the journal is replayed at startup. Scaling it with the queues keeps the cost of
+/// saving a large table proportional to the writes.
 const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
 
 #[derive(Default)]
 pub(super) struct SnapshotProgress {
     saved_journal_positions: SnapshotCoverage,
-    /// Where the journal ended at the last attempt to save.
+    /// The end position of the journal at the last attempt to save the table.
     journal_end_at_last_attempt: u64,
-    /// The queues' minimum offsets already exclude all units below this position of the journal.
+    /// The journal position up to which expiry has been applied. The queues' minimum offsets
+    /// already exclude all units below this position.
     expired_until_journal_position: u64,
 }
 
@@ -96,14 +98,16 @@ impl LightQueueIndex {
         );
         self.clear()?;
 
-        // Write one entry. Without files, the store would look as if it had no light queues.
+        // Write one entry, so that the journal has a file. Without any file, the store would look
+        // as if it had no light queues.
         self.journal.append(&JournalEntry {
             commit_log_point: CommitLogPoint::default(),
             queue_name: "",
             payload: JournalPayload::Progress,
         });
         match self.journal.write() {
-            // A journal file that stayed empty also shows that the store has light queues.
+            // A full disk is not an error if the journal file was created. Even an empty file shows
+            // that the store has light queues.
             Err(error) if error.is_disk_full() && self.journal.has_files() => Ok(()),
             result => result,
         }
@@ -429,7 +433,8 @@ impl LightQueueIndex {
         mut former: LightQueueState,
         log_min: u64,
     ) -> Result<(), StoreError> {
-        // Retention has not updated this head since it was replaced, so skip its expired units now.
+        // Retention has not updated the former head since it was replaced. So advance its minimum
+        // offset past the expired units now.
         let links = former.all_links();
         let is_expired = |offset| {
             self.find_unit(queue, former.max_offset, &links, offset)
@@ -443,8 +448,9 @@ impl LightQueueIndex {
         Ok(())
     }
 
-    /// Finds the unit with the offset `target`, starting at the later offset `from` and its
-    /// `links`. Returns `None` if the unit has expired or is damaged.
+    /// Finds the unit at the queue offset `target`. The search goes backwards from the later offset
+    /// `from`, whose links are given in `links`. Returns `None` if the unit has expired or is
+    /// damaged.
     fn find_unit(
         &self,
         queue: &str,
@@ -465,8 +471,8 @@ impl LightQueueIndex {
         let mut heads = self.queue_states.lock();
         let former = std::mem::take(&mut *heads);
 
-        // Pull requests that are waiting for messages still hold their handles, so move the handles
-        // to the new table. The empty update resets their offsets.
+        // Pull requests that are waiting for messages still hold handles to their queues, so move
+        // the handles to the new table. The empty `update` call resets the offsets in each handle.
         for handle in former
             .handles_oldest_first
             .into_iter()

@@ -1,5 +1,5 @@
-//! The gate's rules for availability. No step takes away the last writable queue of a topic, unless
-//! the spec or the mode leaves no other way.
+//! The gate's rules for availability. No step may take away the last writable queue of a topic,
+//! unless the spec or the cluster's mode makes that unavoidable.
 
 use k8s_openapi::jiff::SignedDuration;
 
@@ -21,22 +21,25 @@ const REGISTRATION_PERIOD: SignedDuration = SignedDuration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GroupSendState {
     Writable,
-    /// The group accepts no messages yet, but it will without a change of the spec.
+    /// The group accepts no messages yet, but it will accept them later without any change to the
+    /// spec.
     Pending,
-    /// The group accepts no messages, and restarts do not wait for it, because it has an ignored
-    /// pod.
+    /// The group accepts no messages. It has an ignored pod, so restarts in other groups do not
+    /// wait for it.
     Ignored,
     /// The group is fenced or being removed.
     Closed,
 }
 
-/// Whether the spec lets this group accept messages, once it runs and has its topics.
+/// Whether the spec allows this group to accept messages, assuming that the group is running and
+/// has its topics.
 pub(in crate::plan) fn may_accept_messages(cluster: &ValidatedClusterSpec, group: i32) -> bool {
     let broker = &cluster.broker;
 
-    // The group needs an unfenced broker among those that can become its master: any broker if the
-    // master is elected, and otherwise the first one. While failover is being turned off, the first
-    // broker becomes the master even if it is fenced, so it is the only candidate then.
+    // At least one candidate for master must be unfenced. If the master is elected, every broker of
+    // the group is a candidate. Otherwise only the first broker is. While failover is being turned
+    // off, the first broker is also the only candidate, because it becomes the master even if it is
+    // fenced.
     let keeps_elections = cluster.mode == ClusterMode::DLedger || cluster.failover.is_wanted();
     let candidate_count = if cluster.elects_master(group) && keeps_elections {
         broker.replicas_per_group
@@ -53,7 +56,7 @@ pub(in crate::plan) fn may_accept_messages(cluster: &ValidatedClusterSpec, group
 }
 
 impl SafetyGate<'_> {
-    /// Returns the number and the send state of each group.
+    /// Returns the group number and the send state of each broker group.
     fn send_states(&self) -> impl Iterator<Item = (i32, GroupSendState)> {
         let states = self.send_states.get_or_init(|| {
             self.groups()
@@ -90,8 +93,8 @@ impl SafetyGate<'_> {
             .filter_map(move |(group, state)| (state == expected_state).then_some(group))
     }
 
-    /// The topics to which clients can send in a group, or `None` if its master has not reported
-    /// its topics.
+    /// Returns the topics for which `group` accepts messages, or `None` if the group's master has
+    /// not reported its topics.
     fn writable_topics(&self, group: i32) -> Option<impl Iterator<Item = &String>> {
         let topics = self.inventories().get(&group)?.1.topics.iter();
         Some(topics.filter_map(|(name, topic)| (topic.write_queues > 0).then_some(name)))
@@ -107,8 +110,8 @@ impl SafetyGate<'_> {
             })
     }
 
-    /// Returns a pending group that has to accept messages before `group` may stop accepting them.
-    /// See [`Self::needed_group`].
+    /// Returns a pending group that must start accepting messages before `group` may stop accepting
+    /// them. See [`Self::needed_group`].
     fn awaited_group(&self, group: i32) -> Option<i32> {
         self.needed_group(group, GroupSendState::Pending)
     }
@@ -124,8 +127,9 @@ impl SafetyGate<'_> {
             .filter(|other| *other != group)
             .min_by_key(|other| !self.cluster.broker.desired_groups.contains(other))?;
 
-        // `group` needs no replacement if another group is writable, and each of its topics is
-        // writable elsewhere. If its topics are unknown, assume that it needs one.
+        // `group` needs no replacement if another group is writable and each topic of `group` is
+        // writable elsewhere. If the topics of `group` are unknown, assume that it needs a
+        // replacement.
         let is_replaced = self.writable_topics(group).is_some_and(|mut topics| {
             self.groups_in(GroupSendState::Writable)
                 .any(|other| other != group)
@@ -180,11 +184,12 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// Whether a pod is a master that is not ready only because it has yet to register.
+    /// Whether `pod` is a master whose only reason for not being ready is that it has not
+    /// registered with a name server yet.
     ///
-    /// A master with a fixed role is not ready until a name server knows it, but it serves the
-    /// clients that still have its route. Registering may take one [`REGISTRATION_PERIOD`] after
-    /// the start of the master or of a name server.
+    /// A master with a fixed role is not ready until it has registered with a name server.
+    /// Meanwhile, it serves the clients that still have a route to it. After the master or a name
+    /// server starts, the registration may take one [`REGISTRATION_PERIOD`].
     fn is_registering(&self, pod: &ObservedPod) -> bool {
         let name_servers = self
             .observed
@@ -205,8 +210,9 @@ impl SafetyGate<'_> {
             && pod.server.as_ref().is_some_and(accepts_messages)
     }
 
-    /// Checks that a restart does not stop the slave from which consumers read. With fixed roles, a
-    /// slave is not ready while its master is down, but it still serves consumers.
+    /// Checks that a restart does not stop a slave from which consumers are reading. With fixed
+    /// roles, a slave still serves consumers while its master is down, although the slave's pod is
+    /// not ready.
     pub(super) fn keeps_readable_queues(
         &self,
         desired: &DesiredPod,
@@ -222,8 +228,8 @@ impl SafetyGate<'_> {
             && self.group(desired.group).is_some_and(has_no_master)
             && pod.server.as_ref().is_some_and(|server| server.registered);
 
-        // If the user ignores the master, it is not expected back, so the slave does not wait for
-        // it.
+        // If the user has marked the master's pod as ignored, the master is not expected to return.
+        // The slave's restart then does not wait for the master.
         if !serves_consumers || self.observed.pod(&master).is_some_and(|pod| pod.ignored) {
             return Ok(());
         }
@@ -340,8 +346,9 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// Checks that the clients of each listener that reaches this group can also reach the masters
-    /// of the remaining groups.
+    /// Checks that `group` can be closed without cutting off the clients of a listener. Each
+    /// listener through which clients reach `group` must also let them reach the masters of the
+    /// remaining groups.
     fn close_keeps_listeners(&self, group: i32) -> Result<(), StepBlocker> {
         let staying_groups = &self.cluster.broker.desired_groups;
         for (listener, addresses) in &self.observed.listeners {
@@ -451,15 +458,15 @@ impl SafetyGate<'_> {
         })
     }
 
-    /// Checks that every restarted name server has rejoined the controller. A name server is ready
-    /// before it has rejoined.
+    /// Checks that every restarted name server has rejoined the controller. Checking readiness is
+    /// not enough, because a name server becomes ready before it has rejoined.
     ///
     /// The `outdated` name servers are exempt, because they may not host a controller yet.
     pub(super) fn keeps_controller(&self, outdated: &[OutdatedPod]) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
 
-        // Without a leader there is no majority to keep.
+        // If the controller has no leader, it has no working majority that a restart could break.
         let Some((joined_pod, _)) = observed.controller() else {
             return Ok(());
         };
@@ -467,7 +474,8 @@ impl SafetyGate<'_> {
         let unjoined_pod = (0..cluster.failover.controllers.unwrap_or(0))
             .filter_map(|ordinal| observed.pod(&names::name_server_pod(&cluster.name, ordinal)))
             .filter(|pod| !pod.ignored && outdated.iter().all(|old| old.pod != pod.name))
-            // A name server that requires authentication cannot join those that do not use it yet.
+            // A name server that requires authentication cannot join name servers that do not use
+            // authentication yet, so do not wait for it.
             .filter(|pod| pod.password_rotation.is_some() == joined_pod.password_rotation.is_some())
             .find(|pod| pod.server.as_ref().is_none_or(|s| s.controller.is_none()));
         unjoined_pod.map_or(Ok(()), |pod| {

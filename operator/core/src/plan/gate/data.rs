@@ -1,5 +1,5 @@
-//! The gate's rules for data. The operator deletes no data that is still needed, and none based on
-//! stale reports or on reports about another object.
+//! The safety gate's rules that protect data. The operator never deletes data that is still needed.
+//! It also never bases a deletion on a stale report, or on a report about another object.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::api::{BrokerStatusRole, VolumeRetentionPolicy};
@@ -21,8 +21,8 @@ fn claim_deletion_message(pod: &str) -> String {
     format!("the claim {CLAIM}-{pod} is being deleted")
 }
 
-/// Checks that the brokers with these ordinals have caught up. The reason in the error is a
-/// condition, as in [`SafetyGate::can_spare_slave`].
+/// Checks that the brokers with these ordinals have caught up. The reason in the error is worded as
+/// a condition to wait for, as in [`SafetyGate::can_spare_slave`].
 fn have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
     match group.first_lagging_pod(ordinals) {
         Some(lagging_pod) => StepRisk::LastCopy.waits(format!("{lagging_pod} has caught up")),
@@ -75,8 +75,9 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// Returns the pod of a slave that may have messages which its fixed master lacks. That happens
-    /// when a master starts a new log on an empty volume, and its slaves refuse to follow it.
+    /// Returns the pod of a slave that may have messages which its fixed-role master lacks. That
+    /// happens when the master starts a new log on an empty volume, and its slaves refuse to follow
+    /// it.
     fn diverged_slave(&self, group: i32) -> Option<&str> {
         if self.cluster.elects_master(group) {
             return None;
@@ -91,8 +92,8 @@ impl SafetyGate<'_> {
         Some(slave.pod.as_str())
     }
 
-    /// Checks that a group has never accepted messages, and that its master, if it runs, reports
-    /// none.
+    /// Checks that a group has never accepted messages. If the group's master is running, it must
+    /// also report that it has no messages.
     pub(super) fn was_never_open(&self, group: i32) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
@@ -105,8 +106,8 @@ impl SafetyGate<'_> {
         StepRisk::UnreadMessages.waits("it may have unread messages")
     }
 
-    /// Checks that the user has declared the group lost during its current outage, and that its
-    /// master has been absent for longer than a restart takes.
+    /// Checks that the user has declared the group lost during its current outage, and that the
+    /// group's master has been absent for longer than a restart takes.
     pub(super) fn is_given_up(&self, group: i32) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
@@ -119,11 +120,11 @@ impl SafetyGate<'_> {
         StepRisk::UnreadMessages.waits("it has not been declared lost")
     }
 
-    /// Checks that the last broker of a group can be removed: the remaining brokers have every
-    /// message, and the master does not need it.
+    /// Checks that the broker with the highest ordinal can be removed from a group. The remaining
+    /// brokers must have every message, and the master must not depend on the removed broker.
     ///
-    /// The reason in the error is a condition. It completes a sentence of the form "the pod is
-    /// removed when ...".
+    /// The reason in the error is worded as a condition. It completes a sentence of the form "the
+    /// pod is removed when ...".
     pub(super) fn can_spare_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
         let Some(failover) = &group.failover else {
             return self.can_spare_fixed_slave(group);
@@ -196,9 +197,9 @@ impl SafetyGate<'_> {
         have_caught_up(group, &slaves_to_check)
     }
 
-    /// Checks that, while failover is being turned off, a slave gets its fixed role only if the
-    /// first broker is the master. Otherwise that slave may be the broker that has the latest
-    /// messages.
+    /// While failover is being turned off, checks that the group's first broker is the master
+    /// before another broker gets the fixed role of a slave. Otherwise the broker that becomes a
+    /// slave might be the one with the latest messages.
     pub(super) fn keeps_last_master(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
         let first_broker = names::broker_pod(&self.cluster.name, desired.group, 0);
         if self.cluster.failover.stage(desired.group) == FailoverStage::Leaving
@@ -211,8 +212,8 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Describes what is lost if the volume of a stranded pod is deleted. Returns `None` if the
-    /// group has a ready master, which has every message, or if the pod is a name server.
+    /// Describes what is lost if the volume of a stranded pod is deleted. Returns `None` if the pod
+    /// is a name server, or if its group has a ready master, because that master has every message.
     pub(in crate::plan) fn loss_with_volume(&self, desired: &DesiredPod) -> Option<String> {
         if desired.component != ClusterComponent::Broker {
             return None;
@@ -232,8 +233,8 @@ impl SafetyGate<'_> {
         Some(format!("{} loses {lost_messages}", group.name))
     }
 
-    /// Checks that an unreachable volume holds no message that exists nowhere else, or that the
-    /// user accepts the loss.
+    /// Checks that every message on an unreachable volume has a copy elsewhere, or that the user
+    /// accepts the loss.
     pub(super) fn is_loss_accepted(
         &self,
         desired: &DesiredPod,
@@ -250,9 +251,9 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// Checks that stopping a pod deletes no needed volume. If the pod's claim is being deleted,
-    /// only the pod keeps it alive, so the pod may stop only if it could safely get an empty
-    /// volume.
+    /// Checks that stopping a pod does not delete a volume that is still needed. A claim that is
+    /// being deleted disappears as soon as its pod stops. So the pod of such a claim may stop only
+    /// if it could safely start with an empty volume.
     pub(super) fn keeps_claim(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
         let Some((pod, _)) = self.observed.claim_holder(&desired.pod) else {
             return Ok(());
@@ -265,8 +266,9 @@ impl SafetyGate<'_> {
         })
     }
 
-    /// Checks that no pod of a StatefulSet keeps a terminating claim alive. Such a claim also
-    /// blocks stopping the other pods, because they have the copies that will remain.
+    /// Checks that no pod of a StatefulSet keeps a terminating claim alive. While such a claim
+    /// exists, the other pods may not stop either, because they hold the only copies that will
+    /// remain.
     pub(super) fn keeps_claims(&self, set: &str) -> Result<(), StepBlocker> {
         let mut pods = self.observed.claims.keys();
         pods.find(|pod| self.observed.claim_holder(pod).is_some() && names::is_pod_of(pod, set))
@@ -381,7 +383,8 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Explains why the volume of a master cannot be deleted, with the remedy if there is one.
+    /// Explains why the volume of a master cannot be deleted, and what the user can do about it, if
+    /// anything.
     fn why_master_keeps_volume(&self, master: &DesiredPod, group: &ObservedBrokerGroup) -> String {
         let name = &group.name;
         let pod = &master.pod;
@@ -428,8 +431,8 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Checks that deleting the volume of `pod` need not wait for `other`, which is a name server
-    /// or a broker of another group.
+    /// Checks that the volume of `pod` can be deleted without waiting for `other`. `other` is a
+    /// name server, or a broker of another group.
     fn need_not_wait_for(&self, other: &DesiredPod, pod: &ObservedPod) -> Result<(), StepBlocker> {
         let other_group = match other.component {
             ClusterComponent::Broker => self.group(other.group),
@@ -446,9 +449,9 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
-        // A broker that is not ready waits only for pods that are missing or stopping. Otherwise
-        // broken brokers would wait for each other forever, for example after a disk with several
-        // volumes was lost.
+        // If `pod` is not ready itself, it waits only for pods that are missing or stopping.
+        // Otherwise broken brokers would wait for each other forever, for example after a disk with
+        // several volumes was lost.
         if !pod.ready && unhealthy.availability != PodAvailability::Absent {
             return Ok(());
         }

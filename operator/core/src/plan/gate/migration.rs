@@ -1,5 +1,5 @@
 //! The gate's rules for a migration. An old master is closed only while its successor has almost
-//! caught up, and is replaced only when no message can be lost.
+//! caught up. The old master is replaced only when no message can be lost.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::names;
@@ -12,8 +12,8 @@ impl SafetyGate<'_> {
         let first_broker = |group| names::broker_pod(&self.cluster.name, group, 0);
         let mut stages = self.cluster.broker.migration.iter().flat_map(|m| &m.stages);
 
-        // Another group is busy from the start of its takeover until its first broker runs as
-        // master.
+        // Look for another group that is busy with its takeover. A group is busy from the start of
+        // the takeover until its first broker runs as master.
         let busy_group = stages.find(|(other, stage)| match stage {
             MigrationStage::Created | MigrationStage::Following => false,
             MigrationStage::Closing { .. } => **other != group,
@@ -24,8 +24,8 @@ impl SafetyGate<'_> {
             return StepRisk::LastWritableQueue.waits(why);
         }
 
-        // The first broker must be able to take over soon: its copy is complete, and has almost
-        // caught up.
+        // The group's first broker must be able to take over soon. So its copy of the old master's
+        // log must be complete from the start, and must have almost caught up.
         let can_follow = self.observed.source(group).and_then(|source| {
             self.observed.keeps_log_start(group, source)?;
             self.observed.follows(&first_broker(group), source)
@@ -33,8 +33,8 @@ impl SafetyGate<'_> {
         can_follow.or_else(|why| StepRisk::LastWritableQueue.waits(why))
     }
 
-    /// Checks that the log of the source cannot grow any more, and that the first broker has all of
-    /// it, as well as the topics and offsets.
+    /// Checks that the log of the source (the old master) cannot grow any more. Also checks that
+    /// the group's first broker has that whole log, as well as the source's topics and offsets.
     pub(super) fn has_all_of_source(&self, group: i32) -> Result<(), StepBlocker> {
         let first_broker = names::broker_pod(&self.cluster.name, group, 0);
         let outcome = self.observed.source(group).and_then(|source| {
@@ -49,8 +49,8 @@ impl SafetyGate<'_> {
 
             // The log is complete. The topics and consumer offsets must match too.
             match &source.metadata {
-                // The metadata was compared before the source retired, and is no longer copied from
-                // it.
+                // The metadata was already compared before the source retired. Nothing is copied
+                // from a retired source.
                 _ if source.is_retired() => Ok(()),
                 Some(comparison) => comparison
                     .clone()

@@ -77,7 +77,8 @@ fn security_membership_and_store_format_are_never_rolled_back() {
             with_broker(json!({"config": {"mappedFileSizeCommitLog": 65536}})),
             "store format",
         ),
-        // The other broker has run with this image.
+        // The cluster's other broker has already run with the new image, so the rollback is
+        // refused.
         (
             plain(),
             json!({"mode": "multi-master", "image": {"tag": "2"}}),
@@ -104,7 +105,8 @@ fn a_rollback_keeps_sizes_and_dynamic_config_keys() {
         json!({"groups": 3, "config": {"flushDiskType": "SYNC_FLUSH", "fileReservedTime": 48}});
     let (cluster, mut observed) = changed(with_broker(json!({})), with_broker(after));
     fail_last_broker(&mut observed, "CrashLoopBackOff: no");
-    // The decision is stored before it has an effect.
+    // The first reconcile only stores the decision to roll back, so its plan still has the new
+    // broker spec.
     assert_eq!(
         reconcile(&cluster, &mut observed).cluster.broker,
         cluster.broker
@@ -166,8 +168,8 @@ fn a_group_that_no_longer_passes_its_send_check_is_rolled_back_after_a_minute() 
     );
 }
 
-/// These values are stored in every installation. If one of them changes, a new version of the
-/// operator refuses a rollback that is safe, or tries a spec again that has failed.
+/// Every installation has these fingerprints stored. If a new operator version computed a different
+/// value, it would refuse a safe rollback, or retry a spec that has already failed.
 #[test]
 fn the_fingerprints_of_a_rollback_are_the_same_in_all_versions() {
     let mut secured = cluster(json!({

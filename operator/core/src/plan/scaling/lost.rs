@@ -1,9 +1,9 @@
 //! Decides when an entry of `lostBrokerGroups` allows removing a group with unread messages.
 //!
-//! An entry applies to one outage of one group. It is stale if the group was created, or had a
-//! working master, while the entry was in the spec. In addition, the master must have been absent
-//! for longer than a restart takes. The group's record stores whether the entry is stale, and since
-//! when the master has been absent.
+//! An entry applies to a single outage of one group. The entry becomes stale if, while it is in the
+//! spec, the group is created or has a working master. A group is removed only if its entry is not
+//! stale, and its master has been absent for longer than a restart takes. The group's record stores
+//! whether the entry is stale, and since when the master has been absent.
 
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -14,7 +14,7 @@ use crate::plan::{ObservedCluster, ObservedPod, ReplicationStatus};
 use crate::record::MasterAbsence;
 use crate::validate::ValidatedClusterSpec;
 
-/// How long a master must be absent before its group can be given up.
+/// How long a master must be absent before its group can be removed as lost.
 pub(in crate::plan) const MIN_ABSENCE_SECONDS: i64 = 300;
 
 /// The entry of a group in `lostBrokerGroups`.
@@ -25,9 +25,9 @@ pub(in crate::plan) enum LostBrokerGroupEntry {
     Current,
 }
 
-/// The pods that are the master of a group, or may be. A ready pod may serve clients although it
-/// does not respond to the operator. A pod that has reported an inventory is a master, because only
-/// masters report one.
+/// The pods that are, or may be, the master of a group. Ready pods count, because they may serve
+/// clients even if they do not respond to the operator. A pod that has reported an inventory also
+/// counts, because only masters report inventories.
 fn possible_masters(observed: &ObservedCluster, group: i32) -> impl Iterator<Item = &ObservedPod> {
     observed
         .pods
@@ -64,7 +64,8 @@ pub(in crate::plan) fn entry(
     }
 }
 
-/// Since when a group has had no master; `None` if it may have one.
+/// Returns the time since which a group has had no master, or `None` if the group may have a
+/// master.
 pub(in crate::plan) fn absent_since(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -76,8 +77,8 @@ pub(in crate::plan) fn absent_since(
     Some(recorded_absence(cluster, observed, group).unwrap_or(observed.now))
 }
 
-/// Returns the recorded start of a master's absence. A record is valid only for the StatefulSet and
-/// the generation of the spec for which it was made.
+/// Returns the recorded time since which a group's master has been absent. The time is valid only
+/// if the StatefulSet's uid and the spec's generation have not changed since it was recorded.
 fn recorded_absence(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -95,8 +96,8 @@ fn recorded_absence(
     Timestamp::from_second(absence.since).ok()
 }
 
-/// Records for each group whether its entry is stale, and for each leaving group since when its
-/// master has been absent.
+/// Updates the record of each group with whether the group's entry in `lostBrokerGroups` is stale.
+/// For a group that is being removed, also records since when its master has been absent.
 pub(in crate::plan) fn record(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

@@ -1,8 +1,9 @@
 //! Tells a broker group which consumer groups read its topics.
 //!
-//! A broker knows an offline consumer group only by its offsets. The broker has no such offsets if
-//! the consumers ran only while it was removed, was down, or lacked the topic. It would then not
-//! count their messages as unread, and the consumers might later start at the end of its queues.
+//! A broker knows about an offline consumer group only from that group's stored offsets. The broker
+//! has no such offsets if the consumers ran only while the broker was removed, was down, or lacked
+//! the topic. The broker would then not count the group's messages as unread, and the consumers
+//! might later start at the end of the broker's queues.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use super::{BrokerMetadataInventory, MasterInventories, PlannedMetadataCopy};
 use crate::validate::ValidatedClusterSpec;
 
 impl BrokerMetadataInventory {
-    /// The consumer groups that have offsets for a topic. Offsets can outlast a deleted group.
+    /// Returns the consumer groups that have offsets for a topic. This may include deleted groups,
+    /// because their offsets can remain.
     pub(super) fn readers_of(&self, topic: &str) -> impl Iterator<Item = &String> {
         let groups = self.readers.get(topic).into_iter().flatten();
         groups.filter(|group| self.consumer_groups.contains(*group))
@@ -71,8 +73,9 @@ pub(super) fn missing_readers<'a>(
     copies
 }
 
-/// Plans the copies that tell a leaving group about all its readers. Until they are made, the
-/// group's count of unread messages is incomplete.
+/// Plans the metadata copies that tell a broker group that is being removed about all consumer
+/// groups that read its topics. Until these copies are made, the broker group's count of unread
+/// messages is incomplete.
 pub(in crate::plan) fn missing_readers_of_group(
     cluster: &ValidatedClusterSpec,
     masters: &MasterInventories,

@@ -117,14 +117,15 @@ fn topics_unique_to_the_last_group_are_copied_before_it_is_closed() {
     let three = groups(3, json!({}));
     let two = groups(2, json!({}));
     for (topics, expected) in [
-        // There are enough queues.
+        // The remaining groups have enough queues, so no topic is copied.
         ([&["a:4"][..], &["a:4"], &["a:8"]], &[][..]),
         ([&["a:4"], &[], &["a:4"]], &[]),
-        // There are too few queues, no writable queues, or no topic at all.
+        // The topic is copied if the remaining groups have too few of its queues, have no writable
+        // queues, or lack the topic.
         ([&["a:4"], &[], &["a:8"]], &["2→0: a", "2→1: a"]),
         ([&["a:0"], &["a:8"], &["a:16"]], &["2→0: a", "2→1: a"]),
         ([&["a:0"], &[], &["a:4", "b:4"]], &["2→0: a b", "2→1: a b"]),
-        // A topic that is closed everywhere stays closed.
+        // A topic that has no writable queues in any group is not copied, so it stays closed.
         ([&["a:0"], &[], &["a:0"]], &[]),
     ] {
         let next = plan(&two, &observed(&three, &topics));
@@ -159,7 +160,7 @@ fn the_last_group_that_takes_messages_is_not_closed() {
         assert!(permission(&next, "demo-broker-1-0"));
         let remedy = next.scaling.scale_in.unwrap().remedy.unwrap();
         assert!(remedy.contains("spec.broker.fenced"), "{remedy}");
-        // The group may also be fenced after it was closed.
+        // Repeat the check for a group that was already closed for removal when it was fenced.
         note(&mut seen, 1, BrokerGroupCloseReason::Leaving);
     }
     // The queues of a fenced group do not replace those of the leaving group.
@@ -438,7 +439,8 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
     server(&mut seen, 2).inventory = Some(Arc::new(inventory(&["a:4", "b:2"])));
     let open = plan(&three, &seen);
     assert!(permission(&open, "demo-broker-2-0") && open.scaling.is_converged());
-    // A group without its master blocks the opening until the user declares that group lost.
+    // If an existing group has no master, the new group stays closed until the user declares the
+    // existing group lost.
     server(&mut seen, 0).inventory = None;
     assert!(!permission(&plan(&three, &seen), "demo-broker-2-0"));
     let gone = seen
@@ -449,7 +451,8 @@ fn a_new_group_is_closed_until_it_has_all_topics_but_the_ordered_ones() {
     assert!(permission(&plan(&three, &seen), "demo-broker-2-0"));
 }
 
-/// Gives the group's master this consumer group, with offsets for a topic.
+/// Adds the consumer group `reader` to the master of the broker group `group`, with offsets for
+/// `topic`.
 fn add_reader(observed: &mut ObservedCluster, group: usize, topic: &str, reader: &str) {
     let inventory = inventory_of(observed, group);
     inventory.consumer_groups.insert(reader.to_owned());
@@ -461,7 +464,7 @@ fn inventory_of(observed: &mut ObservedCluster, group: usize) -> &mut BrokerMeta
     Arc::make_mut(server(observed, group).inventory.as_mut().unwrap())
 }
 
-/// Formats each copied reader as `to topic@group`.
+/// Formats each reader that the plan copies as `target-pod topic@consumer-group`.
 fn copied_readers(plan: &ReconcilePlan) -> Vec<String> {
     let mut lines = Vec::new();
     for copy in &plan.scaling.copies {
@@ -482,7 +485,8 @@ fn a_returning_group_learns_the_readers_of_its_old_topics_before_it_opens() {
     add_reader(&mut seen, 0, "a", "billing");
     add_reader(&mut seen, 1, "a", "billing");
     add_reader(&mut seen, 0, "a", "nightly");
-    // None of these readers can get an offset, so the group must not wait for them.
+    // None of these readers can get an offset in the joining broker group, so that group must open
+    // without waiting for them.
     add_reader(&mut seen, 0, "fixed", "nightly");
     add_reader(&mut seen, 0, "empty", "nightly");
     add_reader(&mut seen, 0, "a", "deleted");
@@ -612,8 +616,8 @@ fn order_topic_configs_are_updated_when_groups_change() {
     assert!(permission(&next, "demo-broker-2-0"), "closed too early");
 }
 
-/// A ready pod that does not answer the operator may still serve clients, so its group is not given
-/// up.
+/// A ready pod that does not answer the operator may still serve clients, so the operator does not
+/// remove the pod's group on its own.
 #[test]
 fn a_group_without_its_master_is_removed_only_if_the_user_declares_it_lost() {
     let two = |scale_in: Value| groups(2, json!({"scaleIn": scale_in}));
@@ -650,7 +654,8 @@ fn a_group_without_its_master_is_removed_only_if_the_user_declares_it_lost() {
     assert!(closes.cluster.broker.closed.contains_key(&2));
     let removes = reconcile_after(0, &given_up, &mut seen);
     assert_eq!(removal(&removes), (ScaleInStep::Removing, 2));
-    // Only now do the message groups of gRPC clients stop waiting for the lost group.
+    // The brokers are told about the lost group only now. Until then, the message groups of gRPC
+    // clients keep waiting for that group.
     let told = |plan: &ReconcilePlan| {
         crate::build::broker_dynamic(&plan.cluster, "demo-broker-0-0").remove("lostBrokerGroups")
     };
@@ -695,7 +700,7 @@ fn a_lost_group_entry_that_predates_the_loss_is_ignored() {
     let not_created_yet = observed(&groups(1, json!({})), &[&[]]);
     for mut seen in [healthy, not_created_yet] {
         reconcile_after(0, &with_lost_entry(2), &mut seen);
-        // The new group has opened since.
+        // Simulate that the new group has opened in the meantime.
         seen.records.get_mut("demo-broker-1").unwrap().close_reason = None;
         seen.pods.retain(|pod| pod.name != "demo-broker-1-0");
         let smaller = with_lost_entry(1);

@@ -23,7 +23,8 @@ fn largest() -> (ReconcilePlan, ObservedCluster) {
         fixtures::cluster(json!({"mode": "2m-2s-sync", "broker": broker}))
     };
 
-    // Building and planning 999 groups would take most of the time of this test.
+    // Build and plan only one group, because doing so for 999 groups would take most of the time of
+    // this test.
     let mut observed = healthy(&spec(1));
     let mut plan = plan(&spec(1), &observed);
     plan.cluster = spec(MAX_GROUPS);
@@ -102,7 +103,8 @@ fn the_largest_cluster_has_a_small_status_with_the_rows_that_need_attention() {
         status.brokers.iter().filter(|row| !row.ready).count(),
         15 * 9 + 1
     );
-    // The controllers of topics and backups need every group.
+    // The status must list every group, because the topic controller and the backup controller need
+    // all of them.
     let masters = status
         .broker_groups
         .iter()

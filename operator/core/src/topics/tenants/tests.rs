@@ -58,7 +58,8 @@ fn pattern() -> impl Strategy<Value = String> + Clone {
     (name(), select(&["", "*"][..])).prop_map(|(name, end)| name + end)
 }
 
-/// A spec with the fields of all three kinds.
+/// Generates a spec that has the fields of all three kinds of object: topics, consumer groups and
+/// users.
 fn spec() -> impl Strategy<Value = Value> {
     let resource = prop_oneof![
         Just("*".to_owned()),
@@ -111,8 +112,8 @@ fn touches(row: &BrokerMetadataEntry, name: &str) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// The tenant `one` writes arbitrary objects in several rounds, and keeps everything that it
-    /// has created.
+    /// The tenant `one` writes arbitrary objects in several rounds. It never deletes anything that
+    /// it has created.
     #[test]
     fn a_tenant_touches_no_other_name_and_keeps_to_its_quota(
         prefix in prop_oneof![Just("a-"), select(PREFIXES)],

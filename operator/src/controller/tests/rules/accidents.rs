@@ -7,12 +7,12 @@ use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
 use super::events::UPDATE_INTERRUPTIONS;
 use super::*;
 
-/// The number of steps after which a change to these small clusters has progressed as far as it
+/// The number of steps that any change to the small test clusters needs to progress as far as it
 /// can.
 const STEPS: usize = 8;
 
-/// Runs an accident on a cluster at rest, which must then come to rest again. `patch` is merged
-/// into a small spec of this mode.
+/// Runs `accident` on a cluster that is at rest, and checks that the cluster comes to rest again.
+/// The cluster's spec is a small spec for `mode`, merged with `patch`.
 pub(super) fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Checked) {
     let storage = json!({"size": "1Gi"});
     let mut spec = json!({"mode": mode, "nameServer": {"replicas": 1, "storage": storage},

@@ -1,4 +1,4 @@
-//! What users, Kubernetes and accidents do to a cluster.
+//! The events of a test history: what users, Kubernetes and accidents do to a cluster.
 
 use operator_core::build::ANNOTATION_IGNORE;
 use operator_core::validate::size_bytes;
@@ -11,20 +11,21 @@ use crate::controller::tests::security::tls_secret;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HistoryEvent {
     ChangeCluster,
-    /// Applies an earlier spec again, at whatever step the operator is.
+    /// Applies an earlier spec again, even if the operator is in the middle of a change.
     RevertCluster,
-    /// Creates or changes an object of the other four kinds.
+    /// Creates or changes a RocketTopic, RocketConsumerGroup, RocketUser or RocketBackup.
     ChangeObject,
     DeleteObject,
     RecreateUser,
     ChangeTenantObject,
     DeleteTenantObject,
     DeleteTenantNamespace,
-    /// Deletes an object of any kind but the cluster.
+    /// Deletes an object of any kind except RocketCluster.
     DeleteAnything,
     DeleteService,
     DeletePod,
-    /// Deletes the claim of a pod. The claim remains until the pod terminates.
+    /// Deletes the PersistentVolumeClaim of a pod. Kubernetes keeps the claim until the pod
+    /// terminates.
     DeleteClaim,
     /// A broker starts again with an empty volume.
     EmptyVolume,
@@ -36,14 +37,14 @@ pub(super) enum HistoryEvent {
     RecreateCluster,
     Evict,
     LoseNode,
-    /// A slave loses its node, and an administrator tells the operator to ignore it.
+    /// A slave loses its node, and an administrator tells the operator to ignore that slave.
     IgnoreLostSlave,
     Restore,
     DeliverSecret,
     /// Deletes the Secret that provides an environment variable of the pods.
     DeleteSecret,
     TakeNodePort,
-    /// Messages arrive that consumers have not read.
+    /// New messages arrive, so that consumers have a backlog.
     Backlog,
     KillOperator,
     UpgradeOperator,
@@ -58,10 +59,11 @@ const ALL_EVENTS: &[HistoryEvent] = &[
     IgnoreLostSlave,
 ];
 
-/// The fields and events that a history prefers. If they were drawn uniformly from all, related
-/// ones would hardly ever occur together.
+/// The spec fields and events that a history prefers when it draws at random. If a history drew
+/// uniformly from all fields and events, related ones would hardly ever occur together.
 pub(super) struct HistoryTheme {
-    /// The first spec, before some fields are drawn.
+    /// The spec from which the cluster's first spec is made, by setting some fields to random
+    /// values.
     start: &'static str,
     fields: &'static [&'static str],
     events: &'static [HistoryEvent],
@@ -153,8 +155,8 @@ pub(super) const THEMES: &[HistoryTheme] = &[
     },
 ];
 
-/// The plural, kind and name of an object. For a tenant's object, the plural is prefixed with its
-/// namespace.
+/// The plural resource name, the kind and the name of a Kubernetes object. For a tenant's object,
+/// the plural is prefixed with the tenant's namespace.
 pub(super) type ObjectName = (&'static str, &'static str, &'static str);
 
 /// The objects that may exist beside the cluster.
@@ -178,12 +180,12 @@ pub(super) const UPDATE_INTERRUPTIONS: [fn(&mut History); 6] = [
         }
     },
 ];
-/// The number of fields that are drawn for a new object.
+/// The number of fields that get a random value when an object is created.
 const FIRST_FIELDS: usize = 4;
 /// The maximum number of attempts to draw a change that the API server accepts.
 const MAX_DRAWS: usize = 10;
 
-/// The spec as the operator checks it; `None` if it is invalid.
+/// Validates `spec` as the operator would. Returns `None` if the spec is invalid.
 pub(super) fn validated(spec: &Value, version: u32) -> Option<ValidatedClusterSpec> {
     let cluster = json!({"metadata": {"name": "demo", "namespace": "shop"}, "spec": spec});
     let defaults = OperatorDefaults {
@@ -222,7 +224,8 @@ impl History {
         self.apply_spec(spec);
     }
 
-    /// Draws another valid spec. Like a user, it drops fields that conflict with the new value.
+    /// Returns a valid spec in which one field of `old` has a new random value. If another field
+    /// conflicts with the new value, that field is reset, as a user would reset it.
     fn draw_spec(&mut self, old: &Value, is_new: bool) -> Value {
         for _ in 0..MAX_DRAWS {
             let among = if self.dice.below(4) == 0 {
@@ -291,7 +294,8 @@ impl History {
             self.deliver_secret().await;
         }
 
-        // The first spec does not fit the quota, so the user tries another one.
+        // Sometimes the first spec exceeds a ResourceQuota, so that the user has to try another
+        // spec.
         if self.theme.events.contains(&LimitPods) && self.dice.below(4) == 0 {
             let room = 2 + self.dice.below(3);
             self.limit_pods(room);
@@ -328,7 +332,8 @@ impl History {
         let Some(live) = self.fake.get("statefulsets", set) else {
             return;
         };
-        // While the operator removes pods, Kubernetes cannot tell who has lowered the number.
+        // Skip the event while the operator may be removing pods and scaling down deletes claims.
+        // Kubernetes could not tell whether the user or the operator has lowered `replicas`.
         let policy = &live["spec"]["persistentVolumeClaimRetentionPolicy"];
         if policy["whenScaled"] == "Delete" && self.model.may_remove_pods {
             return;
@@ -340,8 +345,8 @@ impl History {
         });
     }
 
-    /// Removes the labels of the pod's claim, as if an administrator had created it, for example
-    /// from a snapshot.
+    /// Removes the labels from the pod's claim. The claim then looks as if an administrator had
+    /// created it, for example from a snapshot.
     pub(super) fn unlabel_claim_of(&mut self, pod: &str) {
         self.log.push(format!("the claim of {pod} has no labels"));
         self.fake
@@ -410,7 +415,8 @@ impl History {
     pub(super) async fn deliver_secret(&mut self) {
         static SECRET: tokio::sync::OnceCell<Value> = tokio::sync::OnceCell::const_new();
         let make = async || {
-            // The Secret's certificate must be valid from the start of every history.
+            // All histories share this Secret. Create it on a thread with a freshly started clock,
+            // so that its certificate is valid from the start of every history.
             let thread = std::thread::spawn(|| {
                 clock::start();
                 let runtime = tokio::runtime::Builder::new_current_thread()
@@ -446,7 +452,8 @@ impl History {
         pods
     }
 
-    /// The pods of a group other than its master, if it has a master.
+    /// Returns the pods of a broker group, except for the pod of the current master, if there is
+    /// one.
     pub(super) fn slaves(&self, set: &str) -> Vec<String> {
         let master = self.fake.state().master_of(set).cloned();
         let mut pods = self.brokers();
@@ -520,8 +527,8 @@ impl History {
             (DeletePod, Some(broker)) => self.delete("pods", &broker),
             (DeleteClaim, Some(broker)) => {
                 let mut pods = self.fake.names("pods");
-                // Delete one broker's claim, or all claims as `kubectl delete pvc` with the
-                // cluster's label does.
+                // Usually, delete only one broker's claim. Otherwise delete all claims, as
+                // `kubectl delete pvc` does when it selects the cluster's label.
                 if self.dice.below(4) > 0 {
                     pods = vec![broker];
                 }
@@ -574,7 +581,8 @@ impl History {
         }
     }
 
-    /// Simulates a restore, in which topics and consumer groups arrive once the brokers run again.
+    /// Simulates a restore of the Kubernetes objects. The objects for topics and consumer groups
+    /// are restored late, when the brokers are running again.
     async fn restore(&mut self) -> Checked {
         const STEPS_TO_START: usize = 6;
         self.fake.restore();
@@ -652,7 +660,8 @@ impl History {
         self.come_to_rest().await
     }
 
-    /// One step of Kubernetes, with load balancers, nodes and the retention of volumes.
+    /// Simulates one step of Kubernetes, including its handling of load balancers, nodes and volume
+    /// retention.
     pub(super) fn run_kubernetes(&mut self) -> Checked {
         self.fake.state().collect_garbage();
         let deletes_claims = |(name, set): (&String, &Value)| {
@@ -671,7 +680,8 @@ impl History {
             self.delete_claims(&name, replicas)?;
         }
 
-        // A container that exits rereads its file at the next start.
+        // A container that exits because of its config file is restarted, and then reads the
+        // current version of that file.
         let ends = |file: Option<&str>| file.is_none_or(|file| file.contains("endsTheStart="));
         let has_ended = |(name, pod): (&String, &Value)| {
             ends(pod["metadata"]["annotations"]["started-with"].as_str()).then(|| name.clone())

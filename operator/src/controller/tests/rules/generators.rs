@@ -1,4 +1,4 @@
-//! The values that users give to the fields of all five kinds.
+//! Generates the values that simulated users give to the fields of all five custom resource kinds.
 //!
 //! A new field needs one row here: its path below `spec`, and a JSON list of values. `null` removes
 //! the field. A field may also appear within the value of its parent. `*` stands for `broker` and
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::fixtures::chaos::Rng;
 
-/// The highest number of a broker group that is drawn.
+/// The highest broker group number that the generators produce.
 pub(super) const MAX_GROUP: i64 = 5;
 
 type FieldGenerators = &'static [(&'static str, &'static str)];
@@ -64,7 +64,8 @@ const CLUSTER: FieldGenerators = &[
     ("nameServer.replicas", "[1, 2, 3]"),
     ("nameServer.config", r#"[null, {"orderMessageEnable": true}]"#),
     ("broker.groups", "[1, 2, 3]"),
-    // One pool always has `broker.groups`, and no group has a number above `MAX_GROUP`.
+    // In each value, one pool takes its size from `broker.groups`, and no group has a number above
+    // `MAX_GROUP`.
     ("broker.pools", r#"[null, [{"name": "standard", "resources": {"limits": {"memory": "2Gi"}}}],
         [{"name": "moved", "storage": {"storageClassName": "ssd"}, "pod": {"nodeSelector": {"disk": "ssd"}}}],
         [{"name": "standard"}, {"name": "large", "firstGroup": 3, "groups": 1, "storage": {"size": "3Gi", "storageClassName": "ssd"},
@@ -179,7 +180,8 @@ const IMMUTABLE: [&str; 5] = [
     "keep",
 ];
 
-/// Fields that are not drawn. The oracle does not know the masters of another cluster.
+/// Fields for which no values are generated. A migration cannot be simulated, because the test
+/// oracle does not know the masters of another cluster.
 const NOT_SIMULATED: [&str; 1] = ["bootstrap.migration"];
 
 /// All fields of a kind, with their values.
@@ -232,8 +234,8 @@ pub(super) fn set(spec: &mut Value, path: &str, value: Value) {
     }
 }
 
-/// Draws a field of an object and a value for it. The field is one of `among`, or any field if
-/// `among` is empty.
+/// Picks a random field of an object, and a random value for that field. The field is one of
+/// `among`, or any field if `among` is empty.
 pub(super) fn draw(
     dice: &mut Rng,
     (plural, name): (&str, &str),
@@ -252,8 +254,8 @@ pub(super) fn draw(
     Some((path.clone(), values.swap_remove(dice.below(values.len()))))
 }
 
-/// Collects the paths of our own fields in a schema. Fields within Kubernetes types are recognized
-/// by having no description.
+/// Collects the paths of our own fields in a schema. Fields inside embedded Kubernetes types have
+/// no description, and are skipped.
 fn declared_paths(schema: &Value, prefix: &str, paths: &mut BTreeSet<String>) {
     let fields = schema.get("items").unwrap_or(schema)["properties"].as_object();
     for (name, field) in fields.into_iter().flatten() {

@@ -1,9 +1,10 @@
-//! Seeded histories of one cluster with its topics, groups, users and backups, in which the six
-//! rules of `docs/guarantees.md` are checked after every step.
+//! Runs seeded random histories of one cluster with its topics, groups, users and backups. After
+//! every step, the six rules of `docs/guarantees.md` are checked.
 //!
 //! * [`generators`]: what users write into the objects.
 //! * [`events`]: what users, Kubernetes and accidents do.
-//! * [`oracle`]: the rules. They look at the simulated processes, and use no code of the plan.
+//! * [`oracle`]: the checks of the rules. They inspect the simulated processes, and share no code
+//!   with the operator's planner.
 //! * [`remedies`]: what an administrator does after reading the status.
 //! * [`tenants`]: objects in another namespace.
 //! * [`accidents`]: histories that were seen on a real Kubernetes.
@@ -29,7 +30,7 @@ use crate::controller::topics::{self, MetadataReconcileContext};
 use crate::fixtures::clock;
 use crate::fixtures::metadata::FakeBrokers;
 
-/// One seed for each theme.
+/// The default seeds: one for each `HistoryTheme` in `THEMES`.
 const SEEDS: Range<u64> = 0..THEMES.len() as u64;
 /// The number of rounds in a history. After each round, the cluster must come to rest.
 const ROUNDS: usize = 3;
@@ -38,9 +39,11 @@ const EVENTS_PER_ROUND: usize = 6;
 const STEP_TIME: Duration = Duration::from_secs(10);
 /// The simulated duration of a step while the cluster is only waiting.
 const IDLE_STEP_TIME: Duration = Duration::from_secs(110);
-/// The number of steps without a change after which an administrator reads the status.
+/// The number of steps without a change after which the simulated administrator reads the cluster's
+/// status to look for a remedy.
 const IDLE_STEPS: usize = 3;
-/// The number of steps without a change after which the status must have named a remedy.
+/// The maximum number of steps without a change. The history fails if the cluster is stuck for
+/// longer and its status names no remedy.
 const MAX_IDLE_STEPS: usize = 12;
 const MAX_STEPS_TO_REST: usize = 600;
 
@@ -55,7 +58,8 @@ struct History {
     dice: Rng,
     theme: &'static HistoryTheme,
     model: HistoryModel,
-    /// Restored objects that have not arrived yet, with their kinds.
+    /// The objects that a simulated restore has not re-created yet, each with the plural name of
+    /// its kind.
     late: Vec<(&'static str, Value)>,
     /// The events so far, which are printed when a rule is violated.
     log: Vec<String>,
@@ -94,7 +98,8 @@ impl History {
         self.read_cluster(|cluster| cluster["spec"].clone())
     }
 
-    /// The condition of the cluster, if the operator has written it for the current spec.
+    /// Returns the cluster's status condition of type `kind`, if the operator has written that
+    /// condition for the current spec.
     fn condition(&self, kind: &str) -> Value {
         self.read_cluster(|cluster| {
             let all = cluster["status"]["conditions"].as_array().into_iter();
@@ -113,8 +118,8 @@ impl History {
         }
     }
 
-    /// One reconcile of each controller, and one step of Kubernetes. Returns whether the operator
-    /// sees nothing left to do.
+    /// Runs one reconcile of each controller, and one step of the simulated Kubernetes. Returns
+    /// whether the operator has nothing left to do.
     async fn step(&mut self, time: Duration) -> Result<bool, RuleViolation> {
         let before = self.facts();
         let first_write = self.fake.state().writes.len();
@@ -196,7 +201,8 @@ impl History {
         for _ in 0..ROUNDS {
             self.round().await?;
         }
-        // Whatever the policy is, the user now wants this version of the operator.
+        // Request the update to the current operator version, so that the cluster is updated even
+        // if its update policy is `Manual`.
         let version = format!("v{}", self.version);
         self.fake.edit("rocketclusters", "demo", |cluster| {
             cluster["metadata"]["annotations"] = json!({"rocketcluster.io/update-to": version});

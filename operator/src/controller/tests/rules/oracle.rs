@@ -1,4 +1,5 @@
-//! The six rules, as comparisons of the simulated cluster before and after a step.
+//! The test oracle. It checks the six rules that the operator must obey, by comparing the simulated
+//! cluster before and after each step.
 
 use operator_core::build::{ANNOTATION_IGNORE, ANNOTATION_RESTART, config_hash};
 use operator_core::plan::forecast::forecast;
@@ -41,11 +42,11 @@ impl SafetyRule {
 /// A master must be absent for this many seconds before its group can be declared lost.
 const LOST_AFTER_SECONDS: i64 = 300;
 
-/// A topic that somebody has made on all groups without a RocketTopic.
+/// A topic that was created manually on all groups, without a RocketTopic object.
 const HAND_MADE_TOPIC: &str = "legacy";
 
-/// For each protection: the spec field that enables it, the field's value, and what the pods must
-/// then have.
+/// The security settings to check. Each entry has the spec field that enables the protection, the
+/// value of that field, and the setting that the pods must then have.
 const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
     ("/security/tls", None, "tls.server.authPeers=true"),
     (
@@ -65,10 +66,10 @@ const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
     ),
 ];
 
-/// What the users have asked for and allowed.
+/// What the simulated users have requested and allowed so far in a test run.
 #[derive(Default)]
 pub(super) struct HistoryModel {
-    /// The specs since the cluster was last at rest.
+    /// The specs that were applied since the cluster was last at rest.
     pub(super) specs: Vec<Value>,
     /// Topics and consumer groups whose objects have had `whenDeleted: Delete` since the cluster
     /// was last at rest.
@@ -83,7 +84,7 @@ pub(super) struct HistoryModel {
     had_master: BTreeMap<String, i64>,
     /// The pods that the operator has restarted.
     pub(super) restarted: BTreeSet<String>,
-    /// The uid of the user that was last seen ready.
+    /// The uid of the RocketUser that was last seen in the ready state.
     ready_user: Value,
     /// Whether the spec has changed, or a StatefulSet was scaled, since the cluster was last at
     /// rest.
@@ -91,8 +92,8 @@ pub(super) struct HistoryModel {
     /// Whether a group has lost all its volumes, and thus its manually created topics, since the
     /// cluster was last at rest.
     has_lost_volumes: bool,
-    /// Whether no other established group had the manually created topics when a group lost its
-    /// volumes.
+    /// Whether a group has lost its volumes at a time when no other established group had the
+    /// manually created topics.
     has_lost_last_copy: bool,
     /// The groups that have existed since the cluster was last at rest.
     established_groups: BTreeSet<String>,
@@ -102,17 +103,18 @@ pub(super) struct HistoryModel {
     pub(super) rollbacks: usize,
     is_rolled_back: bool,
     /// The ordered topics that each group has had since the cluster was last at rest, as pairs of
-    /// group and topic. They may be recreated there.
+    /// group and topic. The operator may recreate such a topic on that group.
     had_topic: BTreeSet<(String, String)>,
-    /// The entries of `had_topic` whose topic had an object when the cluster was last at rest. They
-    /// must be recreated.
+    /// The entries of `had_topic` whose topic had a RocketTopic object when the cluster was last at
+    /// rest. The operator must recreate such a topic on its group.
     keeps_topic: BTreeSet<(String, String)>,
-    /// The entries of `keeps_topic` that accepted messages when the cluster was last at rest. An
-    /// entry is removed when its object changes.
+    /// The entries of `keeps_topic` whose group accepted messages when the cluster was last at
+    /// rest. An entry is removed when the topic's RocketTopic object changes.
     has_keys: BTreeSet<(String, String)>,
-    /// Whether the record of the topics was lost since the cluster was last at rest.
+    /// Whether the operator's record of the topics was lost since the cluster was last at rest.
     has_lost_record: bool,
-    /// Whether the tenant's user was ready at rest, and the record has not been lost since.
+    /// Whether the tenant's user was ready while the cluster was at rest, and the operator's record
+    /// has not been lost since then.
     pub(super) knows_tenant_user: bool,
 }
 
@@ -136,8 +138,8 @@ impl HistoryModel {
         }
     }
 
-    /// Forgets earlier deletions, because the operator does not know what was deleted before the
-    /// cluster got its uid.
+    /// Forgets earlier deletions when the cluster is recreated. The operator cannot know what was
+    /// deleted before the cluster got its new uid.
     pub(super) fn note_new_cluster(&mut self) {
         self.revoked.clear();
         self.knows_tenant_user = false;
@@ -211,7 +213,8 @@ fn set_of(pod: &str) -> &str {
     pod.rsplit_once('-').unwrap().0
 }
 
-/// The pool that a spec has for this group; an empty object if it has the group without pools.
+/// Returns the pool to which `spec` assigns this group. If the spec has the group but uses no
+/// pools, returns an empty object.
 pub(super) fn pool_of(spec: &Value, set: &str) -> Option<Value> {
     let group: i64 = set.rsplit_once('-')?.1.parse().ok()?;
     let pools = spec["broker"]["pools"].as_array().cloned();
@@ -227,7 +230,7 @@ pub(super) fn pool_of(spec: &Value, set: &str) -> Option<Value> {
         })
 }
 
-/// A field of `storage` as the spec has it for the volume of this pod.
+/// Returns the value that `spec` sets in a field of `storage` for this pod's volume.
 fn storage_of(spec: &Value, pod: &str, field: &str) -> Value {
     let of = if pod.contains("-broker-") {
         "broker"
@@ -400,8 +403,8 @@ impl History {
 
     fn note_unused_groups(&mut self, before: &ClusterFacts, after: &ClusterFacts) {
         let is_added = |set: &&String| {
-            // If a group is open from the start, only an unbound claim shows that it was never
-            // used.
+            // If a group accepts messages from the moment it is created, only an unbound claim can
+            // show that the group was never used.
             (!before.topics.is_empty()
                 || self.fake.state().waits_for_first_consumer && !self.restores())
                 && !before.topics.contains_key(*set)
@@ -421,8 +424,8 @@ impl History {
         })
     }
 
-    /// Checks that an image that cannot be pulled reaches no StatefulSet, unless no other image is
-    /// known.
+    /// Checks that no StatefulSet gets an image that cannot be pulled, unless the operator knows no
+    /// other image.
     fn check_images(&self, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         let is_bad = |image: &String| image.ends_with(":bad");
         for (set, _) in after.images.iter().filter(|(_, image)| is_bad(image)) {
@@ -442,8 +445,8 @@ impl History {
         Ok(())
     }
 
-    /// The topics for which this group had writable queues before the step, and that have none
-    /// after it.
+    /// Returns the topics for which this group had writable queues before the step, and for which
+    /// no group has writable queues after the step.
     fn last_queues<'a>(
         set: &str,
         before: &'a ClusterFacts,
@@ -458,7 +461,8 @@ impl History {
 
     fn check_other_way(&self, pod: &str, before: &ClusterFacts, after: &ClusterFacts) -> Checked {
         let set = set_of(pod);
-        // The user has told the operator not to wait for the missing pod of such a group.
+        // A group that accepts no messages is exempt if it has an ignored pod, because the user has
+        // told the operator not to wait for that pod.
         let is_ignored = |other: &String| {
             !before.writable.contains(other)
                 && before
@@ -527,8 +531,8 @@ impl History {
         }
     }
 
-    /// Checks that a group with keys of an ordered topic is never closed, even while it lacks the
-    /// topic, and does not start closed either.
+    /// Checks that a group to which keys of an ordered topic are mapped is never closed for sends.
+    /// That also applies while the group lacks the topic, and when the group starts.
     fn check_closed_groups(&self, facts: &ClusterFacts) -> Checked {
         if self.model.has_lost_record && self.model.has_lost_volumes {
             return Ok(());
@@ -573,8 +577,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that, at rest, an ordered topic is on the groups that had it, even if they have lost
-    /// their volumes.
+    /// Checks that, once the cluster is at rest, each ordered topic exists on all groups that had
+    /// it before, even if those groups have lost their volumes.
     fn check_kept_queues(&mut self, facts: &ClusterFacts) -> Checked {
         for (set, topic) in &self.model.keeps_topic {
             let lacks = facts
@@ -595,7 +599,8 @@ impl History {
     fn check_removal(&mut self, set: &str, before: &ClusterFacts) -> Checked {
         self.model.keeps_topic.retain(|(own, _)| own != set);
         self.model.established_groups.remove(set);
-        // A hibernated group has no pods while its StatefulSet is recreated.
+        // This is not a removal if the StatefulSet is only being recreated. A hibernated group has
+        // no pods during that time either.
         if self.is_wanted_open(set) || self.spec()["hibernated"] == true {
             return Ok(());
         }
@@ -611,7 +616,8 @@ impl History {
         Ok(())
     }
 
-    /// Kubernetes deletes claims because the operator has scaled or removed a StatefulSet.
+    /// Simulates how Kubernetes deletes claims after the operator has scaled or removed a
+    /// StatefulSet, and checks that the spec allows the deletion.
     pub(super) fn delete_claims(&mut self, set: &str, first: i64) -> Checked {
         let of = if set.ends_with("-namesrv") {
             "nameServer"
@@ -629,8 +635,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks which claims have owners. The cluster may be deleted at any time, and Kubernetes then
-    /// deletes those claims.
+    /// Checks that a claim has an owner only if the claim may be deleted. The cluster can be
+    /// deleted at any time, and Kubernetes then deletes all owned claims.
     pub(super) fn check_owned_claims(&self) -> Checked {
         let deletes =
             |when: &str| self.any_spec(|spec| spec["broker"]["storage"][when] == "Delete");
@@ -819,7 +825,8 @@ impl History {
         self.check_new_queues(before, &self.facts())
     }
 
-    /// The rules for a cluster in which nothing is left to do.
+    /// Checks the rules that apply when the cluster is at rest, which means that the operator has
+    /// nothing left to do.
     pub(super) fn check_rest(&mut self) -> Checked {
         let spec = self.spec();
         let facts = self.facts();
@@ -900,8 +907,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that every group has the manually created topic, however the group was created. If
-    /// all groups have lost the topic, an administrator recreates it.
+    /// Checks that every group has the manually created topic, no matter how the group was created.
+    /// If all groups have lost the topic, a simulated administrator recreates it.
     fn check_hand_made_topic(&mut self, facts: &ClusterFacts) -> Checked {
         let (with, without): (Vec<_>, Vec<_>) = facts
             .topics
@@ -953,8 +960,8 @@ impl History {
         }
     }
 
-    /// Drains all nodes at once, so that Kubernetes evicts the brokers that the disruption budgets
-    /// allow, and checks the result.
+    /// Drains all nodes at once and checks the result. Kubernetes evicts as many brokers as the
+    /// disruption budgets allow.
     pub(super) fn check_drain(&mut self, brokers: &[String]) -> Checked {
         let before = self.facts();
         let broker = self.spec()["broker"].take();
@@ -986,8 +993,9 @@ impl History {
         Ok(())
     }
 
-    /// Checks that, with the policy `Manual`, a change that fails and is reverted triggers no
-    /// update, whenever the operator is upgraded in between.
+    /// Checks that, with the update policy `Manual`, a change that fails and is reverted does not
+    /// trigger an operator update. This must hold no matter at which point in between the operator
+    /// is upgraded.
     pub(super) async fn check_failed_change(&mut self) -> Checked {
         let mistakes = [
             ("image.tag", json!("bad")),
@@ -1018,8 +1026,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that an ignored slave without a node does not block the restart of another slave, in
-    /// a group that can spare two slaves.
+    /// Checks that an ignored slave that has no node does not block the restart of another slave,
+    /// provided that the group can spare two slaves.
     pub(super) async fn check_ignored_pod(&mut self) -> Checked {
         const STEPS: usize = 4;
         let spec = self.spec();
@@ -1055,8 +1063,8 @@ impl History {
                 .map(|(_, set)| serde_json::from_value::<StatefulSet>(set.clone()).unwrap()),
         );
 
-        // The forecast knows neither the topics on retained volumes, nor the topics that lost
-        // volumes had.
+        // The forecast cannot know which topics are on retained volumes, or which topics were on
+        // lost volumes.
         let has_kept_volumes = self
             .fake
             .state()
@@ -1110,7 +1118,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that the cluster equals `fresh`, which was created directly with the last spec.
+    /// Checks that this cluster equals `fresh`, a cluster that was created directly from the last
+    /// spec.
     pub(super) fn check_equal(&self, fresh: &Self) -> Checked {
         let essence = |history: &Self| {
             let mut all = BTreeMap::new();
@@ -1125,7 +1134,8 @@ impl History {
             }
             for pod in history.facts().pods.into_keys() {
                 let mut values = history.fake.state().values[&pod].clone();
-                // Running members learn of each other from their leader.
+                // Ignore `dLegerPeers`, because running members learn the current peers from their
+                // leader.
                 values.remove("dLegerPeers");
                 all.insert(pod, json!(values));
             }

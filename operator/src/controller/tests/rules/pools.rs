@@ -1,4 +1,5 @@
-//! Hand-written histories about pools, which are checked against the six rules.
+//! Hand-written histories that involve broker pools. They are checked against the six rules of
+//! `docs/guarantees.md`.
 
 use operator_core::build::ANNOTATION_STORAGE_CLASS;
 
@@ -15,8 +16,8 @@ fn with_failover() -> Value {
 }
 
 impl History {
-    /// Formats each broker as `class on disk`: the storage class of its volume, and the label of
-    /// its node.
+    /// Formats each broker as `<class> on <disk>`. `<class>` is the storage class of its volume,
+    /// and `<disk>` is the node label `disk` that its pod selects.
     fn placements(&self) -> Vec<String> {
         let text = |value: &Value| value.as_str().unwrap_or("any").to_owned();
         Vec::from_iter(self.brokers().iter().filter_map(|name| {
@@ -31,7 +32,8 @@ impl History {
         }))
     }
 
-    /// Waits for the move. A local volume cannot follow its pod to other nodes.
+    /// Waits until the brokers have moved to their new nodes and storage class. A local volume
+    /// cannot follow its pod to another node.
     async fn finish_move(&mut self) -> Checked {
         const MAX_STEPS: usize = 100;
         for _ in 0..MAX_STEPS {

@@ -1,4 +1,4 @@
-//! What an administrator does who knows only what the `Degraded` condition says.
+//! Simulates an administrator who repairs a cluster, using only what the `Degraded` condition says.
 
 use super::events::validated;
 use super::oracle::pool_of;
@@ -97,8 +97,8 @@ impl History {
         helps
     }
 
-    /// Whether the ResourceQuota must be raised. Nobody raises it for surplus brokers that have
-    /// never run.
+    /// Whether the simulated administrator must raise the ResourceQuota. The quota is not raised
+    /// for surplus brokers that have never run.
     fn needs_more_quota(&self) -> bool {
         let spec = self.spec();
         let replicas = validated(&spec, self.version)
@@ -123,13 +123,13 @@ impl History {
             && (state.no_pods.is_empty() || !state.no_pods.keys().all(is_surplus))
     }
 
-    /// Whether the operator is done retrying. Until then, it must retry a correct spec without
-    /// help.
+    /// Whether the operator has used up its retry after a rollback. Until then, the simulated
+    /// administrator must not help, because the operator has to retry a correct spec by itself.
     fn has_had_its_retry(&self) -> bool {
         self.model.rollbacks > 1 || self.spec()["updates"]["skipImageCheck"] == true
     }
 
-    /// Adds to a list below `spec.broker`.
+    /// Adds `names` to the list at `path` below `spec.broker`.
     fn add_names<'a>(&mut self, path: &str, names: impl IntoIterator<Item = &'a str>) {
         let pointer = format!("/broker/{}", path.replace('.', "/"));
         let old = self

@@ -64,8 +64,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that, at rest, every ready object is on the brokers, and that users without a grant
-    /// or an object are not.
+    /// Checks the brokers once the cluster has settled. Every ready tenant object must exist on the
+    /// brokers. A user that has lost its grant or its RocketUser must not exist there.
     pub(super) fn check_tenant_at_rest(&mut self, facts: &ClusterFacts) -> Checked {
         let has_users = self.spec()["security"]["authentication"].is_object();
         let groups_with = |kind: MetadataResourceKind, name: &str| {

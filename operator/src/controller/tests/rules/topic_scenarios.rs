@@ -1,4 +1,5 @@
-//! Hand-written histories about topics and users, which are checked against the six rules.
+//! Hand-written test scenarios about topics and users. They are checked against the operator's six
+//! rules in `docs/guarantees.md`.
 
 use operator_core::topics::{BrokerMetadataEntry, MetadataResourceKind, UserAccount};
 

@@ -19,7 +19,8 @@ fn set(fake: &FakeKube, field: &str, value: Value) {
     fake.edit(USERS, "billing", |o| o["spec"][field] = value);
 }
 
-/// The passwords of the accounts of `billing` in a broker, by name.
+/// Returns the accounts that the user `billing` has in a broker, as a map from account name to
+/// password.
 fn accounts(memory: &FakeMetadataAdmin, broker: &str) -> BTreeMap<String, String> {
     let tables = memory.tables.lock().unwrap();
     let rows = tables[broker].iter().filter(|(name, _)| *name != "admin");
@@ -55,7 +56,7 @@ async fn a_new_password_reaches_all_brokers_before_the_secret_and_the_old_one_ex
         assert_eq!(accounts(&memory, broker), [old.clone(), new.clone()].into());
     }
     assert_eq!(status(&fake)["credentials"]["previousUsername"], "billing");
-    // The old account follows the permissions of the spec.
+    // Permission changes in the spec also apply to the old account.
     let row = memory
         .answer("a", |table| table["billing"].clone())
         .unwrap();
@@ -69,7 +70,8 @@ async fn a_new_password_reaches_all_brokers_before_the_secret_and_the_old_one_ex
     assert_eq!(accounts(&memory, "b"), [new.clone()].into());
     assert!(status(&fake)["credentials"]["previousUsername"].is_null());
 
-    // A backup brings the old account back, and the Secret is lost.
+    // Simulate a restore from a backup that brings the old account back. The user's Secret is also
+    // lost.
     let restore = |table: &mut BrokerMetadataTable| table.insert("billing".to_owned(), row);
     memory.answer("a", restore).unwrap();
     fake.remove("secrets", USER_SECRET);
@@ -128,7 +130,8 @@ async fn a_revocation_has_no_overlap_and_waits_for_no_broker() {
     assert_eq!(published(&fake).0, "billing@2");
     assert_eq!(accounts(&memory, "a"), [published(&fake)].into());
 
-    // Neither a longer overlap nor the old spec brings the password back.
+    // The revoked password must not come back, even if the overlap becomes longer or the spec is
+    // reverted.
     memory.away.lock().unwrap().clear();
     reconcile_once(&fake, &shared).await.unwrap();
     set(&fake, "passwordRenewal", Value::Null);
@@ -214,7 +217,7 @@ async fn an_object_never_gets_a_password_that_it_has_not_set() {
     assert_ne!(effective_password(&fake, &memory, USER_SECRET), foreign);
 }
 
-/// Another program writes the Secret `vault`.
+/// Simulates another program that writes `value` under `key` into the Secret `vault`.
 fn deliver(fake: &FakeKube, key: &str, value: &str) {
     let value = k8s_openapi::ByteString(value.into());
     let secret = json!({"metadata": {"name": "vault"}, "data": {key: value}});
@@ -248,7 +251,8 @@ async fn a_password_secret_may_arrive_late_change_and_be_deleted() {
     }
     assert_eq!(status(&fake)["binding"]["name"], USER_SECRET);
 
-    // The last password stays in effect, even for a group that has lost its volume.
+    // While the Secret is unusable, the last valid password stays in effect. This holds even for a
+    // broker group that has lost its volume.
     deliver(&fake, "mq", "third\n");
     assert_eq!(look().await, "False SecretNotUsable");
     fake.remove("secrets", "vault");
@@ -338,7 +342,8 @@ async fn a_secret_has_addresses_the_ca_and_a_client_certificate_that_follows_the
     assert!(as_server.to_string().contains("usage"), "{as_server}");
     assert!(reconcile_with(json!({})).await == first);
 
-    // Record the CAs after each round, and whether the certificate is still the first one.
+    // After each reconcile, record the number of CAs in `ca.crt`, and whether the client
+    // certificate is still the original one.
     let mut seen = Vec::new();
     for _ in 0..4 {
         let renewal = json!({"generation": 2, "overlap": "0s"});

@@ -4,7 +4,7 @@ use super::*;
 
 const TOPICS: &str = "rockettopics";
 
-/// Gives the cluster the groups whose masters have these addresses.
+/// Sets the cluster's broker groups, with one group for each master address in `addresses`.
 fn set_groups(fake: &FakeKube, addresses: &[&str]) {
     fake.edit("rocketclusters", "demo", |o| {
         let row =
@@ -19,7 +19,7 @@ fn apply_orders(fake: &FakeKube, mut spec: Value) {
     apply(fake, TOPICS, "orders", spec);
 }
 
-/// The addresses of the masters that have a topic.
+/// Returns the addresses of the masters that have at least one topic, concatenated into one string.
 fn holders(memory: &FakeMetadataAdmin) -> String {
     let all = ["a", "b", "c"].into_iter();
     all.filter(|broker| !memory.has(broker).is_empty())
@@ -130,7 +130,8 @@ async fn a_rebalanced_topic_keeps_its_new_groups() {
 
 #[tokio::test]
 async fn a_new_ordered_topic_waits_until_the_status_has_the_groups_of_the_spec() {
-    // A reconcile that fails reports the new generation with the old groups.
+    // A failed reconcile writes a status that has the new generation, but still lists the old
+    // groups.
     for (groups, has_failed) in [(&["a"][..], false), (&["a", "b", "c"], true)] {
         let (fake, memory, shared) = setup();
         fake.edit("rocketclusters", "demo", |o| {
@@ -145,7 +146,7 @@ async fn a_new_ordered_topic_waits_until_the_status_has_the_groups_of_the_spec()
         reconcile_once(&fake, &shared).await.unwrap();
         assert_eq!(holders(&memory), groups.concat());
 
-        // A topic that already has its groups does not wait.
+        // A topic that is already placed on groups does not wait for the status.
         fake.edit("rocketclusters", "demo", |o| {
             o["spec"]["broker"]["groups"] = json!(4)
         });

@@ -1,4 +1,5 @@
-//! Reconciles with the cache that watches fill, and the requests that they cost.
+//! Tests reconciles that use the cache which the watches fill, and counts the requests that these
+//! reconciles make.
 
 use kube::runtime::watcher::Event;
 
@@ -201,14 +202,16 @@ async fn a_late_watch_deletes_nothing_and_an_interrupted_one_forgets_nothing() {
     operator.list();
     operator.reconcile(Duration::ZERO).await;
 
-    // Another object takes the topic over, and the watch has only reported the deletion.
+    // A second object takes over the topic. The watch has reported the deletion of the first
+    // object, but not yet the creation of the second.
     operator.create("second", spec("orders"));
     operator.report(Event::Delete(operator.object("first")));
     operator.fake.remove(TOPICS, "first");
     operator.reconcile(Duration::ZERO).await;
     assert_eq!(operator.brokers.has("a"), ["orders=8", "other=8"]);
 
-    // The reconcile of one topic has kept the deletion note of the other.
+    // Reconciling only `orders` must have kept the deletion note of `other`, so `other` is still
+    // deleted when its object is gone.
     operator.fake.remove(TOPICS, "other");
     operator.list();
     operator.reconcile(Duration::ZERO).await;

@@ -1,4 +1,4 @@
-//! Objects in the namespace `team` for the cluster in `shop`.
+//! Tests of objects in the tenant namespace `team` that refer to a cluster in the namespace `shop`.
 
 use kube::runtime::watcher::Event;
 use operator_core::topics::UserAccount;
@@ -17,7 +17,7 @@ struct TenantRig {
 }
 
 impl TenantRig {
-    /// A cluster with users, whose tenant `team` has the prefix `t-`.
+    /// Creates a cluster that has users, and a tenant `team` with the name prefix `t-`.
     async fn new(quota: Value) -> Self {
         let (fake, brokers, shared) = setup();
         let mut rig = Self {
@@ -30,7 +30,7 @@ impl TenantRig {
         rig
     }
 
-    /// A new operator that watches these namespaces.
+    /// Replaces the operator with a new one that watches `namespaces`.
     async fn restart(&mut self, namespaces: &[&str]) {
         let mut context = self.fake.context();
         Arc::get_mut(&mut context).unwrap().namespaces =
@@ -63,7 +63,8 @@ impl TenantRig {
         self.fake.get(plural, name).unwrap()["status"].take()
     }
 
-    /// The names on the first broker, except for the cluster's own user.
+    /// Lists the names that the first broker has in its tables, except for the cluster's own user
+    /// `admin`.
     fn names(&self) -> Vec<String> {
         let mut all = self.brokers.has("a");
         all.retain(|name| name != "admin=null");
@@ -122,7 +123,8 @@ async fn deleting_a_namespace_respects_the_deletion_policies_of_its_objects() {
 async fn a_withdrawn_grant_revokes_users_and_deletes_no_topic() {
     for tenants in [json!([]), json!([{"namespace": "team", "prefix": "u-"}])] {
         let mut rig = TenantRig::with_objects().await;
-        // This also holds if the operator can no longer read the namespace.
+        // Withdrawing the grant must also work if the operator can no longer read the tenant's
+        // namespace.
         if tenants == json!([]) {
             rig.restart(&["shop"]).await;
         }
@@ -142,7 +144,8 @@ async fn objects_that_the_operator_cannot_see_are_not_treated_as_deleted() {
     rig.reconcile().await;
     assert_eq!(rig.names(), ALL);
 
-    // The watches of `team` deliver nothing. Its list requests fail at first, and then succeed.
+    // The watches of the namespace `team` deliver no events. The list requests for that namespace
+    // fail at first, and succeed later.
     rig.restart(&["shop", "team"]).await;
     let cache = &rig.shared.context.metadata;
     for kind in [RocketTopic::KIND, RocketUser::KIND] {

@@ -1,6 +1,6 @@
-//! The load of [`crate::load::pubsub`] with clients like Java's for gRPC. A push consumer has one
-//! receive in flight for each topic. It sends the next one at once, and acknowledges each message
-//! with a call of its own.
+//! Generates the load of [`crate::load::pubsub`] with clients that behave like the Java gRPC
+//! client. A push consumer keeps one receive call in flight for each topic. When a receive returns,
+//! the consumer immediately starts the next one. It acknowledges each message with a separate call.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use super::{GrpcBenchClient, ack_entry, consumer_settings, ensure_ok, producer_s
 use crate::load::pubsub::{BenchSubscribers, PubSubMessage, PubSubStats};
 use crate::load::{BenchLoadReport, BenchWorkload, BenchWorkloadKind, DRAIN_TIMEOUT, SendSchedule};
 
-/// Interval in which the end of a run is checked for missing responses and deliveries.
+/// How often the benchmark checks, at the end of a run, whether responses or deliveries are still
+/// outstanding.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The time allowed for the first receives, so that new groups have started consuming before the
-/// first send.
+/// How long the benchmark waits between starting the consumers and the first send. The wait lets
+/// new consumer groups make their first receive calls.
 const SUBSCRIBE_TIME: Duration = Duration::from_millis(500);
 
 /// Sends messages at the fixed rate of `load`, while push consumers receive them. Reports the send
