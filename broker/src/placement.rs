@@ -51,9 +51,10 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
     rows.collect()
 }
 
-/// Sets this broker group's own entry in `queues`. The count comes from this broker's
-/// configuration. The routes are not used, because a name server shows queues as read-only even if
-/// their broker is only restarting.
+/// Sets the number of queues of this broker's own group in `queues`.
+///
+/// The number comes from this broker's configuration. Reading it from the name servers' routes
+/// would be wrong, because the routes show queues as read-only while their broker restarts.
 fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQueueCounts) {
     let own_group = broker.node.name();
     if perm::is_writable(broker.node.config().broker_permission) {

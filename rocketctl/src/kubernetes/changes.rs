@@ -87,8 +87,8 @@ pub(super) fn operator_defaults(cluster: &RocketCluster, sets: &[StatefulSet]) -
         defaults.tag = version;
     }
 
-    // The image repository is the part of a pod's image name before the last `/`. The pod's
-    // repository is the operator's default only if the spec does not set a repository.
+    // Infer the operator's default image repository from a pod. This works only if the spec sets no
+    // repository of its own. The repository is the part of the image name before the last `/`.
     let image_repository = || {
         let pod = sets.first()?.spec.as_ref()?.template.spec.as_ref()?;
         Some(pod.containers.first()?.image.as_ref()?.rsplit_once('/')?.0)

@@ -1,4 +1,5 @@
-//! Reconciles of backups against the simulated Kubernetes in `fixtures` and sidecars in memory.
+//! Tests how the operator reconciles backups. Kubernetes is simulated by `fixtures`, and the backup
+//! sidecars are simulated in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
