@@ -118,7 +118,7 @@ impl HardStateStore for NullStateStore {
 }
 
 #[test]
-#[ignore = "a measurement: cargo test --release -p broker-raft --test simulation -- --ignored --nocapture core"]
+#[ignore = "a measurement: cargo test --release -p broker-raft --test simulation -- --ignored --nocapture measure_cpu_time"]
 fn measure_cpu_time_per_entry() {
     for batch in [1, 4, 16, 64, 256] {
         let conf = Membership::of_voters((1..=3).map(|id| (id, format!("n{id}:1"))));
