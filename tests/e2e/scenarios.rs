@@ -231,7 +231,7 @@ async fn chart_installs_the_operator(space: TestNamespace) -> Result<()> {
     ensure!(known.contains("rocket"), "{known}");
 
     let told = space.kubectl(&["explain", "rocket.spec.mode"]).await?;
-    ensure!(told.contains("How the brokers work together"), "{told}");
+    ensure!(told.contains("The deployment mode"), "{told}");
     Ok(())
 }
 
