@@ -1042,8 +1042,8 @@ spec:
                   resources:
                     description: |-
                       Resource requests and limits of each broker. Default: requests of 100m CPU and 128Mi memory;
-                      the memory limit is 1Gi, or four times config.memoryBudgetBytes or config.tailRingBytes if
-                      that is larger.
+                      the memory limit is the largest of three values: 1Gi, four times
+                      config.memoryBudgetBytes, and four times config.tailRingBytes.
                     properties:
                       claims:
                         items:

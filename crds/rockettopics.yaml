@@ -68,8 +68,9 @@ spec:
                 type: object
               liteTopicExpiration:
                 description: |-
-                  How long after its last message a lite topic is removed, even if that message has not been
-                  consumed. The value is rounded up to whole minutes, and the maximum is 30d. With 0s, lite
+                  How long a lite topic is kept after it has received its last message. The broker then
+                  removes the lite topic, even if its messages have not been consumed.
+                  The value is rounded up to whole minutes, and the maximum is 30d. With 0s, lite
                   topics never expire. Default: 0s for a new topic.
                 maxLength: 8
                 pattern: ^(0|[1-9][0-9]*)[smhd]$

@@ -265,7 +265,8 @@ impl Cluster {
             .unwrap();
     }
 
-    /// Sends messages until the future is dropped. [`GROUP`] consumes the given percentage of them.
+    /// Sends messages until the future is dropped. If `consumed_percent` is given, the consumer
+    /// group [`GROUP`] consumes that percentage of the messages.
     async fn load(&self, master: &str, consumed_percent: Option<i64>) -> ! {
         let mut sent = 0;
         loop {
@@ -340,8 +341,8 @@ impl Cluster {
         let groups = rules["groups"].as_array().unwrap().iter();
         let rules = Vec::from_iter(groups.flat_map(|group| group["rules"].as_array().unwrap()));
 
-        // Tell promtool to expect an empty result from every expression. It then prints the
-        // expressions that have a result, which are the true alerts.
+        // Tell promtool to expect an empty result from every alert expression. promtool then prints
+        // each expression whose result is not empty, and those are the alerts that are true.
         let marked = rules.iter().map(|rule| {
             let name = rule["alert"].as_str().unwrap();
             let expr = rule["expr"].as_str().unwrap();
@@ -375,8 +376,8 @@ impl Cluster {
         alerts
     }
 
-    /// Causes a failure under load, and waits until the console, `rocketctl health` and an alert
-    /// all report it.
+    /// Causes a failure while the cluster is under load. Then waits until the console,
+    /// `rocketctl health` and an alert all report the failure.
     async fn expect(&self, signals: Signals<'_>, failure: impl AsyncFnOnce()) {
         let master = self.master().await;
         let before = self.scrape().await;
@@ -432,7 +433,7 @@ impl Drop for Cluster {
 
 #[derive(Clone, Copy)]
 struct Signals<'a> {
-    /// The reason that the expected health finding has. The reason also determines the name of the
+    /// The reason of the expected health finding. The reason also determines the name of the
     /// expected alert.
     reason: Reason,
     /// Text that the message of the expected health finding must contain.
@@ -451,8 +452,9 @@ const fn signals(reason: Reason, exit_code: i32, sentence: &str) -> Signals<'_> 
     }
 }
 
-/// Sends the Unix signal `signal` to `servers`, and expects the failure to be reported as `signals`
-/// describes. A number in `servers` stands for a member of `broker-a`; 0 is the master.
+/// Sends the Unix signal `signal` to each of `servers`, and checks that the resulting failure is
+/// reported. `signals` describes the expected reports. A number in `servers` stands for a member of
+/// `broker-a`; 0 is the master.
 async fn lose(mode: Mode, signal: Signal, servers: &[&str], signals: Signals<'_>) {
     let cluster = Cluster::start(mode, false).await;
     let members = cluster.members().await;

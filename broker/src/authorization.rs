@@ -39,9 +39,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::request_error::RequestError;
 
-/// The ext field of a forwarded request that has the original client's address.
+/// The name of the ext field in which a forwarded request carries the original client's address.
 pub(crate) const PRINCIPAL_ADDRESS: &str = "principalAddress";
-/// The ext field of a forwarded request that has the original client's user name.
+/// The name of the ext field in which a forwarded request carries the original client's user name.
 pub(crate) const PRINCIPAL_USER: &str = "principalUser";
 /// Topics that hold messages until they are delivered to the topic in their `REAL_TOPIC` property.
 const WAITING_TOPICS: [&str; 5] = [
@@ -109,7 +109,7 @@ impl Authorizer {
 
     /// Whether access is decided by the accounts in `plain_acl.yml`, rather than by RocketMQ 5.3's
     /// ACL.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn uses_plain_acl(&self) -> bool {
         self.plain_acl.is_some()
     }
 
@@ -135,8 +135,8 @@ impl Authorizer {
         }
     }
 
-    /// Decides whether a request is allowed. The closures are called only if the decision depends
-    /// on them.
+    /// Decides whether a request is allowed. The closures `is_signed` and `permissions` are called
+    /// only if their results are needed for the decision.
     fn authorize<'a>(
         &self,
         code: i32,
@@ -159,9 +159,9 @@ impl Authorizer {
 
     /// Maps the resources that a request names to the resources on which permissions are granted.
     ///
-    /// - A retry topic is replaced by the group that owns it. A pop retry topic also needs the
-    ///   original topic that the group pops from.
-    /// - A reply topic that is open to all accounts is dropped.
+    /// - A retry topic is replaced by the group that owns it. For a pop retry topic, the original
+    ///   topic that the group pops from is added too.
+    /// - A reply topic is dropped if all accounts may send to it.
     /// - Reading a [shared topic](is_shared_topic) requires a super user.
     fn resolve<'a>(
         &self,
@@ -171,42 +171,32 @@ impl Authorizer {
         let requested_resources = std::mem::take(&mut permissions.resources);
         let mut requesting_group: Option<Cow<'a, str>> = None;
 
-        // The name of a retry topic may fit several groups, and the requesting group then decides
-        // who owns the topic. A request lists its group after its topics, so iterate backwards to
-        // see the group first. The order is restored after the loop.
+        // The name of a retry topic may fit several groups. The group that the request names is
+        // then used to determine the owner, so that group must be known first. A request lists its
+        // group after its topics, so iterate backwards. The order is restored after the loop.
         for requested in requested_resources.into_iter().rev() {
-            let needs_own_permission = match requested.kind {
+            match requested.kind {
                 AclResourceType::Topic => {
-                    let is_replaced_by_owner = self.require_retry_topic_owner(
+                    let is_replaced_by_owner = self.require_owner_if_retry_topic(
                         &mut permissions,
                         &requested.name,
                         requesting_group.as_deref(),
                         requested.actions,
                     );
-                    !is_replaced_by_owner && !self.is_open_reply_topic(code, &requested.name)
+                    if is_replaced_by_owner || self.is_open_reply_topic(code, &requested.name) {
+                        continue;
+                    }
                 }
                 AclResourceType::Group => {
-                    // The requested group may not exist yet. Its future retry topic may then have
-                    // the same name as the pop retry topic of another group. Require the
-                    // permissions for that other group too, so that the new group cannot take over
-                    // the topic.
-                    if self.metadata.groups.find(&requested.name).is_none() {
-                        let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", requested.name);
-                        self.require_retry_topic_owner(
-                            &mut permissions,
-                            &retry_topic,
-                            None,
-                            requested.actions,
-                        );
-                    }
+                    // If this group does not exist yet, its future retry topic may have the same
+                    // name as a pop retry topic of another group. In that case, require permission
+                    // for the other group too.
+                    self.prevent_retry_topic_takeover(&mut permissions, &requested);
                     requesting_group = Some(requested.name.clone());
-                    true
                 }
-                AclResourceType::Cluster => true,
-            };
-            if needs_own_permission {
-                permissions.resources.push(requested);
+                AclResourceType::Cluster => {}
             }
+            permissions.resources.push(requested);
         }
         permissions.resources.reverse();
 
@@ -214,11 +204,30 @@ impl Authorizer {
         permissions
     }
 
-    /// If `topic` is a retry topic that a group owns, adds that group to the resources in
-    /// `permissions`. For a pop retry topic, also adds the original topic that the group pops from.
-    /// Returns whether `topic` is such an owned retry topic.
+    /// Keeps a new consumer group from taking over the pop retry topic of another group.
+    ///
+    /// If `group` does not exist yet, its future retry topic may have the same name as such a pop
+    /// retry topic. In that case, this function adds the other group to the required `permissions`.
     #[inline]
-    fn require_retry_topic_owner(
+    fn prevent_retry_topic_takeover(
+        &self,
+        permissions: &mut RequiredAclPermissions<'_>,
+        group: &RequestedAclResource<'_>,
+    ) {
+        if self.metadata.groups.find(&group.name).is_none() {
+            let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", group.name);
+            self.require_owner_if_retry_topic(permissions, &retry_topic, None, group.actions);
+        }
+    }
+
+    /// If `topic` is a retry topic, also requires permission for the consumer group that owns it,
+    /// by adding that group to `permissions`. For a pop retry topic, adds the topic that the group
+    /// pops from as well. Returns whether `topic` is a retry topic.
+    ///
+    /// The name of a retry topic can be ambiguous. `requesting_group`, the group that the request
+    /// names, then helps to identify the owner.
+    #[inline]
+    fn require_owner_if_retry_topic(
         &self,
         permissions: &mut RequiredAclPermissions<'_>,
         topic: &str,
@@ -258,15 +267,20 @@ impl Authorizer {
             request_code::SEND_REPLY_MESSAGE | request_code::SEND_REPLY_MESSAGE_V2
         );
         is_reply
-            && self.is_plain()
+            && self.uses_plain_acl()
             && topic.strip_suffix("_REPLY_TOPIC") == Some(&*self.cluster_name)
     }
 
-    /// Authenticates the sender of a request. `code` is the request code, or `NO_REQUEST_CODE` (0)
-    /// for a gRPC call. `is_signed` checks the request's signature against a secret.
+    /// Authenticates the sender of a request, and returns the sender's principal. `code` is the
+    /// request code, or `NO_REQUEST_CODE` (0) for a gRPC call. `is_signed` checks the request's
+    /// signature against a secret.
     ///
-    /// `previous` is the principal of an earlier request. If the caller is still the same, that
-    /// principal is reused, so that its permission cache is kept.
+    /// A whitelist can *exempt* a request from the signature check. An exempt request is always
+    /// accepted. But the user name in such a request may be false, so the principal gets that name
+    /// only if the name can be trusted.
+    ///
+    /// `previous` is the principal of an earlier request. If the caller and the caller's quota are
+    /// still the same, `previous` is reused, so that its permission cache is kept.
     ///
     /// # Errors
     ///
@@ -284,16 +298,16 @@ impl Authorizer {
             user,
         } = caller;
 
-        // A whitelist may exempt the request. `verify` is then never called, so `is_verified` keeps
-        // this initial value. It is true with `plain_acl.yml`, where a whitelisted address is
-        // trusted to name its own account.
-        let mut is_verified = self.is_plain();
+        // `authorize` below calls `verify` only if the request is not exempt. `verify` empties
+        // `unused_signature_check`. So if that variable is still `Some` afterwards, the request is
+        // exempt.
+        let mut is_signature_valid = false;
         let mut unused_signature_check = Some(is_signed);
         let verify = |secret: &SigningKey| {
-            is_verified = unused_signature_check
+            is_signature_valid = unused_signature_check
                 .take()
                 .is_some_and(|is_signed| is_signed(secret));
-            is_verified
+            is_signature_valid
         };
 
         // Check only the caller's identity, by authorizing a request that needs no permissions.
@@ -302,23 +316,26 @@ impl Authorizer {
         self.authorize(code, address.ip(), user, verify, no_permissions)
             .map_err(|denied| self.refuse(caller, code, no_subject, denied))?;
 
-        if !self.is_plain()
-            && let Some(is_signed) = unused_signature_check
-        {
-            // With RocketMQ 5.3's ACL, an exempt request may still name a user. Check the signature
-            // now, so that the principal gets that user only if the signature is valid.
-            is_verified = self.metadata.users.authenticate(user, is_signed).is_ok();
-        }
+        let is_user_name_trusted = match unused_signature_check {
+            // `authorize` has checked the signature.
+            None => is_signature_valid,
+            // The request is exempt. With `plain_acl.yml`, a whitelisted address is trusted to name
+            // its own account.
+            Some(_) if self.uses_plain_acl() => true,
+            // With RocketMQ 5.3's ACL, an exempt request gets the user that it names only if its
+            // signature is valid.
+            Some(is_signed) => self.metadata.users.authenticate(user, is_signed).is_ok(),
+        };
 
-        let verified_user = user.filter(|name| is_verified && !name.is_empty());
+        let trusted_user = user.filter(|name| is_user_name_trusted && !name.is_empty());
         let is_same_caller = |principal: &&Principal| {
             principal.address == address
-                && principal.user() == verified_user
+                && principal.user() == trusted_user
                 && principal.has_current_quota()
         };
         Ok(match previous.filter(is_same_caller) {
             Some(principal) => principal.clone(),
-            None => self.principal(protocol, address, verified_user),
+            None => self.principal(protocol, address, trusted_user),
         })
     }
 
@@ -344,7 +361,7 @@ impl Authorizer {
 
     fn quota_of(&self, user: Option<&str>) -> Option<Arc<QuotaLimiter>> {
         // The accounts of `plain_acl.yml` have no quotas.
-        if self.is_plain() {
+        if self.uses_plain_acl() {
             return None;
         }
         let user = user?;
@@ -366,7 +383,7 @@ impl Authorizer {
 
         // RocketMQ 4.9, whose ACL is `plain_acl.yml`, responds to a denied request with
         // `SYSTEM_ERROR`.
-        let error_code = match (self.is_plain(), caller.protocol) {
+        let error_code = match (self.uses_plain_acl(), caller.protocol) {
             (true, ClientProtocol::Remoting) => response_code::SYSTEM_ERROR,
             _ => response_code::NO_PERMISSION,
         };
@@ -437,7 +454,8 @@ pub(crate) struct Principal {
 struct AuthenticatedIdentity {
     authorizer: Authorizer,
     protocol: ClientProtocol,
-    /// `None` if a whitelist has exempted the request from authentication.
+    /// The name of the authenticated user. `None` if a whitelist has exempted the request from
+    /// authentication.
     user: Option<Arc<str>>,
     /// Caches the last permission that was granted. While a producer keeps sending to one topic,
     /// this avoids searching the user's policies for each send.
@@ -578,20 +596,8 @@ impl Principal {
     ) -> Result<(), RequestError> {
         let describe = || names_of(resources);
 
-        // Only the decision about a single ordinary topic is cached. For a group or a retry topic,
-        // the required permissions depend on which group owns the retry topic. That owner can
-        // change without invalidating the cache.
-        let is_ordinary_topic = |requested: &RequestedAclResource<'_>| {
-            requested.kind == AclResourceType::Topic
-                && !requested.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
-        };
-        let topic = match resources {
-            // The cache is outside the memory budget, so it must not keep a name that is longer
-            // than any real topic's.
-            [topic] if is_ordinary_topic(topic) && topic.name.len() <= MAX_RETRY_TOPIC_BYTES => {
-                topic
-            }
-            _ => return self.check(code, || required_permissions(resources), describe),
+        let Some(topic) = cacheable_topic(resources) else {
+            return self.check(code, || required_permissions(resources), describe);
         };
 
         // The cache holds the last permission that was granted. It is valid only for the same
@@ -617,7 +623,8 @@ impl Principal {
     }
 
     /// Checks the permissions of a request that has no [`AccessControlledRequest`] type. If the
-    /// request is denied, `describe` is called to get the subject of the audit log line.
+    /// request is denied, `describe` is called to get a description of the request for the audit
+    /// log.
     pub(crate) fn check<'a>(
         &self,
         code: i32,
@@ -718,48 +725,78 @@ impl Principal {
             return Ok(None);
         };
 
-        // A waiting message (delayed, or part of an open transaction) is stored in an internal
-        // topic until it is delivered to its real topic. A tool may read a waiting message if it
-        // has permission for the real topic or for a light queue. A consumer, recognized by asking
-        // only for `SUB`, needs permission for the internal topic itself.
+        // A *waiting* message is delayed, or is part of an open transaction. It is stored in an
+        // internal topic until it is delivered to its real topic. The permission that is needed for
+        // a waiting message depends on whether a consumer or a tool asks for it.
         let is_waiting = WAITING_TOPICS.contains(&&*record.topic_str());
-        let needs_internal_topic_permission = is_waiting && actions == AclActionSet::SUB;
+        let is_consumer = actions == AclActionSet::SUB;
 
-        let light_queue_list =
-            String::from_utf8_lossy(record.property(lite::QUEUES_PROPERTY).unwrap_or_default());
-        let is_permitted =
-            |name: &str| self.may(code, resource(AclResourceType::Topic, name.into(), actions));
-        let is_allowed_by_light_queue = !needs_internal_topic_permission
-            && store::light_queues(&light_queue_list).any(|(_, name)| is_permitted(name));
-
-        // Unless a light queue gives access, check the record's topic and the group.
-        if !is_allowed_by_light_queue {
-            let real_topic = if is_waiting && !needs_internal_topic_permission {
-                record.property(property::REAL_TOPIC)
-            } else {
-                None
-            };
-            let topic = String::from_utf8_lossy(real_topic.unwrap_or(record.topic));
-            let mut resources = AclResources::new();
-            resources.push(resource(AclResourceType::Topic, topic, actions));
-            resources.extend(group.map(group_resource));
-            self.check_without_revealing(code, &resources)?;
+        // A consumer may read a waiting message only with permission for the internal topic itself.
+        // In all other cases, permission for a light queue of the record is enough.
+        let needs_internal_topic = is_waiting && is_consumer;
+        if !needs_internal_topic && self.may_use_a_light_queue_of(&record, code, actions) {
+            return Ok(Some(bytes));
         }
+
+        // No light queue has allowed the read, so check the permission for a topic. Normally that
+        // is the topic in which the record is stored. If a tool reads a waiting message, it is the
+        // message's real topic.
+        let topic = if is_waiting && !is_consumer {
+            record
+                .property(property::REAL_TOPIC)
+                .unwrap_or(record.topic)
+        } else {
+            record.topic
+        };
+
+        let topic = String::from_utf8_lossy(topic);
+        self.check_topic_and_group(
+            code,
+            resource(AclResourceType::Topic, topic, actions),
+            group,
+        )?;
         Ok(Some(bytes))
     }
 
-    /// Adds this principal to a request that is forwarded to another broker.
+    /// Whether a request may perform one of `actions` on any light queue that contains `record`.
+    fn may_use_a_light_queue_of(
+        &self,
+        record: &MessageRecordView<'_>,
+        code: i32,
+        actions: AclActionSet,
+    ) -> bool {
+        let light_queue_list =
+            String::from_utf8_lossy(record.property(lite::QUEUES_PROPERTY).unwrap_or_default());
+        store::light_queues(&light_queue_list)
+            .any(|(_, name)| self.may(code, resource(AclResourceType::Topic, name.into(), actions)))
+    }
+
+    /// Like [`Self::check_stored`], but also checks the permission for the consumer group, if any.
+    fn check_topic_and_group<'a>(
+        &self,
+        code: i32,
+        topic: RequestedAclResource<'a>,
+        group: Option<&'a str>,
+    ) -> Result<(), RequestError> {
+        let mut resources = AclResources::new();
+        resources.push(topic);
+        resources.extend(group.map(group_resource));
+        self.check_without_revealing(code, &resources)
+    }
+
+    /// Adds this principal's address and user name to a request that is forwarded to another
+    /// broker.
     pub(crate) fn identify_in(&self, request: RemotingCommand) -> RemotingCommand {
         identify_client_in(request, self.address, self.user())
     }
 
-    /// Returns the principal of the client for which a request was forwarded. `self` is the broker
-    /// that has forwarded the request. `address` and `user` identify the client, and are taken from
-    /// the request.
+    /// Returns the principal (the authenticated identity) of a client whose request another broker
+    /// has forwarded. `self` is the principal of that forwarding broker. `address` and `user`
+    /// identify the client, and are taken from the request.
     ///
     /// # Errors
     ///
-    /// Fails unless this principal may send broker-to-broker requests.
+    /// Fails if `self` may not send broker-to-broker requests, or if `address` is malformed.
     pub(crate) fn delegate(&self, address: &str, user: Option<&str>) -> Result<Self, RequestError> {
         let Some(identity) = &self.identity else {
             // Access control is off.
@@ -775,11 +812,12 @@ impl Principal {
         let broker_address = self.address;
 
         // Check that the sender has the permissions of a broker.
-        let decision = if authorizer.is_plain() {
+        let decision = if authorizer.uses_plain_acl() {
             self.decide(NO_REQUEST_CODE, broker_permissions)
         } else {
-            // With RocketMQ 5.3's ACL, `decide` allows any request if the request's code is
-            // whitelisted or if `authorizationEnabled=false`. So ask the sender's account directly.
+            // With RocketMQ 5.3's ACL, `decide` is too lenient for this check: it allows any
+            // request if the request's code is whitelisted or if `authorizationEnabled=false`. So
+            // check the permissions of the sender's account directly.
             let signature_already_checked = |_: &SigningKey| true;
             let account = authorizer
                 .metadata
@@ -961,6 +999,26 @@ pub(crate) async fn watch_accounts(acl: Arc<PlainAclManager>, stop: Cancellation
             Err(error) => tracing::error!(%error, "the accounts could not be checked"),
         }
     }
+}
+
+/// Returns the only resource of a request, if it is a topic whose permission may be cached.
+///
+/// Permissions for groups and retry topics are not cached. They depend on which group owns the
+/// retry topic, and the owner can change without invalidating the cache.
+///
+/// Names that are longer than any real topic name are not cached either, because the cache is not
+/// charged to the memory budget.
+#[inline]
+fn cacheable_topic<'r, 'a>(
+    resources: &'r [RequestedAclResource<'a>],
+) -> Option<&'r RequestedAclResource<'a>> {
+    let [requested] = resources else {
+        return None;
+    };
+    let is_cacheable = requested.kind == AclResourceType::Topic
+        && !requested.name.starts_with(RETRY_GROUP_TOPIC_PREFIX)
+        && requested.name.len() <= MAX_RETRY_TOPIC_BYTES;
+    is_cacheable.then_some(requested)
 }
 
 #[cfg(test)]

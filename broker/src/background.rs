@@ -13,8 +13,8 @@ use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogService;
 
-/// The interval at which the watchdog checks the event loop. It bounds how long a hanging write can
-/// block all connections.
+/// The interval at which the watchdog checks the event loop. If a disk write hangs on the event
+/// loop, all connections are blocked for at most this long.
 const EVENT_LOOP_WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A watchdog that calls [`EventLoop::relieve`] periodically. The watchdog has its own thread,
@@ -47,8 +47,8 @@ pub(crate) struct BackgroundServices {
 }
 
 impl BackgroundServices {
-    /// Creates the services without starting them. In a simulation, where the store has no threads,
-    /// the services have none either.
+    /// Creates the background services without starting them. In a simulation, the store has no
+    /// threads, and the services then run without threads too.
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
         let executor = if state.store.config().spawns_background_threads {
             ServiceMode::Threads(Arc::clone(&state.node.clock))
@@ -96,12 +96,13 @@ impl BackgroundServices {
 
     /// Stops all services. Blocks.
     ///
-    /// `stop_replication` is called before the state log service stops. The last step of that
-    /// service then applies every record that was received through replication.
+    /// `stop_replication` is called before the state log service stops. This order lets the state
+    /// log service apply every replicated record in its last step.
     pub(crate) fn stop(&self, stop_replication: impl FnOnce()) {
         self.stop_appending();
-        // Save the delivery offsets of delayed messages again. On a former master, the last
-        // delivered batch may have been confirmed only after its services had stopped.
+        // Save the delivery offsets of delayed messages again. If this broker was a master, its
+        // last batch of delivered messages may have been confirmed only after the delivery services
+        // had stopped.
         self.state.schedule.persist();
         stop_replication();
         self.state_log.stop();

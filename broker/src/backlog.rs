@@ -19,8 +19,8 @@ const MAX_ENTRIES_PER_BACKLOG: i64 = 20_000;
 /// The maximum number of ConsumeQueue entries that are read for a whole metrics scrape or request.
 /// This many entries take 20 MB.
 const MAX_ENTRIES: i64 = 1_000_000;
-/// The scan for one backlog may use at most one fiftieth of the remaining [`MAX_ENTRIES`] budget,
-/// so that part of the budget is left for the other backlogs.
+/// The scan for one backlog may use at most the remaining [`MAX_ENTRIES`] budget divided by this
+/// number. This leaves part of the budget for the other backlogs.
 const REMAINDER_DIVISOR: i64 = 50;
 /// The scan for a backlog may always read this many ConsumeQueue entries. That takes no longer than
 /// reading a single entry.
@@ -31,9 +31,9 @@ const MIN_ENTRIES_PER_BACKLOG: i64 = 64;
 pub(crate) struct Backlog {
     /// No matching message lies before this offset.
     pub(crate) first_offset: i64,
-    /// The number of matching messages. If the range is too long for one scan, this is an estimate.
-    /// In that case, the next scan skips the non-matching messages that were found at the start of
-    /// the range. Repeated scans therefore eventually reach the first matching message.
+    /// The number of matching messages. If the range is too long for one scan, the number is an
+    /// estimate. The next scan then skips the non-matching messages that this scan found at the
+    /// start of the range. So repeated scans eventually reach the first matching message.
     pub(crate) message_count: i64,
 }
 
@@ -69,6 +69,9 @@ impl<'a> BacklogScanner<'a> {
 
     /// Counts the messages in `offsets` that match `filter`. If the range is too long for one scan,
     /// the count is extrapolated from its first entries. May read from disk.
+    ///
+    /// A long range may begin with a *filtered run*: consecutive messages that the filter excludes.
+    /// The broker remembers where that run ends, so that the next scan can start after it.
     pub(crate) fn scan(
         &self,
         (topic, queue_id): (&str, i32),
@@ -86,31 +89,27 @@ impl<'a> BacklogScanner<'a> {
             }
         };
 
-        // Start at the first message that still exists. All scans of this scanner share a budget of
-        // queue entries, so this scan may read only a fraction of the remaining budget.
+        // Start at the first message that still exists.
         let store = &self.broker.store;
-        let start = store
+        let oldest_stored_offset = store
             .min_offset(topic, queue_id)
             .clamp(offsets.start, offsets.end);
+
+        // All scans of this scanner share a budget of queue entries, so this scan may read only a
+        // fraction of the remaining budget.
         let max_entries = (self.remaining_entries.get() / REMAINDER_DIVISOR)
             .clamp(MIN_ENTRIES_PER_BACKLOG, MAX_ENTRIES_PER_BACKLOG);
 
-        // An earlier scan may have found that the range begins with a run of messages that the
-        // filter excludes. Skip that run if its last entry still points to the same log position.
-        // The position differs if the topic was recreated or the log was truncated.
+        // Skip the filtered run, if an earlier scan has found one. `run_end` is the run's last
+        // message.
         let filtered_runs = &self.broker.clients.filtered_runs;
-        let run_key = FilteredRunKey::new(topic, queue_id, tag_hashes, start);
-        let mut scan_start = start;
-        if let Some(run_end) = filtered_runs.get(run_key) {
-            let last_excluded =
-                store.query_consume_queue(topic, queue_id, run_end.queue_offset, 1)?;
-            if last_excluded
-                .first()
-                .is_some_and(|&(phy_offset, ..)| phy_offset == run_end.phy_offset)
-            {
-                scan_start = offsets.end.min(run_end.queue_offset + 1);
+        let run_key = FilteredRunKey::new(topic, queue_id, tag_hashes, oldest_stored_offset);
+        let scan_start = match filtered_runs.get(run_key) {
+            Some(run_end) if self.is_still_valid(&run_end, topic, queue_id)? => {
+                offsets.end.min(run_end.queue_offset + 1)
             }
-        }
+            _ => oldest_stored_offset,
+        };
 
         let entry_count = max_entries.min(offsets.end - scan_start);
         self.remaining_entries
@@ -120,12 +119,12 @@ impl<'a> BacklogScanner<'a> {
         let is_match_per_entry = entries.iter().map(|(_, _, tag)| tag_hashes.contains(tag));
         let backlog = estimate(scan_start..offsets.end, is_match_per_entry);
 
-        // If the range is too long for one scan, remember where its leading run of excluded
-        // messages ends, so that the next scan continues from there.
-        let excluded = &entries[..(backlog.first_offset - scan_start) as usize];
-        if let Some(&(phy_offset, ..)) = excluded.last()
-            && offsets.end - start > max_entries
-        {
+        // `backlog.first_offset` is the offset of the first match, or the end of the scanned
+        // entries if none matches. The entries before that offset belong to the filtered run.
+        // Remember where the run ends, but only if the range is too long for one scan.
+        let run_entries = &entries[..(backlog.first_offset - scan_start) as usize];
+        let is_too_long_for_one_scan = offsets.end - oldest_stored_offset > max_entries;
+        if is_too_long_for_one_scan && let Some(&(phy_offset, ..)) = run_entries.last() {
             let run_end = FilteredRunEnd {
                 queue_offset: backlog.first_offset - 1,
                 phy_offset,
@@ -133,6 +132,22 @@ impl<'a> BacklogScanner<'a> {
             filtered_runs.insert(run_key, run_end);
         }
         Ok(backlog)
+    }
+
+    /// Whether a cached run of filtered-out messages is still valid. `run_end` is the last queue
+    /// entry of the run, and that entry must still point to the same log position. The position
+    /// differs if the topic was recreated or the log was truncated.
+    fn is_still_valid(
+        &self,
+        run_end: &FilteredRunEnd,
+        topic: &str,
+        queue_id: i32,
+    ) -> Result<bool, ReadError> {
+        let store = &self.broker.store;
+        let entries = store.query_consume_queue(topic, queue_id, run_end.queue_offset, 1)?;
+        Ok(entries
+            .first()
+            .is_some_and(|&(phy_offset, ..)| phy_offset == run_end.phy_offset))
     }
 }
 

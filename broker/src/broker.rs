@@ -63,9 +63,9 @@ use crate::{gateway, registration, role_change, system_queues};
 
 /// The VIP channel port is the main port minus this.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
-/// The maximum number of waiting sends that a store thread acknowledges itself. If more sends are
-/// waiting for the log, a worker thread acknowledges them, so that the store thread can continue to
-/// write or flush.
+/// The maximum number of waiting send responses that a store thread sends itself when the log
+/// advances. If more responses are waiting, a worker thread sends them, so that the store thread
+/// can continue to write or flush.
 const MAX_INLINE_ACKS: usize = 8;
 /// The maximum number of waiting pulls that are answered on the current thread when a batch of
 /// messages arrives. Further pulls are answered on another thread.
@@ -73,12 +73,12 @@ const MAX_INLINE_WAKEUPS: usize = 64;
 /// The interval of small periodic tasks, such as updating statistics and checking for flush
 /// timeouts.
 const TICK: Duration = Duration::from_secs(1);
-/// The maximum time for which a slow disk delays the response to a send that does not require a
-/// flush. Clients give up after 3 s.
+/// When the disk is slow, the broker holds back send responses to slow the producers down. This is
+/// the maximum delay for a send that does not require a flush. Clients give up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
-/// The minimum time that slaves get at shutdown to copy the end of the log. It applies even if an
-/// earlier wait for the slaves has used up the grace period.
-const MIN_LAST_DRAIN: Duration = Duration::from_secs(1);
+/// At shutdown, the slaves get at least this much time to copy the end of the log. This holds even
+/// if an earlier wait has already used up the shutdown grace period.
+const MIN_FINAL_COPY_TIME: Duration = Duration::from_secs(1);
 const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of output bytes that may be queued for a connection. If the client leaves
 /// more unread, the broker stops reading from that connection.
@@ -90,7 +90,7 @@ pub enum BrokerStartError {
     /// The configuration cannot be used.
     #[error(transparent)]
     Config(#[from] config::broker::ConfigError),
-    /// A port is in use, or needs more permissions.
+    /// A port cannot be bound, because it is in use or the process lacks the permission.
     #[error("cannot listen on {address}")]
     Bind {
         /// Address and port.
@@ -102,7 +102,7 @@ pub enum BrokerStartError {
     /// The store cannot be opened: it is in use, not writable, damaged, or of an unsupported kind.
     #[error(transparent)]
     Store(#[from] store::StoreError),
-    /// A file below `config` cannot be read.
+    /// A file in the store's `config` directory cannot be read.
     #[error(transparent)]
     ConfigFile(#[from] config_file::ConfigFileError),
     /// The log has state records of a format that this version does not read.
@@ -209,9 +209,9 @@ async fn persist_metadata(state: &BrokerState) {
 
     if !state.state_log.is_attached() {
         // The metadata does not come from the state log yet, for example because another program
-        // has written the JSON files. Wait until the files are rewritten with this broker's
-        // checksum. Otherwise, after a crash, they would still look like another program's files,
-        // and would again take precedence over the log.
+        // has written the JSON files. Wait until this broker has rewritten the files with its own
+        // checksum. If the broker crashed before that, the files would still look like another
+        // program's at the next start. They would then take precedence over the log again.
         let writer = Arc::clone(&state.metadata.config_writer);
         let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
     }
@@ -219,9 +219,9 @@ async fn persist_metadata(state: &BrokerState) {
 
 /// Warns if the store has messages of topics that `topics.json` lacks.
 fn warn_of_lost_topics(state: &BrokerState) {
-    // Do not warn on brokers that may lack topics only temporarily. A slave still has to copy the
-    // topics from its master. A dledger member may not know yet that the state records of its
-    // topics are committed.
+    // Do not warn on a slave or a dledger member, because these brokers may lack topics only
+    // temporarily. A slave may still have to copy the topics from its master. A dledger member may
+    // not know yet that the state records with its topics are committed.
     let settings = &state.node.settings;
     if settings.dledger.is_some() || settings.raw_config.broker_role == BrokerRole::Slave {
         return;
@@ -264,8 +264,8 @@ impl Broker {
         Self::start_on_disk(settings, clock, Arc::new(RealDisk)).await
     }
 
-    /// Like [`Self::start_with_clock`], but the store does its file operations through `disk`.
-    /// Tests use this to inject failures.
+    /// Starts the broker like [`Self::start_with_clock`], but the store does its file operations
+    /// through `disk`. Tests use this to inject failures.
     pub async fn start_on_disk(
         mut settings: BrokerSettings,
         clock: Arc<dyn Clock>,
@@ -335,12 +335,14 @@ impl Broker {
         (listen_address, ha_port): (SocketAddr, u16),
         health: &Arc<HealthProbeState>,
     ) -> Result<(Arc<Self>, RegistrarInputs), BrokerStartError> {
-        // Record a power cut before anything else can fail. After a failed start, the next start
-        // would no longer know of the power cut.
+        // If the store has detected a power cut, record it before anything else can fail. If this
+        // start failed first, the next start could no longer detect the power cut.
         ha::ReplicaStateFiles::new(&settings)
             .record_power_loss(store)
             .map_err(BrokerStartError::ReplicaStateFiles)?;
 
+        // The *state log* records the changes of the broker's metadata. If it is damaged, start
+        // from the JSON files instead of failing.
         let on_damaged_state_log = OnDamagedStateLog::UseFiles;
         let (state, registrar_inputs) = build(
             settings,
@@ -541,9 +543,14 @@ impl Broker {
         self.spawn(run_housekeeping(Arc::clone(&self.state), self.stop.clone()));
     }
 
-    /// Shuts the broker down in order: refuses sends, hands over the master's role, unregisters,
-    /// keeps serving while clients move away, lets the slaves copy the log, and writes everything
-    /// to disk. Returns when all is done, or at once if a shutdown has already begun.
+    /// Shuts the broker down in these steps:
+    ///
+    /// 1. Refuse sends, hand over the master's role, and unregister from the name servers.
+    /// 2. *Drain*: keep serving while the clients move away.
+    /// 3. Stop serving, and let the slaves copy the rest of the log.
+    /// 4. Write everything to disk.
+    ///
+    /// Returns when all is done, or at once if a shutdown has already begun.
     pub async fn shutdown(self: &Arc<Self>) {
         let state = &self.state;
         if !state.node.enter(BrokerLifecyclePhase::Draining) {
@@ -560,21 +567,21 @@ impl Broker {
         state
             .clients
             .forwarding
-            .set_last_master(state.node.is_master());
+            .set_has_no_successor(state.node.is_master());
         self.unregister(grace_deadline).await;
 
-        // Keep serving while clients move away, and keep forwarding their requests to the new
-        // master.
+        // Drain. Meanwhile, the requests of the remaining clients are forwarded to the new master.
         let drain_period = state.node.settings.shutdown_drain;
         let drain_deadline = grace_deadline + drain_period;
         let _ = tokio::time::timeout(drain_period, state.node.wait_connections_closed()).await;
-        forward::drain(state, drain_deadline).await;
-        // Let the requests that wait for a slave get their responses.
-        ha::drain(state, drain_deadline).await;
+        forward::finish_forwarding(state, drain_deadline).await;
+        // Some sends may still wait for a slave to copy their messages. Give the slaves time to do
+        // so.
+        ha::wait_until_slaves_have_log(state, drain_deadline).await;
 
         // Stop serving: time out the sends that still wait for a slave, and end all tasks.
         state.node.enter(BrokerLifecyclePhase::Stopped);
-        state.pending_send_acks.give_up_replicated();
+        state.pending_send_acks.time_out_waits_for_slaves();
         self.stop.cancel();
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
@@ -589,8 +596,8 @@ impl Broker {
             broker.state.state_log.tick();
         });
         let _ = last_append.await;
-        let final_copy_deadline = drain_deadline.max(Instant::now() + MIN_LAST_DRAIN);
-        ha::drain(state, final_copy_deadline).await;
+        let final_copy_deadline = drain_deadline.max(Instant::now() + MIN_FINAL_COPY_TIME);
+        ha::wait_until_slaves_have_log(state, final_copy_deadline).await;
 
         let broker = Arc::clone(self);
         let _ = runtime::task::spawn_blocking(move || broker.close()).await;
@@ -614,7 +621,8 @@ impl Broker {
         self.state.clients.forwarding.end_transfer();
     }
 
-    /// Unregisters from the name servers. At `deadline`, the registrar is told to stop waiting.
+    /// Unregisters from the name servers. If the name servers have not responded by `deadline`,
+    /// tells the registrar to stop waiting for them.
     async fn unregister(&self, deadline: Instant) {
         let registrar = &self.state.node.registrar;
         let mut unregistration = std::pin::pin!(registrar.stop());
@@ -633,6 +641,7 @@ impl Broker {
             metadata, store, ..
         } = &*self.state;
 
+        // `background.stop` stops the replication at the right point among the other services.
         let stop_replication = || self.ha.stop();
         self.background.stop(stop_replication);
         if let Some(metrics) = self.state.timer_metrics() {
@@ -645,7 +654,8 @@ impl Broker {
             dledger_group.stop();
         }
 
-        // Write the metadata files.
+        // Write the metadata files. With `exportLightQueues`, first export the light queues (LMQ)
+        // and their consumer offsets, so that Apache's broker can read them.
         if self.state.node.config().export_light_queues {
             metadata.offsets.export_light_offsets();
             if let Err(error) = store.export_light_queues() {
@@ -708,24 +718,8 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
         let today = local_day(clock.now_ms());
         broker.node.stats.tick(clock.monotonic(), today);
 
-        // Time out the sends that have waited too long for a flush.
-        let flush_timeout =
-            Duration::from_millis(u64::try_from(config.sync_flush_timeout).unwrap_or(0));
-        if let Some(cutoff) = now.checked_sub(flush_timeout) {
-            broker
-                .pending_send_acks
-                .expire(cutoff, broker.reached(SendAckLevel::Replicated));
-        }
-
-        // While the disk is slow, responses are held back to slow the producers down. Send the
-        // responses that have been held for `MAX_ACK_HOLD`.
-        if let Some(cutoff) = now.checked_sub(MAX_ACK_HOLD) {
-            let confirm_offset = broker.store.watermarks().confirm;
-            let replicated_offset = broker.replicas.replicated_position();
-            broker
-                .pending_send_acks
-                .release_held(confirm_offset, replicated_offset, cutoff);
-        }
+        time_out_overdue_sends(&broker, now, config.sync_flush_timeout.into());
+        release_long_held_responses(&broker, now);
 
         // After a burst of load, return the freed memory to the operating system.
         if broker.node.memory.has_calmed_down() {
@@ -735,6 +729,28 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
             last_client_expiry = now;
             processor::client_manage::expire_clients(&broker);
         }
+    }
+}
+
+/// Times out the sends that have waited for a flush for longer than `flush_timeout_ms`.
+fn time_out_overdue_sends(broker: &BrokerState, now: Instant, flush_timeout_ms: i64) {
+    let flush_timeout = Duration::from_millis(u64::try_from(flush_timeout_ms).unwrap_or(0));
+    if let Some(cutoff) = now.checked_sub(flush_timeout) {
+        broker
+            .pending_send_acks
+            .expire(cutoff, broker.durable_offset(SendAckLevel::Replicated));
+    }
+}
+
+/// While the disk is slow, responses are held back to slow the producers down. This function sends
+/// the responses that have been held for [`MAX_ACK_HOLD`].
+fn release_long_held_responses(broker: &BrokerState, now: Instant) {
+    if let Some(cutoff) = now.checked_sub(MAX_ACK_HOLD) {
+        let confirm_offset = broker.store.watermarks().confirm;
+        let replicated_offset = broker.replicas.replicated_position();
+        broker
+            .pending_send_acks
+            .release_held(confirm_offset, replicated_offset, cutoff);
     }
 }
 
@@ -772,8 +788,8 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     result
 }
 
-/// Starts the background services. If the broker starts as master without having to ask other
-/// members, it takes the master role first.
+/// Starts the background services. A broker that is master from the start, without asking other
+/// members of its group, takes on the master role before the services start.
 pub(crate) fn start_background_services(
     state: &Arc<BrokerState>,
     services: &BackgroundServices,
@@ -789,7 +805,7 @@ pub(crate) fn start_background_services(
 }
 
 /// Registers the broker's callbacks with the store. The callbacks react to loaded queues, new
-/// messages and advancing watermarks, and decide which log files may be deleted.
+/// messages and progress of the log, and decide which log files may be deleted.
 ///
 /// The callbacks hold only weak references, because `state` owns the store.
 fn listen_to_store(
@@ -799,14 +815,15 @@ fn listen_to_store(
 ) {
     let store = &state.store;
 
-    // When a queue is loaded, report its end, so that consumer offsets past that end are clamped.
+    // After a loss of messages, a consumer offset may lie past the end of its queue. That end is
+    // known only once the queue is loaded, so clamp the offsets then.
     let weak_state = Arc::downgrade(state);
     store.on_queue_loaded(Box::new(move |queue| {
         if let Some(state) = weak_state.upgrade() {
             let topic = queue.topic();
             let queue_id = queue.queue_id();
             let offsets = &state.metadata.offsets;
-            offsets.report_queue_end(topic, queue_id, queue.end_offset());
+            offsets.clamp_deferred_offsets(topic, queue_id, queue.end_offset());
         }
     }));
 
@@ -817,8 +834,8 @@ fn listen_to_store(
         }
     }));
 
-    // The guard returns whether a log file may be deleted. That is the case once no service needs
-    // the messages in the file.
+    // The guard returns whether a log file may be deleted. A file may be deleted once every service
+    // can *release* it, that is, no longer needs the messages in it.
     let weak_state = Arc::downgrade(state);
     let compaction = Arc::downgrade(compaction);
     store.set_deletion_guard(Box::new(move |file_range| {
@@ -830,13 +847,16 @@ fn listen_to_store(
             && transaction_check::can_release(&state, &file_range)
             && compaction.can_release(&file_range)
             && state.state_log.can_release(&file_range);
-        // If a service still needs messages, a slave asks its master to copy them to the end of the
-        // log. `request_release` returns true only if the master has made the copies, and the
-        // slave's disk is too full to receive them.
+        // If messages in the file are still needed, they must first be copied to the end of the
+        // log. A slave cannot do that itself, so `request_release` asks the master, and normally
+        // returns false. It returns true only if the master has made the copies, but the slave's
+        // disk is too full to receive them. The slave must then delete the file to make room.
         can_release || metadata_sync::request_release(&state, file_range)
     }));
 
-    // When a watermark advances, send the new data to the slaves and respond to the waiting sends.
+    // A *watermark* is a position up to which the log has reached some stage, such as being
+    // flushed. When a watermark advances, send the new data to the slaves and respond to the
+    // waiting sends.
     let weak_state = Arc::downgrade(state);
     let ha = Arc::downgrade(ha);
     store.on_watermark(Box::new(move |watermarks| {
@@ -889,9 +909,12 @@ pub(crate) enum OnDamagedStateLog {
     Fail,
 }
 
-/// Creates the broker's shared state from the opened store and the files in the store's `config`
-/// directory. Then applies the state log to that state. Also returns the inputs of the registration
-/// thread.
+/// Creates the broker's shared state. Also returns the inputs of the thread that registers the
+/// broker with the name servers.
+///
+/// The metadata is first loaded from the files in the store's `config` directory, and then brought
+/// up to date from the *state log*: the records in the commit log that describe changes of the
+/// broker's state. `on_damage` says what to do if such a record is damaged.
 pub(crate) fn build(
     settings: BrokerSettings,
     (tls, acl): (Arc<TlsContext>, Option<Arc<PlainAclManager>>),
@@ -974,8 +997,9 @@ pub(crate) fn build(
         Arc::new(timers),
     );
 
-    // Load the queues of the background services last. If such a queue is empty, it needs the
-    // offset of its next message, which the state log restores.
+    // The order of these three steps matters. The state log is read through its own queue, so load
+    // that queue first. The state log then restores the next offset of each empty queue. The queues
+    // of the background services need these offsets, so they are loaded last.
     system_queues::load_state_queue(&state.store)?;
     load_state_log(&state, unlogged_changes, on_damage)?;
     system_queues::load_service_queues(&state.store)?;
@@ -1063,57 +1087,40 @@ fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerS
     }
 }
 
-/// Applies the state log to `state`.
+/// Brings `state` up to date from the *state log*: the records in the commit log that describe
+/// changes of offsets, topics, groups, users and other state.
 ///
-/// The metadata tables (topics, groups and users) were loaded from their files before. Normally the
-/// metadata in the log replaces these tables. The tables are kept if the log has no metadata, or if
-/// another program has written the topics file or the groups file.
+/// The metadata tables (topics, groups and users) were already loaded from their files. Normally
+/// the state log replaces these tables. But the loaded tables are kept in two cases:
+///
+/// - The log has no metadata.
+/// - The files *overrule* the log, because another program, such as Apache's broker, has written
+///   the topics file or the groups file.
+///
+/// The tables put their later changes into `unlogged_changes`, and the log takes the changes from
+/// there. `on_damage` says what to do if a record is damaged.
 fn load_state_log(
     state: &BrokerState,
     unlogged_changes: Arc<UnloggedMetadataChanges>,
     on_damage: OnDamagedStateLog,
 ) -> Result<(), BrokerStartError> {
-    // The state log also records how far delayed messages have been delivered. Pass that progress
-    // on to the two delivery services.
-    let schedule = Arc::downgrade(&state.schedule);
-    let timers = Arc::downgrade(&state.timers);
-    state.state_log.on_progress(Box::new(move |progress| {
-        if let Some(schedule) = schedule.upgrade() {
-            schedule.apply_logged(&progress.offset_by_level);
-        }
-        if let (Some(timers), Some(progress)) = (timers.upgrade(), progress.timers) {
-            timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
-        }
-    }));
+    // Some records say how far the delayed messages have been delivered. Make the log pass these
+    // records on to the services that deliver such messages.
+    forward_delay_progress(state);
 
-    // `catch_up` applies the log's new records. With `UseFiles`, a damaged record is only logged.
     let log = &state.state_log;
     let tables = &state.metadata;
-    let catch_up = || match log.catch_up() {
-        Err(error @ StateLogRecordError::Damaged) if on_damage == OnDamagedStateLog::UseFiles => {
-            tracing::error!(%error, "topics, groups and offsets are read from their files");
-            Ok(())
-        }
-        result => result,
-    };
-
     let settings = &state.node.settings;
-    let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
-    // A file is foreign if another program has written it, such as Apache's broker. Foreign files
-    // take precedence over the log, except with dledger: Apache's broker cannot have run on a Raft
-    // log, and one member's file must not overrule the log that all members share.
-    let files_take_precedence = settings.dledger.is_none()
-        && (is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?);
-    if files_take_precedence {
-        // Only the metadata tables are known to be newer than the log. The rest of the state, such
-        // as the offsets, may be older, so apply the log to it. This leaves the tables alone,
-        // because they are included only below.
-        catch_up()?;
 
-        // Detach the state from the log, so that the second `catch_up` does not replace the tables
-        // by the existing records.
-        let keep_state = || {};
-        log.detach(log.end_offset(), keep_state);
+    if files_overrule_state_log(settings)? {
+        // The tables from the files are newer than the log. But the log may have newer values for
+        // the other state, such as the offsets, so apply the records now. This leaves the tables
+        // unchanged, because the log gets access to the tables only in `include_metadata` below.
+        apply_state_records(log, on_damage)?;
+
+        // *Detach* the state from the log: the state is then no longer derived from the existing
+        // records. So the second `apply_state_records` below will not replace the tables.
+        log.detach();
     }
 
     // From here on, the log's records also apply to the metadata tables.
@@ -1129,12 +1136,12 @@ fn load_state_log(
         user_cipher: user_cipher(settings),
         alternate_user_cipher: alternate_credentials.and_then(AclUserRecordCipher::new),
     });
-    catch_up()?;
+    apply_state_records(log, on_damage)?;
 
     if !log.is_attached() {
-        // The state is detached, which means that it is not derived from the log. Save the offsets
-        // now. Their file records the current end of the log, so a later start can tell which
-        // snapshots in the log are newer than the file.
+        // A detached state cannot be rebuilt from the log, so save the offsets now. The offsets
+        // file also records the current end of the log. A later start uses this position to tell
+        // which state records are newer than the file.
         state
             .metadata
             .offsets
@@ -1143,13 +1150,56 @@ fn load_state_log(
     Ok(())
 }
 
+/// The state log also records how far delayed messages have been delivered. This function makes the
+/// log pass that progress on to the two delivery services.
+fn forward_delay_progress(state: &BrokerState) {
+    let schedule = Arc::downgrade(&state.schedule);
+    let timers = Arc::downgrade(&state.timers);
+    state.state_log.on_progress(Box::new(move |progress| {
+        if let Some(schedule) = schedule.upgrade() {
+            schedule.apply_logged(&progress.offset_by_level);
+        }
+        if let (Some(timers), Some(progress)) = (timers.upgrade(), progress.timers) {
+            timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
+        }
+    }));
+}
+
+/// Whether the JSON files with the topics and the consumer groups take precedence over the state
+/// log. This is the case if another program, such as Apache's broker, has written one of these
+/// files.
+fn files_overrule_state_log(settings: &BrokerSettings) -> Result<bool, BrokerStartError> {
+    // On a dledger member, the files never take precedence. Apache's broker cannot have run on our
+    // Raft log. Also, a file of one member must not overrule the log that all members share.
+    if settings.dledger.is_some() {
+        return Ok(false);
+    }
+    let is_foreign = |name| config_file::is_foreign(&settings.store_root.join("config").join(name));
+    Ok(is_foreign("topics.json")? || is_foreign("subscriptionGroup.json")?)
+}
+
+/// Applies the new records of the state log. If `on_damage` is `UseFiles`, a damaged record is
+/// reported with a log message instead of an error.
+fn apply_state_records(
+    log: &StateLog,
+    on_damage: OnDamagedStateLog,
+) -> Result<(), StateLogRecordError> {
+    match log.catch_up() {
+        Err(error @ StateLogRecordError::Damaged) if on_damage == OnDamagedStateLog::UseFiles => {
+            tracing::error!(%error, "topics, groups and offsets are read from their files");
+            Ok(())
+        }
+        result => result,
+    }
+}
+
 /// The bound ports for clients.
 struct ClientPortListeners {
     remoting: Vec<RemotingPort>,
     /// The local address of `listenPort`.
     main_address: SocketAddr,
-    /// The gRPC listeners, each with its entry of `externalListeners`, or `None` for
-    /// `grpcServerPort`.
+    /// The gRPC listeners. Each is paired with its entry in `externalListeners`, or with `None` if
+    /// it is the listener for `grpcServerPort`.
     grpc: Vec<(TcpListener, Option<ExternalListener>)>,
 }
 
@@ -1238,12 +1288,13 @@ fn bind_remoting(
     Ok(local_address)
 }
 
-/// Reads the accounts in `plain_acl.yml`. Returns two things:
+/// Reads the accounts in `plain_acl.yml`, the access control file of RocketMQ 4.9. Returns:
 /// - the manager of the accounts, if the broker checks requests against them;
-/// - the users to create from the accounts, if the accounts are being migrated.
+/// - the users to create from the accounts, if the accounts are being migrated to the access
+///   control of RocketMQ 5.3.
 ///
-/// Also warns of access control settings that protect less than they seem to. Fails if the settings
-/// would ignore the file's permissions without checking any other permissions.
+/// Warns of settings that protect less than they seem to. Fails if the file has accounts, but the
+/// settings let every user do everything.
 fn load_accounts(
     settings: &BrokerSettings,
     tls: &TlsContext,
@@ -1255,15 +1306,16 @@ fn load_accounts(
         );
     }
 
-    // If both the plain ACL and the authentication of RocketMQ 5.3 are enabled, the plain ACL is
-    // ignored. Permissions are then checked only if the authorization of 5.3 is enabled too.
+    // The authentication of RocketMQ 5.3 takes precedence over `aclEnable`. So if both are enabled,
+    // `plain_acl.yml` is ignored, unless its accounts are being migrated. If the file is ignored
+    // and the authorization of 5.3 is off, nothing checks permissions.
     let is_plain_acl_ignored = raw_config.acl_enable
-        && !raw_config.uses_plain_acl()
+        && raw_config.authentication_enabled
         && !raw_config.migrate_auth_from_v1_enabled;
     if is_plain_acl_ignored {
-        if !raw_config.authorization_enabled
-            && !plain::raw_accounts(&settings.acl_dir())?.is_empty()
-        {
+        let are_permissions_unchecked = !raw_config.authorization_enabled
+            && !plain::raw_accounts(&settings.acl_dir())?.is_empty();
+        if are_permissions_unchecked {
             return Err(BrokerStartError::Config(config::broker::ConfigError::Refused {
                 key: "aclEnable",
                 value: "true".to_owned(),

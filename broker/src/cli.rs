@@ -29,9 +29,9 @@ const EXIT_USAGE: u8 = 2;
 /// possible because these threads have no deep call chains.
 const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
-/// The "boot success" line is printed after this time at the latest, even if the broker is not
-/// serving yet. The broker may be waiting for a name server or a slave that a script starts only
-/// after it has seen that line.
+/// How long to wait for the broker to serve before the "boot success" line is printed anyway.
+/// Without this limit, a startup script could hang: the broker may be waiting for a name server or
+/// a slave, which the script starts only after it has seen that line.
 const BOOT_LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The RocketMQ broker.
@@ -132,11 +132,12 @@ pub fn init_logging() {
 /// Loads the configuration. Returns it with the hash of the broker's file and the warnings about
 /// that file's keys.
 ///
-/// Later sources take precedence: the defaults as changed by `set_defaults`, `NAMESRV_ADDR`, the
-/// broker's file, the proxy's file, system properties, the environment, and `-n`.
+/// The sources are applied in this order, and a later source overrides an earlier one: the defaults
+/// as changed by `set_defaults`, `NAMESRV_ADDR`, the broker's file (`-c`), the proxy's file, system
+/// properties, the environment, and `-n`.
 ///
-/// `-c` may name a sample file of Apache's image that does not exist here. `sample_keys` then has
-/// the keys and values of that sample, and takes the place of the broker's file.
+/// `-c` may name a sample file that Apache's image has but this installation lacks. `sample_keys`
+/// then has the keys and values of that sample, and takes the place of the broker's file.
 fn load(
     options: &BrokerArgs,
     launcher_args: &LauncherArgs,
@@ -203,8 +204,8 @@ fn load(
     Ok((config, file_hash, warnings))
 }
 
-/// Returns whether a config key was set in the environment or in the config file. Returns `None` if
-/// it was set in neither.
+/// Returns where a config key was set: in the environment or in the config file. Returns `None` if
+/// the key was set in neither place.
 fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     if !config::properties::from_environment([key], |name| std::env::var(name).ok()).is_empty() {
         let variable = config::properties::environment_name(key);
@@ -227,8 +228,8 @@ fn with_key_source(error: config::broker::ConfigError, options: &BrokerArgs) -> 
     }
 }
 
-/// Fails if one of the given JVM system properties cannot take effect in this broker, although the
-/// broker would need it.
+/// Fails if `properties` contains an unsupported JVM system property that would matter with this
+/// `config`. Such properties set the domain for name server lookup, or the path of the ACL file.
 fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> anyhow::Result<()> {
     ensure!(
         properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),
@@ -254,7 +255,8 @@ fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> 
 ///
 /// # Errors
 ///
-/// Fails if `mqbroker` would refuse to start, and with the same reason.
+/// Fails if `mqbroker` would refuse to start with these settings. The error is the one that
+/// `mqbroker` would report.
 pub fn embedded_settings(
     file: Option<&Path>,
     set_defaults: impl FnOnce(&mut BrokerConfig),
@@ -271,9 +273,9 @@ pub fn embedded_settings(
     settings(&mut options, &line, set_defaults)
 }
 
-/// Handles a `-c` option that names one of the sample config files of Apache's container image. If
-/// that file does not exist here, removes the option and returns the keys and values that the file
-/// has in Apache's image. In all other cases, returns an empty list.
+/// Handles a `-c` option that names a sample config file of Apache's container image. If that file
+/// does not exist on this machine, removes the option from `options`, and returns the keys and
+/// values of Apache's sample file. In all other cases, returns an empty list.
 fn take_sample_config(options: &mut BrokerArgs) -> Vec<(&'static str, &'static str)> {
     let Some(path) = &options.config else {
         return Vec::new();
@@ -507,7 +509,8 @@ pub fn serve_health_check(broker: &Arc<Broker>, name_server: Option<String>) {
     });
 }
 
-/// Waits until clients can find the broker. A master registers only once it accepts sends.
+/// Waits until clients can find the broker through a name server. A master registers with the name
+/// servers only when it is ready to accept sends.
 async fn wait_until_serving(broker: &Broker) {
     let node = &broker.state.node;
     let config = node.config();

@@ -84,8 +84,8 @@ pub fn pop_checkpoints(bytes: &[u8]) {
     crate::pop::checkpoints::fuzz(bytes);
 }
 
-/// Parses `bytes` as one of the state files that a broker keeps if its group elects its master. The
-/// first byte selects the file. The remaining bytes are the file's content without the checksum.
+/// Parses `bytes` as one of the state files of a broker whose group elects its master. The first
+/// byte selects the file. The remaining bytes are the file's content without the checksum.
 pub fn replica_state(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, content)) => raft_state(content),

@@ -80,7 +80,7 @@ impl<'a> ConsumerGroupTopics<'a> {
 
     /// The topics that appear in the group's statistics. As in upstream, a subscribed topic appears
     /// after its first commit.
-    pub(crate) fn in_statistics(&self) -> BTreeSet<String> {
+    pub(crate) fn topics_in_statistics(&self) -> BTreeSet<String> {
         if self.assigns_queues() {
             self.all()
         } else {
@@ -124,6 +124,6 @@ pub(crate) fn popped_topic<'a>(
 ) -> Option<&'a str> {
     [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
         .into_iter()
-        .filter_map(|source| source.original(group, retry_topic))
+        .filter_map(|source| source.original_topic(group, retry_topic))
         .find(|topic| broker.metadata.topics.get(topic).is_some())
 }

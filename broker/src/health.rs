@@ -9,6 +9,7 @@ use broker_core::replication::election::required_replicas;
 use broker_core::replication::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use config::broker::BrokerRole;
 use protocol::body::DLedgerMember;
+use protocol::controller::ReplicaFailoverStatus;
 use protocol::health::{BrokerHealthReport, ExhaustedQuota, ReplicaCounts};
 
 use crate::context::BrokerContext;
@@ -16,8 +17,8 @@ use crate::replication::ha;
 
 /// How long a failed send or a throttled request stays in the health report.
 const RECENT: Duration = Duration::from_secs(30);
-/// The maximum number of exhausted quotas that a health report lists. The report has to fit into a
-/// header.
+/// The maximum number of exhausted quotas that a health report lists. The number is limited because
+/// the report has to fit into a header.
 const MAX_EXHAUSTED_QUOTAS: usize = 16;
 /// A slave that has missed more heartbeats than this counts as unresponsive, even if its connection
 /// is still open.
@@ -63,43 +64,9 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
 pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
     let broker = &context.state;
     let mut counts = if let Some(group) = context.dledger.get() {
-        let members = group.report().members;
-        let voters = || members.iter().filter(|member| member.voter);
-
-        // A member is not `sure` while it might lack entries that it acknowledged earlier.
-        let is_in_sync = |member: &&DLedgerMember| member.recently_active && member.sure;
-        ReplicaCounts::of_raft(voters().count(), voters().filter(is_in_sync).count())
+        dledger_replica_counts(&group.report().members)
     } else if let Some(status) = ha::member_status(broker) {
-        let required = required_replicas(&broker.node.config());
-        let group_state = status.state;
-        let is_in_sync_set = |id: &u64| {
-            group_state
-                .as_ref()
-                .is_some_and(|state| state.in_sync.contains(id))
-        };
-
-        // Count the slaves that are in the controller's in-sync set and also respond. The set alone
-        // is not enough, because the controller removes an unresponsive slave from the set only
-        // after a delay, and never if the group needs that slave.
-        let mut responsive_slaves: Vec<_> = broker
-            .replicas
-            .slaves()
-            .iter()
-            .filter(|slave| is_responsive(broker, slave))
-            .filter_map(|slave| slave.replica_id.filter(is_in_sync_set))
-            .collect();
-
-        // A slave that has just reconnected may be listed twice.
-        responsive_slaves.sort_unstable();
-        responsive_slaves.dedup();
-
-        ReplicaCounts {
-            expected: group_state
-                .map_or(0, |state| state.members.len())
-                .max(required),
-            required,
-            in_sync: 1 + responsive_slaves.len(), // The master counts too.
-        }
+        failover_replica_counts(broker, &status)
     } else {
         fixed_role_replica_counts(broker)
     };
@@ -110,18 +77,57 @@ pub(crate) fn replica_counts(context: &BrokerContext) -> ReplicaCounts {
     counts
 }
 
+/// The replica counts of a group that elects its master by Raft.
+fn dledger_replica_counts(members: &[DLedgerMember]) -> ReplicaCounts {
+    let voters = || members.iter().filter(|member| member.voter);
+
+    // `sure` is false while a member might lack entries that it acknowledged earlier. Such a member
+    // does not count as in sync.
+    let is_in_sync = |member: &&DLedgerMember| member.recently_active && member.sure;
+    ReplicaCounts::of_raft(voters().count(), voters().filter(is_in_sync).count())
+}
+
+/// The replica counts of a group whose master is chosen by a controller.
+fn failover_replica_counts(broker: &BrokerState, status: &ReplicaFailoverStatus) -> ReplicaCounts {
+    let required = required_replicas(&broker.node.config());
+    let group_state = status.state.as_ref();
+    let is_in_sync_set = |id: &u64| group_state.is_some_and(|state| state.in_sync.contains(id));
+
+    // Count the slaves that are in the controller's in-sync set and are also responsive. The set
+    // alone is not enough, because it can contain unresponsive slaves. The controller removes such
+    // a slave only after a delay, and does not remove it at all if the group needs that slave.
+    let mut in_sync_slave_ids: Vec<_> = broker
+        .replicas
+        .slaves()
+        .iter()
+        .filter(|slave| is_responsive(broker, slave))
+        .filter_map(|slave| slave.replica_id.filter(is_in_sync_set))
+        .collect();
+
+    // A slave that has just reconnected may be listed twice.
+    in_sync_slave_ids.sort_unstable();
+    in_sync_slave_ids.dedup();
+
+    let member_count = group_state.map_or(0, |state| state.members.len());
+    ReplicaCounts {
+        expected: member_count.max(required),
+        required,
+        in_sync: 1 + in_sync_slave_ids.len(), // The master counts too.
+    }
+}
+
 /// The replica counts of a group whose roles are set in the configuration.
 fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
     let config = broker.node.config();
     let policy = InSyncReplicaPolicy::new(&config);
 
-    // `required` is the number of replicas, including the master, that a send needs. Only a
-    // synchronous master waits for slaves. With `auto_in_sync_replicas` or `needs_all_acks`, the
-    // master waits for fewer slaves when fewer are in sync, so a send needs only the configured
-    // minimum.
+    // `required` is the number of replicas, including the master, that a send needs.
     let required = if config.broker_role != BrokerRole::SyncMaster {
+        // Only a synchronous master waits for slaves.
         1
     } else if policy.auto_in_sync_replicas || policy.needs_all_acks {
+        // With either setting, the master waits only for the slaves that are in sync at the moment.
+        // So a send can succeed with as few replicas as the configured minimum.
         policy.min_in_sync_replicas
     } else {
         policy.in_sync_replicas

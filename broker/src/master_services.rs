@@ -34,8 +34,8 @@ impl MasterOnlyServices {
         }
     }
 
-    /// Starts the services that are not running yet. The services deliver messages that become due
-    /// to `destination`.
+    /// Starts the services that are not running yet. When a message becomes due, the services
+    /// deliver it to `destination`.
     ///
     /// # Errors
     ///
@@ -66,8 +66,9 @@ impl MasterOnlyServices {
     }
 }
 
-/// Runs the master-only services while the broker is master. Stopping these services blocks, but a
-/// role change must not block. The supervisor therefore runs as a separate service.
+/// Runs the master-only services while the broker is master. Stopping these services blocks, and a
+/// role change must not block. So the role change leaves the stopping to this supervisor, which
+/// runs as a separate service.
 pub(crate) struct MasterServiceSupervisor {
     services: Arc<MasterOnlyServices>,
     has_started_services: bool,

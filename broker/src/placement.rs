@@ -21,8 +21,8 @@ use crate::forward::FORWARD_TIMEOUT;
 /// The ext field of GET_ORDER_QUEUES with which a master announces that its own queues have
 /// changed.
 pub(crate) const HAS_CHANGED: &str = "hasChanged";
-/// How often a master polls the other masters for their queue counts. These periodic rounds make up
-/// for lost announcements of changes.
+/// How often a master polls the other masters for their queue counts. Masters also announce their
+/// changes, but an announcement can get lost. Periodic polling makes up for such losses.
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait after a failed round of polling before starting the next round.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(crate) fn own_table(broker: &BrokerState) -> OrderQueueCountsByTopic {
             .clone()
             .unwrap_or_default();
 
-        // If this group was renamed, report that its former name has no queues any more.
+        // If this group was renamed, report zero queues under the group's former name.
         if let Some(former) = topic.former_order_writer(broker.node.name()) {
             queues.set(former, 0);
         }
@@ -65,7 +65,7 @@ fn set_own_queues(broker: &BrokerState, topic: &Topic, queues: &mut OrderTopicQu
 }
 
 /// Keeps the queue counts of ordered topics in sync with the other masters, until `stop` is
-/// cancelled.
+/// cancelled. An ordered topic's *queue counts* say how many queues it has in each broker group.
 ///
 /// The work is done in rounds, which run periodically, on request, and after each role change. A
 /// round fetches the queue counts of the other masters. If this group's queues have changed, the
@@ -76,15 +76,18 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let running = async {
         let mut roles = broker.node.role.subscribe();
         let mut must_announce = false;
-        topics.announce_placement();
+        topics.request_queue_announcement();
 
         loop {
-            // `begin` and `finish` are called even if the round has no work, because other tasks may
-            // be waiting for the round. `begin` returns whether there is a change to announce.
-            must_announce |= rounds.begin();
-            let has_work = broker.node.is_master() && (must_announce || topics.has_placed_topics());
+            // Other tasks may be waiting for this round to finish. So call `begin` and `finish`
+            // even if the round has no work.
+            let have_own_queues_changed = rounds.begin();
+            // `must_announce` stays set until `sync_with_masters` has sent the announcement.
+            must_announce |= have_own_queues_changed;
+            let has_work =
+                broker.node.is_master() && (must_announce || topics.has_order_queue_layouts());
             let has_succeeded = if has_work {
-                round(&broker, &mut must_announce).await
+                sync_with_masters(&broker, &mut must_announce).await
             } else {
                 true
             };
@@ -97,7 +100,7 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
             };
             tokio::select! {
                 () = rounds.requested() => {}
-                Ok(()) = roles.changed() => topics.announce_placement(),
+                Ok(()) = roles.changed() => topics.request_queue_announcement(),
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -106,10 +109,11 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     rounds.close();
 }
 
-/// Fetches the queue counts of the other masters, and stores the merged counts. Clears
-/// `must_announce` once the announcement is sent. Returns whether all masters have responded and
-/// the result was stored.
-async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
+/// Fetches the queue counts of the other masters, and stores the merged counts. If `must_announce`
+/// is set, also announces to those masters that this broker's queues have changed. The flag is
+/// cleared once the announcement is sent. Returns whether all masters have responded and the result
+/// was stored.
+async fn sync_with_masters(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
     let (mut masters, is_registered) = registered_masters(broker).await;
     masters.remove(broker.node.name());
 
@@ -130,8 +134,8 @@ async fn round(broker: &Arc<BrokerState>, must_announce: &mut bool) -> bool {
 /// `announces_change` is set, the request also tells the masters that this group's queues have
 /// changed.
 ///
-/// Returns two values. The first is the table of queue counts of each broker group that has
-/// provided one. The second is whether all masters have responded; a response with an error code
+/// Returns two values. The first is each responding group's table, which has queue counts for each
+/// ordered topic. The second is whether all masters have responded; a response with an error code
 /// counts too.
 async fn fetch_tables<'a>(
     broker: &BrokerState,
@@ -175,16 +179,17 @@ async fn fetch_tables<'a>(
 ///
 /// Waits until the changes are durable. Returns false if they could not be stored.
 ///
-/// Unless `have_all_responded`, a topic that has no counts yet does not get any.
+/// A topic that has no counts yet gets its first counts only if `may_initialize_counts` is set.
 async fn store_merged_counts(
     broker: &Arc<BrokerState>,
     tables: &[(&str, OrderQueueCountsByTopic)],
-    have_all_responded: bool,
+    may_initialize_counts: bool,
 ) -> bool {
     let own_group = broker.node.name();
     let config = broker.node.config();
 
-    // The groups that an administrator has declared lost, in `lostBrokerGroups`.
+    // An administrator can declare groups lost, in `lostBrokerGroups`. The merge gives a lost group
+    // zero queues, unless that group has reported counts in `tables`.
     let lost_groups: Vec<&str> = config
         .lost_broker_groups
         .split(';')
@@ -192,36 +197,29 @@ async fn store_merged_counts(
         .filter(|group| *group != own_group)
         .collect();
 
+    // Returns the new counts of one topic, or `None` to leave the topic unchanged.
     let merge = |topic: &Topic, layout: &OrderTopicQueueLayout| {
-        let initial_counts = || have_all_responded.then(OrderTopicQueueCounts::default);
-        let mut counts = layout.queue_counts.clone().or_else(initial_counts)?;
-        let counts_in = |table: &OrderQueueCountsByTopic| {
-            table
-                .get(topic.name())?
-                .parse::<OrderTopicQueueCounts>()
-                .ok()
+        let mut counts = match &layout.queue_counts {
+            Some(counts) => counts.clone(),
+            None if may_initialize_counts => OrderTopicQueueCounts::default(),
+            None => return None,
         };
-        let responses = Vec::from_iter(
-            tables
-                .iter()
-                .map(|(group, table)| (*group, counts_in(table))),
-        );
+        let reported_counts = reported_counts_of(topic, tables);
 
-        // This store may have been written under another group name. That former name is treated
-        // like a lost group, unless a running group responds under that name. This happens if our
-        // group was restored from a backup of that running group.
+        // This broker's group may have had another name, for example if it was restored from
+        // another group's backup. The counts then still list this group's queues under the former
+        // name. Treat that name as a lost group, so that the queues are not counted twice.
         let former_name = topic.former_order_writer(own_group);
-        let absent_groups = Vec::from_iter(lost_groups.iter().copied().chain(former_name));
-        counts.merge(&responses, &absent_groups);
+        let lost_or_renamed_groups = Vec::from_iter(lost_groups.iter().copied().chain(former_name));
+        counts.merge(&reported_counts, &lost_or_renamed_groups);
         set_own_queues(broker, topic, &mut counts);
         Some(counts)
     };
 
     let ack_level = MetadataAckLevel::Durable(broker.log_end());
     match broker.metadata.topics.update_order_queues(own_group, merge) {
-        // No count has changed, so there is nothing to wait for.
-        Ok(false) => true,
-        Ok(true) => broker.publish_metadata(ack_level).await.is_ok(),
+        Ok(has_changed) if has_changed => broker.publish_metadata(ack_level).await.is_ok(),
+        Ok(_) => true,
         Err(error) => {
             tracing::debug!(?error, "the queues for ordered messages were not stored");
             false
@@ -229,9 +227,24 @@ async fn store_merged_counts(
     }
 }
 
+/// Returns each broker group in `tables` with the queue counts that the group has reported for
+/// `topic`. The counts are `None` if the group has reported none.
+fn reported_counts_of<'a>(
+    topic: &Topic,
+    tables: &[(&'a str, OrderQueueCountsByTopic)],
+) -> Vec<(&'a str, Option<OrderTopicQueueCounts>)> {
+    tables
+        .iter()
+        .map(|(group, table)| {
+            let counts = table.get(topic.name()).and_then(|text| text.parse().ok());
+            (*group, counts)
+        })
+        .collect()
+}
+
 /// Returns the addresses of this cluster's masters by broker name, and whether that list can be
-/// trusted to be complete. The list is trusted only if it includes this broker's group. If the
-/// group is missing, the name server or this broker has only just started.
+/// trusted to be complete. The list is trusted only if it includes this broker's group. A list
+/// without that group means that the name server or this broker has only just started.
 async fn registered_masters(broker: &BrokerState) -> (BTreeMap<String, String>, bool) {
     let cluster = &broker.node.settings.raw_config.broker_cluster_name;
     match broker.routes.admin().masters(Some(cluster)).await {

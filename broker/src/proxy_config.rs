@@ -25,8 +25,9 @@ const BROKER_KEYS: &[&str] = &[
     "enableTopicMessageTypeCheck",
     "maxLiteTopicSize",
 ];
-/// The recognized keys that are not copied into the broker's configuration. `rocketMQClusterName`
-/// is harmless to ignore: it only tells a proxy where its own topics are.
+/// The recognized keys of `rmq-proxy.json` that are not copied into the broker's configuration.
+/// `rocketMQClusterName` can safely be ignored, because it only tells upstream's proxy which
+/// cluster has the proxy's own topics.
 const OTHER_KEYS: &[&str] = &[
     "rocketMQClusterName",
     "proxyMode",
@@ -58,8 +59,8 @@ impl ProxyConfig {
     ///
     /// # Errors
     ///
-    /// - If the file is missing. A path that ends in `conf/rmq-proxy.json` is exempt: upstream's
-    ///   image ships that file, so existing command lines often name it.
+    /// - If the file is missing, unless its path ends in `conf/rmq-proxy.json`. Upstream's image
+    ///   ships a file with that path, so existing command lines often name it.
     /// - If the command line asks for a standalone proxy (`mqproxy` in cluster mode).
     pub(crate) fn load(args: &LauncherArgs) -> anyhow::Result<Self> {
         if !args.is_proxy_enabled {

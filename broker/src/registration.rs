@@ -6,10 +6,10 @@
 //! and moved without a restart of the broker. One connection to each name server stays open,
 //! because a name server removes a broker whose connection closes.
 //!
-//! A large topic table is sent in several frames. Each frame has its own data version, because 4.x
-//! name servers accept topics only with a version that they do not have yet. Upstream splits the
-//! table only with `enableSplitRegistration`; we split it whenever it is too large for one frame.
-//! If a name server already has the current version of a large table, the broker sends it only a
+//! A large topic table is sent in several frames. Each frame has its own data version, because a
+//! 4.x name server ignores topics whose version it already has. Upstream splits the table only with
+//! `enableSplitRegistration`; we split it whenever it is too large for one frame. If a name server
+//! already has the current version of a large table, the broker sends that name server only a
 //! registration without topics.
 //!
 //! A broker registers with its current role ([`broker_core::node::role`]), and registers again
@@ -67,20 +67,20 @@ const MASTER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval in which a former master checks whether its successor has registered.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a former master waits for its successor to register. The successor may be unable to
-/// reach a name server.
+/// How long a former master waits for the new master to register. The wait is limited because the
+/// new master may be unable to reach a name server.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a slave may be without a master before that is logged. A master that restarts, or
-/// starts after its slave, is back within this time.
+/// How long a slave may be without a master before the slave logs a warning. This time is long
+/// enough for a master to restart, or to start a little later than its slave.
 const MASTER_ABSENCE_GRACE: Duration = Duration::from_secs(10);
 
 /// The maximum size in bytes of the topics in one registration frame. A name server parses such a
 /// frame in a few milliseconds, and answers clients between two frames. Even if several frames
 /// arrive at the same time, their total stays far below the 16 MiB that a name server accepts.
 const TOPIC_BYTES_PER_FRAME: usize = 1024 * 1024;
-/// The size of a topic in JSON, in bytes. It excludes the topic's attributes and its name, which
-/// occurs twice.
+/// The approximate size of a topic in JSON, in bytes. The topic's attributes and its name are not
+/// included. The name occurs twice in the JSON.
 const TOPIC_BYTES: usize = 160;
 
 /// Handles NOTIFY_MIN_BROKER_ID_CHANGE (905), which a name server sends when the smallest broker id
@@ -123,7 +123,7 @@ pub fn start(
         last_topic_change_seq: 0,
         unresolved_addr_log_throttles: BTreeMap::new(),
         missing_master: MissingMasterTracker::default(),
-        was_master: false,
+        is_registered_as_elected_master: false,
     };
 
     runtime::thread::spawn("registration", move || {
@@ -139,7 +139,7 @@ struct NameServer {
     /// name server removes the broker.
     connection: Option<Arc<Connection>>,
     retry_delay: Duration,
-    /// Time of the next complete registration.
+    /// When the next complete registration is due.
     next_registration_at: Instant,
     /// Whether a registration is in flight. Only one is sent at a time, so that an older
     /// registration never arrives after a newer one.
@@ -177,7 +177,8 @@ impl NameServer {
         self.connection.as_ref().is_some_and(|c| c.is_open())
     }
 
-    /// Records a successful registration, and logs it unless it only renews the previous one.
+    /// Records a successful registration. The registration is logged, unless it only renews the
+    /// previous registration.
     fn mark_registered(
         &mut self,
         address: SocketAddr,
@@ -207,8 +208,8 @@ impl NameServer {
         self.retry_delay = (self.retry_delay * 2).min(MAX_RETRY_DELAY);
     }
 
-    /// Logs that the broker is not registered with this name server. Repeated failures are
-    /// throttled.
+    /// Logs that the broker is not registered with this name server. If the failure repeats, the
+    /// log messages are throttled.
     fn log_failure(&mut self, address: SocketAddr, error: &str) {
         if self.log_throttle.record_failure(Instant::now(), error) {
             let name = match address.to_string() {
@@ -246,7 +247,7 @@ struct RegistrationOutcome {
 /// The response to a registration.
 struct RegistrationResponse {
     connection: Arc<Connection>,
-    /// The order topics, if the response contained them.
+    /// The configuration of the ordered topics, if the response contained it.
     order_topics: Option<KVTable>,
     /// The master's address, as the name server reports it to a slave. `None` if no registration
     /// was sent, because the name server already had the current version of the topic table.
@@ -259,8 +260,8 @@ struct RegistrationResponse {
 /// The newest report that names a master other than this broker wins. If there are reports but none
 /// names such a master, the master is gone. If there are no reports at all, `previous` is returned.
 ///
-/// The previous replication address (`ha_address`) is kept unless a report replaces it, as in
-/// upstream, so that a restart of a name server does not interrupt a working stream.
+/// As in upstream, the previous replication address (`ha_address`) is kept unless a report replaces
+/// it. A restart of a name server therefore does not interrupt a working replication stream.
 fn reported_master(
     reports: impl Iterator<Item = (Instant, MasterAddress)>,
     previous: &MasterAddress,
@@ -324,7 +325,7 @@ struct RegistrationWorker {
     missing_master: MissingMasterTracker,
     /// Whether this broker's last registration was as the elected master. If so, name servers may
     /// still list it in that role.
-    was_master: bool,
+    is_registered_as_elected_master: bool,
 }
 
 impl RegistrationWorker {
@@ -389,8 +390,9 @@ impl RegistrationWorker {
         }
     }
 
-    /// Runs the lookups, registrations and heartbeats that are due, and schedules the next lookup
-    /// and the next heartbeat.
+    /// Does the work that is due: DNS lookups of the name servers, registrations, and heartbeats.
+    /// `next_lookup` and `next_heartbeat` are the times at which a lookup and a heartbeat are due,
+    /// and this method advances them.
     async fn run_due_work(
         &mut self,
         broker: &Arc<BrokerState>,
@@ -399,8 +401,9 @@ impl RegistrationWorker {
     ) {
         let config = broker.node.config();
         if self.namesrv_addr != config.namesrv_addr {
-            // Finish the registrations in flight first. Otherwise one of them could arrive at a
-            // name server after the broker has stopped using that name server.
+            // The configured name servers have changed, so look them up at once. But first finish
+            // the registrations in flight. Otherwise a registration could arrive at a name server
+            // that this broker no longer uses.
             self.await_registrations(broker).await;
             self.namesrv_addr.clone_from(&config.namesrv_addr);
             self.unresolved_addr_log_throttles.clear();
@@ -411,12 +414,15 @@ impl RegistrationWorker {
             *next_lookup = Instant::now() + resolve_interval(broker);
         }
 
+        // If this broker has just stopped being master, let the new master register first.
+        // Otherwise the routes would have no master.
         self.await_successor(broker).await;
         self.register_due(broker);
 
         if Instant::now() >= *next_heartbeat {
             *next_heartbeat = Instant::now() + self.send_heartbeats(broker);
-            // A connection may have closed meanwhile, which changes the number of registrations.
+            // A connection to a name server may have closed meanwhile. The broker is then
+            // registered with fewer name servers, so publish the status again.
             self.publish_status();
         }
     }
@@ -430,7 +436,7 @@ impl RegistrationWorker {
             _ => tracing::info!(broker_id, "registering as slave"),
         }
 
-        self.make_all_due();
+        self.schedule_complete_registrations();
         if broker_id < 0
             && let Some(broker) = self.broker.upgrade()
         {
@@ -445,7 +451,7 @@ impl RegistrationWorker {
         };
 
         match command {
-            NamesrvRegistrarCommand::All => self.make_all_due(),
+            NamesrvRegistrarCommand::All => self.schedule_complete_registrations(),
             NamesrvRegistrarCommand::Topics(topics, change_seq) => {
                 self.last_topic_change_seq = change_seq;
                 self.register_topics(&broker, &topics);
@@ -600,20 +606,23 @@ impl RegistrationWorker {
         }
     }
 
-    /// If this broker has just stopped being master, waits until the name servers show its
-    /// successor, the new master.
+    /// If this broker has just stopped being master, waits until the name servers no longer list it
+    /// as the master. Normally that happens when its *successor*, the new master, registers.
     ///
-    /// During the wait, the routes still list this broker as the master, and this broker forwards
-    /// requests to its successor. That is better than a route without a master, which a client
-    /// would cache for 30 s.
+    /// During the wait, clients still send their requests to this broker, and this broker forwards
+    /// them to the successor. Without the wait, this broker would give up its entry too early. The
+    /// routes would then have no master, and a client would cache such a route for 30 s.
     ///
-    /// The wait ends early if this broker knows no master to forward to, is shutting down, or
-    /// becomes master again. It lasts at most [`SUCCESSOR_TIMEOUT`].
+    /// The wait ends early if this broker knows no master to forward to, has used up the grace
+    /// period of its shutdown, or becomes master again. The wait lasts at most
+    /// [`SUCCESSOR_TIMEOUT`].
     async fn await_successor(&mut self, broker: &BrokerState) {
         if !self.is_former_master(&broker.node.role.current()) {
             return;
         }
-        self.was_master = false;
+
+        // This makes `is_former_master` false, so that the broker waits only once.
+        self.is_registered_as_elected_master = false;
 
         // Poll each name server until it no longer shows this broker as the master.
         let election_timeout = broker.node.settings.election_timeout.duration();
@@ -624,11 +633,12 @@ impl RegistrationWorker {
             let broker_name = broker.node.name().to_owned();
             let own_address = broker.node.address();
             runtime::task::spawn_in(&mut successor_polls, async move {
-                while master_at(&client, &address, &broker_name, election_timeout)
-                    .await
-                    .as_ref()
-                    == Some(&own_address)
-                {
+                loop {
+                    let shown_master =
+                        master_at(&client, &address, &broker_name, election_timeout).await;
+                    if shown_master.as_ref() != Some(&own_address) {
+                        break;
+                    }
                     tokio::time::sleep(SUCCESSOR_POLL_INTERVAL).await;
                 }
             });
@@ -636,9 +646,8 @@ impl RegistrationWorker {
 
         let mut roles = broker.node.role.subscribe();
         let cannot_forward = async {
-            // Allow time for two elections, because the first successor may fail at once, and is
-            // then replaced after another election timeout. After that time, stop waiting as soon
-            // as no master is known.
+            // Give up if no master is known, but only after the time for two elections. Two may be
+            // needed, because the first successor may fail at once.
             tokio::time::sleep(2 * election_timeout).await;
             let mut roles = broker.node.role.subscribe();
             let _ = roles.wait_for(|role| role.master.address.is_none()).await;
@@ -651,15 +660,17 @@ impl RegistrationWorker {
         }
     }
 
-    /// Whether this broker is still registered as the elected master, although `role` is no longer
-    /// master. If the broker registered its new role before its successor has registered as master,
+    /// Whether the name servers still list this broker as the elected master, although `role` is no
+    /// longer master.
+    ///
+    /// Such a broker must not register its new role before the new master has registered. Otherwise
     /// the routes would be left without a master.
     fn is_former_master(&self, role: &RoleState) -> bool {
-        self.was_master && role.role != ReplicaRole::Master
+        self.is_registered_as_elected_master && role.role != ReplicaRole::Master
     }
 
     /// Schedules a complete registration with every name server as soon as possible.
-    fn make_all_due(&mut self) {
+    fn schedule_complete_registrations(&mut self) {
         let now = Instant::now();
         for server in self.servers.values_mut() {
             server.next_registration_at = now;
@@ -667,13 +678,14 @@ impl RegistrationWorker {
         }
     }
 
-    /// Starts a complete registration with each name server for which one is due.
+    /// Starts the complete registrations that are due. A *complete* registration has all of this
+    /// broker's topics. Each name server has its own due time.
     fn register_due(&mut self, broker: &Arc<BrokerState>) {
         let now = Instant::now();
         let role = broker.node.role.current();
 
         // A broker without a role does not register. Postpone the registrations, because the main
-        // loop would spin while they are due.
+        // loop does not sleep while a registration is due.
         if role.role == ReplicaRole::Undecided {
             let retry_at = now + MAX_RETRY_DELAY;
             for server in self.servers.values_mut() {
@@ -686,12 +698,15 @@ impl RegistrationWorker {
             !server.is_registration_in_flight && server.next_registration_at <= now
         };
 
-        // A former master must wait until the new master has registered (see `await_successor`).
+        // Stop if nothing is due. Also stop if this broker has just stopped being master: if it
+        // registered before the new master, the routes would have no master (see
+        // `await_successor`).
         if !self.servers.values().any(is_due) || self.is_former_master(&role) {
             return;
         }
 
-        self.was_master = role.role == ReplicaRole::Master && broker.node.elects_master();
+        self.is_registered_as_elected_master =
+            role.role == ReplicaRole::Master && broker.node.elects_master();
         let registration = Registration::new(
             broker,
             &role,
@@ -713,9 +728,13 @@ impl RegistrationWorker {
             server.is_registration_in_flight = true;
             server.changed_topics.clear();
 
-            // A name server that knows this broker may already have the current topic table. Ask
-            // for its version first, if the answer can save sending a large table or can save the
-            // whole registration.
+            // A name server that knows this broker may already have the current topic table. In two
+            // cases, ask for the version of its table first:
+            // - The table is large. If the version is current, a *keepalive* (a registration
+            //   without topics) is enough.
+            // - The registration may be skipped. If the version is current, nothing is sent.
+            //
+            // In all other cases, `VersionCheck::Skip` omits the question and sends the table.
             let knows_broker =
                 server.is_registered() && server.registered_broker_id == role.broker_id;
             let version_check = if knows_broker && registration.needs_several_frames() {
@@ -756,9 +775,9 @@ impl RegistrationWorker {
         period
     }
 
-    /// Sends changed topics to every name server that already has the complete topic table. If a
-    /// registration with a name server is in flight, the topics are sent after that registration
-    /// has finished.
+    /// Registers the changed `topics` with the name servers that already have this broker's other
+    /// topics. Only one registration with a name server is in flight at a time. So if one is in
+    /// flight now, that name server gets the topics afterwards.
     fn register_topics(&mut self, broker: &Arc<BrokerState>, topics: &[String]) {
         let role = broker.node.role.current();
         if role.role == ReplicaRole::Undecided {
@@ -768,20 +787,21 @@ impl RegistrationWorker {
         let registration = Registration::new(
             broker,
             &role,
-            TopicSelection::Some(topics),
+            TopicSelection::Named(topics),
             self.last_topic_change_seq,
         );
 
-        // Schedule a complete registration instead in two cases: the changed topics have all been
-        // deleted meanwhile, or this broker is a former master, which must wait until the new
-        // master has registered.
+        // Schedule a complete registration, which has all topics, if the changed topics have all
+        // been deleted meanwhile. Also do so if this broker has just stopped being master. Such a
+        // broker must not register before the new master has, and a scheduled registration waits
+        // for that.
         if registration.topics.is_empty() || self.is_former_master(&role) {
-            return self.make_all_due();
+            return self.schedule_complete_registrations();
         }
 
-        // Skip the name servers with which this broker is not registered. They get the complete
-        // table soon. Besides, a name server refuses a broker's first registration if it has only
-        // one topic.
+        // Send nothing now to a name server with which this broker is not registered. That name
+        // server gets a complete registration soon. Sending it only `topics` could fail, because a
+        // name server refuses a first registration that has only one topic.
         for (&address, server) in &mut self.servers {
             if server.is_registration_in_flight {
                 server.changed_topics.extend(topics.iter().cloned());
@@ -816,13 +836,14 @@ impl RegistrationWorker {
         let registration = Registration::new(
             broker,
             &role,
-            TopicSelection::Some(&topics),
+            TopicSelection::Named(&topics),
             self.last_topic_change_seq,
         );
 
-        // Schedule a complete registration instead in two cases: the changed topics have all been
-        // deleted meanwhile, or this broker is a former master, which must wait until the new
-        // master has registered.
+        // Schedule a complete registration, which has all topics, if the changed topics have all
+        // been deleted meanwhile. Also do so if this broker has just stopped being master. Such a
+        // broker must not register before the new master has, and a scheduled registration waits
+        // for that.
         if registration.topics.is_empty() || is_former_master {
             server.next_registration_at = Instant::now();
             return;
@@ -878,9 +899,10 @@ impl RegistrationWorker {
             server.last_reported_master = Some((now, master));
         }
 
-        // The finished registration is stale if, while it was in flight, a complete registration
-        // was requested or the broker id changed. In that case, register again at once. A slave
-        // that does not know its master registers again soon, to get the master's address.
+        // Schedule the next registration. The finished registration is *stale* if, while it was in
+        // flight, the broker id changed or a complete registration (with all topics) was requested.
+        // After a stale registration, register again at once. A slave that does not know its master
+        // registers again soon, to get the master's address.
         let is_stale = server.must_register_again || registered_broker_id != role.broker_id;
         server.must_register_again = false;
         server.next_registration_at = if is_stale {
@@ -958,8 +980,9 @@ impl RegistrationWorker {
         }
     }
 
-    /// Waits for the registrations in flight to finish. This ensures that none of them arrives
-    /// after the unregistration, and that the broker ids under which they registered are known.
+    /// Waits up to `UNREGISTER_TIMEOUT` for the registrations in flight to finish. A finished
+    /// registration cannot arrive at a name server after the broker has unregistered. The responses
+    /// also tell the broker under which id each name server lists it.
     async fn await_registrations(&mut self, broker: &BrokerState) {
         let deadline = Instant::now() + UNREGISTER_TIMEOUT;
         while let Ok(Some(joined)) =
@@ -974,28 +997,20 @@ impl RegistrationWorker {
     /// Unregisters this broker from every name server.
     ///
     /// A request to unregister names a broker id, and a 4.x name server removes whichever broker
-    /// has that id. That is dangerous for the former master of a dledger group, which is registered
-    /// with id 0: the new master may have id 0 by now.
+    /// has that id. The former master of a dledger group is registered with id 0, but the new
+    /// master may have id 0 by now. So unregistering id 0 could remove the new master.
     ///
-    /// So a former master first registers again, with its member id as the broker id. The name
-    /// server then removes the entry for id 0 only if the entry still has this broker's address.
-    /// Finally, the former master unregisters its member id.
+    /// A member of a dledger group therefore takes two steps:
+    ///
+    /// 1. It registers again, with its *member id* (its id in the Raft group) as the broker id.
+    ///    This removes the entry for id 0, but only if that entry still has this broker's address.
+    /// 2. It unregisters its member id.
     async fn unregister(&mut self, broker: &BrokerState) {
+        // If this broker has just stopped being master, let the new master register first.
         self.await_successor(broker).await;
 
-        // In a dledger group, prepare the registration with the member id. It contains no topics.
-        let member_registration = broker.node.settings.dledger.as_ref().map(|group| {
-            let role = RoleState {
-                broker_id: i64::try_from(group.self_id).unwrap_or(i64::MAX),
-                ..RoleState::clone(&broker.node.role.current())
-            };
-            Registration::new(
-                broker,
-                &role,
-                TopicSelection::Some(&[]),
-                self.last_topic_change_seq,
-            )
-        });
+        // This is `None` outside a dledger group.
+        let member_registration = self.member_id_registration(broker);
 
         let mut calls = JoinSet::new();
         for (&address, server) in self.servers.iter_mut().filter(|(_, s)| s.is_registered()) {
@@ -1004,11 +1019,10 @@ impl RegistrationWorker {
             let reregistration = member_registration
                 .clone()
                 .filter(|registration| registration.broker_id != server.registered_broker_id);
-            let broker_id = reregistration
-                .as_ref()
-                .map_or(server.registered_broker_id, |registration| {
-                    registration.broker_id
-                });
+            let broker_id = match &reregistration {
+                Some(registration) => registration.broker_id,
+                None => server.registered_broker_id,
+            };
             let unregister_request = with_identity(
                 RemotingCommand::request(request_code::UNREGISTER_BROKER),
                 broker,
@@ -1045,6 +1059,23 @@ impl RegistrationWorker {
         self.publish_status();
     }
 
+    /// Prepares a registration that has no topics, and that uses this broker's dledger member id as
+    /// the broker id. Returns `None` if the broker is not in a dledger group.
+    fn member_id_registration(&self, broker: &BrokerState) -> Option<Registration> {
+        let group = broker.node.settings.dledger.as_ref()?;
+        let role = RoleState {
+            broker_id: i64::try_from(group.self_id).unwrap_or(i64::MAX),
+            ..RoleState::clone(&broker.node.role.current())
+        };
+        let no_topics = TopicSelection::Named(&[]);
+        Some(Registration::new(
+            broker,
+            &role,
+            no_topics,
+            self.last_topic_change_seq,
+        ))
+    }
+
     /// Publishes the progress of the registrations to other threads. Wakes the threads that are
     /// waiting for their topic changes to be registered.
     fn publish_status(&self) {
@@ -1059,8 +1090,8 @@ impl RegistrationWorker {
             *self.state.last_error.lock() = None;
         }
 
-        // A topic change is registered once every connected name server has it. Without any such
-        // name server there is nothing to wait for, so all changes count as registered.
+        // A topic change counts as registered once every connected name server has it. If no name
+        // server is connected, there is nothing to wait for, so all changes count as registered.
         let change_seqs = self
             .servers
             .values()
@@ -1079,8 +1110,10 @@ impl RegistrationWorker {
 }
 
 /// Returns the broker id and, for a master, its term. If either value changes, the broker must
-/// register again. The term is included because a re-elected master may not have noticed that
-/// another member registered as master in between.
+/// register again.
+///
+/// The term matters when a master is re-elected. Another member may have registered as master
+/// between the two terms, without the re-elected master noticing.
 fn registration_key(role: &RoleState) -> (i64, u64) {
     match role.role {
         ReplicaRole::Master => (role.broker_id, role.term),
@@ -1124,18 +1157,19 @@ fn with_identity(
 #[derive(Clone, Copy)]
 enum TopicSelection<'a> {
     All,
-    Some(&'a [String]),
+    Named(&'a [String]),
 }
 
-/// Whether the broker, before it registers, asks the name server if it already has this version of
-/// the topic table.
+/// Whether the broker first asks the name server if that server already has the current version of
+/// the topic table. If it does, the broker need not send the topics.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VersionCheck {
-    /// Do not ask: the topics are always sent.
+    /// Do not ask for the name server's version, and always send the topics.
     Skip,
-    /// Ask. If the name server has the version, send only a registration without topics.
+    /// Ask for the name server's version. If it is current, send only a registration without
+    /// topics.
     KeepaliveIfCurrent,
-    /// Ask. If the name server has the version, send no registration at all.
+    /// Ask for the name server's version. If it is current, send no registration at all.
     NothingIfCurrent,
 }
 
@@ -1161,17 +1195,18 @@ struct Registration {
 
 impl Registration {
     /// Prepares a registration of the broker in the given `role`, with the topics in `selection`.
-    /// Selected topics that no longer exist are left out.
+    /// Selected topics that no longer exist are left out. `last_topic_change_seq` is the sequence
+    /// number of the last topic change that the registration includes.
     fn new(
         broker: &BrokerState,
         role: &RoleState,
         selection: TopicSelection<'_>,
-        topic_change_seq: u64,
+        last_topic_change_seq: u64,
     ) -> Self {
         let table = broker.metadata.topics.snapshot();
         let topics: Arc<[Arc<Topic>]> = match selection {
             TopicSelection::All => table.sorted().into(),
-            TopicSelection::Some(names) => {
+            TopicSelection::Named(names) => {
                 let sorted_names: BTreeSet<&String> = names.iter().collect();
                 sorted_names
                     .into_iter()
@@ -1185,8 +1220,9 @@ impl Registration {
         let is_acting_master_enabled = config.enable_slave_acting_master;
         let broker_id = role.broker_id;
 
-        // Send the role's term as the state version. A 5.x name server compares state versions, so
-        // it does not let the master of an older term replace this broker.
+        // Send the role's election term as the state version. A 5.x name server refuses to replace
+        // a master by one with a lower state version. So a deposed master cannot displace this
+        // broker.
         let version = DataVersion {
             state_version: i64::try_from(role.term).unwrap_or(i64::MAX),
             ..*table.version()
@@ -1217,7 +1253,7 @@ impl Registration {
         }
 
         Self {
-            last_topic_change_seq: topic_change_seq,
+            last_topic_change_seq,
             broker_id,
             command: register_request,
             version_query,
@@ -1239,9 +1275,9 @@ impl Registration {
         let end = frame_end(&self.topics, start);
         let mut version = self.version;
         if end < self.topics.len() {
-            // Every frame except the last gets a unique negative version counter, which a complete
-            // table never has. So the name server stores the real version only once it has received
-            // all topics.
+            // Every frame except the last gets a unique negative version counter. The real version
+            // of a topic table is never negative. So the name server stores the real version only
+            // with the last frame, when it has received all topics.
             version.counter = -1 - i64::try_from(start).unwrap_or(0);
         }
 
@@ -1328,9 +1364,10 @@ impl Registration {
 
     /// Sends this registration to the name server at `address`.
     ///
-    /// Unless `version_check` is `Skip`, the name server is first asked whether it already has this
-    /// version of the topic table. If it does, `version_check` decides what is sent: a keepalive,
-    /// which is a registration without topics, or nothing.
+    /// Unless `version_check` is `Skip`, this method first asks whether the name server already has
+    /// this version of the topic table. If so, the topics are not sent. With `KeepaliveIfCurrent`,
+    /// the name server then gets a *keepalive*, which is a registration without topics. With
+    /// `NothingIfCurrent`, it gets nothing.
     async fn try_send(
         self,
         client: &RemotingClient,
@@ -1340,23 +1377,27 @@ impl Registration {
     ) -> Result<RegistrationResponse, RegistrationError> {
         let connection = client.connection(address).await?;
 
-        let mut has_current_version = false;
-        if version_check != VersionCheck::Skip {
-            let response = call(client, address, self.version_query.clone(), timeout).await?;
-            has_current_version = response.ext("changed") == Some("false");
-        }
-        if has_current_version && version_check == VersionCheck::NothingIfCurrent {
-            return Ok(RegistrationResponse {
-                connection,
-                order_topics: None,
-                master: None,
-            });
-        }
+        let is_table_current = match version_check {
+            VersionCheck::Skip => false,
+            VersionCheck::KeepaliveIfCurrent | VersionCheck::NothingIfCurrent => {
+                let response = call(client, address, self.version_query.clone(), timeout).await?;
+                response.ext("changed") == Some("false")
+            }
+        };
 
-        let response = if has_current_version {
-            call(client, address, self.keepalive_request(), timeout).await?
-        } else {
-            self.send_frames(client, address, timeout).await?
+        let response = match (is_table_current, version_check) {
+            (false, _) => self.send_frames(client, address, timeout).await?,
+            (true, VersionCheck::KeepaliveIfCurrent) => {
+                call(client, address, self.keepalive_request(), timeout).await?
+            }
+            // Nothing is sent, so nothing is learned about ordered topics or the master.
+            (true, _) => {
+                return Ok(RegistrationResponse {
+                    connection,
+                    order_topics: None,
+                    master: None,
+                });
+            }
         };
 
         // The response's body lists the ordered topics, and its header has the master's addresses.

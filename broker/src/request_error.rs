@@ -7,8 +7,8 @@ use broker_core::state::{DurabilityWaitError, MasterUnavailableReason};
 use protocol::{CustomHeaderError, RemotingCommand, response_code};
 use store::{PutError, ReadError};
 
-/// The start of the remark with which a broker rejects a delivery time. All illegal messages get
-/// the same response code, so only the remark identifies this case (upstream
+/// The start of the remark with which a broker rejects a message for its delivery time. All illegal
+/// messages get the same response code, so only the remark identifies this case (upstream
 /// `SendMessageProcessor.handlePutMessageResult`).
 const ILLEGAL_TIME_REMARK: &str = "timer message illegal";
 
@@ -23,8 +23,8 @@ pub(crate) struct RequestError {
     /// Whether the request failed only because this broker is not the master. In that case the
     /// request has changed nothing.
     pub(crate) is_not_master: bool,
-    /// Whether this is a MESSAGE_ILLEGAL that rejects the delivery time. gRPC has its own code for
-    /// that case.
+    /// Whether this error is a MESSAGE_ILLEGAL that was caused by the message's delivery time. gRPC
+    /// has a separate status code for that case.
     pub(crate) is_illegal_delivery_time: bool,
     /// Whether the request names a user but failed to authenticate as that user.
     pub(crate) is_failed_sign_in: bool,
@@ -116,7 +116,7 @@ pub(crate) fn busy() -> RequestError {
     )
 }
 
-/// The rejection when the memory budget has no room for the filter that a long poll would hold.
+/// Creates the error for a long poll whose filter does not fit into the memory budget.
 #[cold]
 pub(crate) fn no_memory_for_poll() -> RequestError {
     let remark = "[OVERLOAD]no memory for the filter of this request";
@@ -173,8 +173,8 @@ impl From<CustomHeaderError> for RequestError {
 }
 
 impl RequestError {
-    /// Creates the error for a change of topics, groups or users that was not made because it could
-    /// not be appended to the log.
+    /// Creates the error for a failed change to topics, groups or users. The change could not be
+    /// appended to the log, so it has had no effect.
     pub(crate) fn unchanged(error: PutError) -> Self {
         let code = match &error {
             PutError::NotLeader | PutError::NotWritable(_) => response_code::SERVICE_NOT_AVAILABLE,

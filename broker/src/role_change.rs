@@ -19,17 +19,20 @@ const TICK: Duration = Duration::from_millis(500);
 /// If a consumer has not pulled from a new master within this time, it is assumed to be still
 /// waiting for the response to a pull that it sent to the former master.
 const FIRST_PULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval at which the consumers of a group are notified to rebalance, if the group has not
-/// pulled from the new master.
+/// After an election, a consumer group may not have pulled from the new master yet. The new master
+/// notifies the consumers of such a group to rebalance at this interval.
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a forced rebalance hides the members of a consumer group from the group's member list.
+/// A consumer that is missing from the list gives up its queues.
+///
 /// The time starts when the first member asks for the list, and all other members must ask before
-/// it ends. The value is generous for two reasons: the first request may have been sent before the
-/// rebalance notification, and the members reach the former master's address at different times.
+/// the time ends. The value is generous for two reasons. The first member may have asked before the
+/// rebalance notification was sent. Also, the members reach the former master's address at
+/// different times.
 const REVOCATION_TIME: Duration = Duration::from_secs(1);
 /// The time limit of a forced rebalance. A rebalance can be slow, because consumers query the
-/// former master's address, which may be unreachable at first. After this time, the consumers'
-/// pending pulls time out anyway.
+/// former master's address, which may be unreachable at first. A longer limit would not help,
+/// because the consumers' pending pulls time out by then anyway.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reacts to this broker's role changes until `stop` is cancelled. Does nothing if the broker has a
@@ -85,42 +88,42 @@ async fn rebalance_after_elections(broker: &BrokerState) {
     }
 }
 
-/// Forces a rebalance of each consumer group that has not yet pulled from this broker, which has
-/// just become master.
+/// Runs after this broker has become master. Forces a rebalance of each consumer group that does
+/// not begin to pull from this broker by itself.
 ///
 /// When the connection to the former master closes, Go consumers, and sometimes Java consumers,
 /// keep waiting 30 s for their pending pulls. They pull again sooner if they lose their queues and
-/// get them back. So this function first hides a group's members from its member list, which
-/// revokes their queues, and later restores the list. After each of the two changes, it notifies
-/// the members to rebalance.
+/// get them back. So the broker first answers the group's members with an empty member list, which
+/// revokes their queues. Later it answers with the real list again. After each of the two changes,
+/// it notifies the members to rebalance.
 async fn force_rebalance(broker: &BrokerState) {
     // Give the consumers some time, and note which groups pull on their own.
     let rebalances = &broker.clients.forced_rebalances;
-    rebalances.watch_pulls();
+    rebalances.start_recording_pulls();
     tokio::time::sleep(FIRST_PULL_TIMEOUT).await;
-    let pulling_groups = rebalances.take_pulling();
+    let pulling_groups = rebalances.take_pulling_groups();
 
     let mut revoked_groups = Vec::new();
     for (name, group) in broker.clients.consumers.all() {
         if !pulling_groups.contains(&*name) && may_rebalance(broker, &name, &group).await {
             tracing::info!(group = name, "consumers that do not pull have to rebalance");
-            rebalances.revoke(&name);
+            rebalances.start_hiding_members(&name);
             revoked_groups.push(name);
         }
     }
 
-    // Keep notifying each group until its members have had `REVOCATION_TIME` to see the empty
-    // member list. Then restore the list and notify the members once more, so that they take their
-    // queues back.
+    // Keep notifying each group. `first_empty_list_at` is when the first member got the empty list,
+    // and the other members have `REVOCATION_TIME` to get it too. Then restore the list and notify
+    // the members once more, so that they take their queues back.
     let deadline = Instant::now() + REBALANCE_TIMEOUT;
     while !revoked_groups.is_empty() {
         let must_give_up = Instant::now() >= deadline || !broker.node.is_master();
         revoked_groups.retain(|group| {
-            let hidden_since = rebalances.hidden_since(group);
+            let first_empty_list_at = rebalances.first_empty_list_at(group);
             let is_done = must_give_up
-                || hidden_since.is_some_and(|since| since.elapsed() >= REVOCATION_TIME);
+                || first_empty_list_at.is_some_and(|since| since.elapsed() >= REVOCATION_TIME);
             if is_done {
-                rebalances.restore(group);
+                rebalances.stop_hiding_members(group);
             }
             notify_members(broker, group);
             !is_done
@@ -129,8 +132,8 @@ async fn force_rebalance(broker: &BrokerState) {
     }
 }
 
-/// Whether a consumer group can safely be forced to give up its queues and rebalance. The
-/// redelivery of uncommitted messages counts as safe.
+/// Whether a consumer group can be forced to give up its queues and rebalance, without the risk of
+/// skipping messages. A rebalance may redeliver uncommitted messages, but that is acceptable.
 async fn may_rebalance(broker: &BrokerState, group_name: &str, group: &ConsumerGroup) -> bool {
     let clients = &broker.clients;
     let metadata = &broker.metadata;
@@ -155,8 +158,8 @@ async fn may_rebalance(broker: &BrokerState, group_name: &str, group: &ConsumerG
         return false;
     }
 
-    // A group that holds queue locks consumes in order. While such a consumer is handling a
-    // message, it would keep its locked queue until a later rebalance.
+    // A group that holds queue locks consumes in order. Such a consumer does not give up a queue
+    // while it is handling a message, but only at some later rebalance.
     if clients
         .locks
         .is_locked(group_name, broker.node.clock.monotonic())
@@ -168,25 +171,36 @@ async fn may_rebalance(broker: &BrokerState, group_name: &str, group: &ConsumerG
         if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
             continue;
         }
-        // Every queue must have a committed offset or be empty. Otherwise the consumer that takes
-        // the queue next may begin at its end, and skip messages.
-        let can_resume_queue = |queue_id| {
-            metadata
-                .offsets
-                .query(group_name, topic, queue_id)
-                .is_some()
-                || broker.store.cached_end_offset(topic, queue_id) == Some(0)
-        };
-        let topic_entry = metadata.topics.get(topic);
-        let can_resume_all_queues = topic_entry
-            .is_some_and(|entry| (0..entry.config.read_queue_nums).all(can_resume_queue));
+
+        // Each queue must be empty or have a committed offset. Otherwise the next consumer of the
+        // queue might begin at the queue's end, and skip messages.
+        let can_resume = can_resume_all_queues(broker, group_name, topic);
 
         // The topic must exist only on this broker group. Otherwise the consumers would also give
         // up their queues on other broker groups, whose offsets cannot be checked here.
         let route = broker.routes.topic_route(topic).await;
-        if !can_resume_all_queues || route.is_none_or(|route| route.queue_datas.len() != 1) {
+        let is_on_one_broker_group = route.is_some_and(|route| route.queue_datas.len() == 1);
+        if !can_resume || !is_on_one_broker_group {
             return false;
         }
     }
     true
+}
+
+/// Whether the consumer group can resume every queue of `topic` without skipping messages. That is
+/// the case if each queue is empty or has a committed offset of the group. Without a committed
+/// offset, the next consumer of a queue may begin at the queue's end.
+fn can_resume_all_queues(broker: &BrokerState, group_name: &str, topic: &str) -> bool {
+    let metadata = &broker.metadata;
+    let can_resume_queue = |queue_id| {
+        metadata
+            .offsets
+            .query(group_name, topic, queue_id)
+            .is_some()
+            || broker.store.cached_end_offset(topic, queue_id) == Some(0)
+    };
+    metadata
+        .topics
+        .get(topic)
+        .is_some_and(|entry| (0..entry.config.read_queue_nums).all(can_resume_queue))
 }

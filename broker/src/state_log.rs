@@ -10,10 +10,11 @@ use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 
 use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 
-/// Interval between steps. Offsets that were committed within this time before a crash or an
-/// election may be lost.
+/// The interval between two steps of the state log service. A consumer offset may be lost if it was
+/// committed less than this time before a crash or an election.
 const TICK: Duration = Duration::from_millis(200);
-/// Interval at which the consumer offsets are recounted, so that deletions make room for new ones.
+/// The interval at which the stored consumer offsets are counted again. Their number is limited,
+/// and the new count lets new offsets use the room of deleted ones.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum average rate at which the consumer offset file is written. To stay below this rate,
 /// a large file is written less often than `flushConsumerOffsetInterval` says. This is acceptable

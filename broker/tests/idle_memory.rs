@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const CONNECTIONS: usize = 8;
-/// Size of the part of a request that is enlarged.
+/// The size to which the test enlarges one field of a request, in bytes.
 const LARGE_BYTES: usize = 128 << 10;
 
 fn uncounted_bytes(rig: &TestBroker) -> usize {
@@ -144,8 +144,8 @@ async fn an_idle_connection_keeps_nothing_large_outside_the_budget() {
             stream.read_to_end(&mut Vec::new()).await.unwrap();
         }
 
-        // Stored messages stay in the tail cache, so count only the memory that is freed when the
-        // connections close.
+        // The heap also grows because stored messages stay in the tail cache. To exclude that
+        // growth, count only the memory that was freed when the connections closed.
         let kept = idle.saturating_sub(before.max(uncounted_bytes(&rig))) / CONNECTIONS;
         println!("{part}: {kept} bytes for each connection");
         if kept > LARGE_BYTES / 2 {

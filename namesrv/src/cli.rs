@@ -155,8 +155,8 @@ async fn run(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
-    // Check now whether the directory of the KV file is writable, because starting the server
-    // consumes `config`.
+    // The KV file stores the name server's key-value config. Check whether its directory is
+    // writable. The result is needed only later, but starting the server consumes `config`.
     let kv_directory_check = config.kv_config_path.parent().map(storage::check_writable);
     let (name, server) = if only_controller {
         (
@@ -175,7 +175,8 @@ async fn run(
         tracing::warn!("order topics and other KV entries cannot be saved, because {error}");
     }
 
-    // Only brokers report a name server address in their health checks.
+    // A broker's health check also reports the address of a name server that runs in the broker's
+    // process. A standalone name server reports no address.
     let reported_name_server = None;
     health::serve(reported_name_server, server.liveness_probe());
     println!(

@@ -1,10 +1,12 @@
 //! The controller in the name server (`enableControllerInNamesrv`). The name servers in
-//! `controllerDLegerPeers` replicate the table of broker groups with Raft, and their leader elects
-//! masters by the rules of the `controller` crate. Routing does not depend on any of this.
+//! `controllerDLegerPeers` use Raft to replicate the table of broker groups. The Raft leader among
+//! these name servers elects the masters, by the rules of the `controller` crate. Routing does not
+//! depend on the controller.
 //!
-//! A change passes through three modules. A request stages it in `leadership`. The thread in `raft`
-//! writes all staged changes to `log` as one entry. The handler in `requests` responds once that
-//! entry is committed. A heartbeat that changes nothing is answered from memory.
+//! A change to the table passes through three modules. First, a request stages the change in the
+//! module `leadership`. Next, the thread in the module `raft` writes all staged changes as one
+//! entry to the Raft log in the module `log`. Finally, the handler in the module `requests`
+//! responds once that entry is committed. A heartbeat that changes nothing is answered from memory.
 
 mod leadership;
 pub(crate) mod log;
@@ -33,7 +35,8 @@ pub(crate) use self::settings::ControllerSettings;
 use self::state::SharedLeadership;
 use self::transport::{MAX_QUEUED_MESSAGES, RaftPeerSender, RaftThreadEvent};
 
-/// The smallest number of name servers that keeps a majority when one of them fails.
+/// The smallest number of name servers for which a majority remains after one name server has
+/// failed.
 const MIN_FAULT_TOLERANT_PEERS: usize = 3;
 
 /// Why the controller cannot start from its directory.

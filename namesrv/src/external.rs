@@ -9,8 +9,9 @@ use std::sync::Arc;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-/// Takes a client's IP address, and returns the address at which that client reaches the broker of
-/// a single-broker cluster. Returns `None` if the client can use the broker's registered address.
+/// A function that maps a client's IP address to the broker address that this client must use. It
+/// applies to a single-broker cluster. The function returns `None` if the client can use the
+/// broker's registered address.
 pub type PublishedAddressFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
 /// Maps a broker's registered address to the address that a client gets. `None` omits the broker.
@@ -38,7 +39,8 @@ pub(crate) const SERVED: [i32; 5] = [
     request::GET_KV_CONFIG,
 ];
 
-/// Replaces the addresses of one group. Returns whether any broker is left.
+/// Replaces each broker address of one group by the address that `mapping` gives, and drops the
+/// brokers that have none. Returns whether any broker is left.
 fn replace(addresses: &mut BTreeMap<i64, String>, mapping: &AddressMapper) -> bool {
     *addresses = std::mem::take(addresses)
         .into_iter()

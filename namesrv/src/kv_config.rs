@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use protocol::json;
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of all tables together. It is needed because each change rewrites all tables,
-/// and because the response that lists a namespace must fit into one frame.
+/// The maximum size of all tables together. A limit is needed because each change rewrites all
+/// tables, and because the response that lists a namespace must fit into one frame.
 const MAX_BYTES: usize = 8 << 20;
 /// The overhead that is charged for each entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
@@ -59,8 +59,8 @@ fn size(tables: &BTreeMap<String, KvNamespace>) -> usize {
         .sum()
 }
 
-/// The key-value tables. The owner must provide a lock. `put` and `delete` write the file before
-/// they return.
+/// The key-value tables. This type does no locking, so its owner must protect it with a lock. `put`
+/// and `delete` write the tables to their file before they return.
 pub struct KvConfigManager {
     path: PathBuf,
     entries_by_namespace: BTreeMap<String, KvNamespace>,

@@ -1,10 +1,11 @@
-//! The name server: brokers register here, and clients ask which brokers serve a topic. Apart from
-//! the controller's files, only the KV tables are on disk. Brokers send all other data again every
-//! 30 seconds, and it is removed when their connection closes.
+//! The name server: brokers register here, and clients ask which brokers serve a topic. Only the KV
+//! tables and the controller's files are stored on disk. All other data comes from the brokers,
+//! which send it again every 30 seconds. A broker's data is removed when that broker's connection
+//! closes.
 //!
-//! Name servers do not exchange routes. The tables and their rules are in [`route_info`], which
-//! uses no sockets or clocks; `processor` serves the requests. Name servers talk to each other only
-//! to elect masters, in `controller`.
+//! Name servers do not exchange routes. The routing tables and their rules are in [`route_info`],
+//! which uses no sockets or clocks. `processor` serves the requests. Name servers talk to each
+//! other only to elect broker masters, which is implemented in `controller`.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -76,7 +76,7 @@ const READ_ONLY: &[i32] = &[
 ];
 
 /// The state of one connection. It records whether a broker has registered through the connection.
-/// If none has, the route tables need not be searched when the connection closes.
+/// If no broker has registered, the route tables need not be searched when the connection closes.
 #[derive(Default)]
 pub(crate) struct NamesrvConnectionState {
     has_registered_broker: bool,
@@ -100,7 +100,8 @@ impl RemotingService for NamesrvRequestProcessor {
             && is_admin_request(request.header.code)
             && !self.is_external()
         {
-            // Only connections to the controller's own port have a state in the controller.
+            // The controller keeps a state only for the connections to its own port. This
+            // connection is to the name server's port.
             let controller_connection_state = None;
             return controller.process(connection, controller_connection_state, &request, out);
         }
@@ -135,8 +136,8 @@ impl NamesrvRequestProcessor {
     /// namespace is invalid.
     ///
     /// A topic that all namespaces share is left unchanged, and the namespace is then not
-    /// validated. So a producer with an invalid namespace still finds a broker. That broker rejects
-    /// the producer's messages, and the application sees the error.
+    /// validated. So a producer with an invalid namespace can still find a broker through such a
+    /// topic. That broker rejects the producer's messages, and the application sees the error.
     fn qualify_topic(
         &self,
         connection: &Connection,
@@ -158,24 +159,37 @@ impl NamesrvRequestProcessor {
 
         let namespace = Namespace::new(namespace_name)?;
 
-        // The name of a retry topic can be qualified in several ways. For a route request, choose
-        // the qualified name that has a route.
+        // The right name is not always obvious. The name of a retry topic can be qualified in
+        // several ways. Clients also ask for the route of a cluster's name, which must stay
+        // unqualified. So for a route request, prefer the name under which a route exists.
         let name_with_route = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
-            let routes = self.state.routes.read();
-            // To find a cluster's brokers, clients also ask for the route of the cluster's name or
-            // of the cluster's reply topic. These two names stay unqualified.
-            let cluster = topic.strip_suffix(REPLY_TOPIC_SUFFIX).unwrap_or(topic);
-            namespace
-                .topic_candidates(topic)
-                .find(|candidate| routes.has_topic(candidate))
-                .or_else(|| routes.has_cluster(cluster).then(|| topic.to_owned()))
+            self.find_name_with_route(&namespace, topic)
         } else {
             None
         };
 
-        let qualified = name_with_route.unwrap_or_else(|| namespace.qualify_topic(topic, None));
+        let consumer_group = None;
+        let qualified =
+            name_with_route.unwrap_or_else(|| namespace.qualify_topic(topic, consumer_group));
         command.ext_fields.insert("topic".to_owned(), qualified);
         Ok(())
+    }
+
+    /// Returns the topic name to look up in the route tables when a client in `namespace` asks for
+    /// the route of `topic`. Returns `None` if no candidate name has a route.
+    fn find_name_with_route(&self, namespace: &Namespace, topic: &str) -> Option<String> {
+        let routes = self.state.routes.read();
+
+        // The namespace can be added to the name of a retry topic in several ways, so try each
+        // candidate.
+        let qualified = namespace
+            .topic_candidates(topic)
+            .find(|candidate| routes.has_topic(candidate));
+
+        // To find a cluster's brokers, clients also ask for the route of the cluster's name or of
+        // the cluster's reply topic. These two names are looked up without the namespace.
+        let cluster = topic.strip_suffix(REPLY_TOPIC_SUFFIX).unwrap_or(topic);
+        qualified.or_else(|| routes.has_cluster(cluster).then(|| topic.to_owned()))
     }
 
     /// Returns an error response if the request `code` is not allowed on this port or for this
@@ -499,7 +513,7 @@ impl NamesrvRequestProcessor {
             broker_name: required_field(command, "brokerName")?.to_owned(),
             broker_addr: required_field(command, "brokerAddr")?.to_owned(),
             broker_id: broker_id(command)?,
-            closed_connection: None,
+            observed_connection: None,
         };
 
         Ok(if self.state.queue_unregistration(unregistration) {

@@ -26,8 +26,8 @@ const PERM_READ_WRITE: i32 = PERM_READ | PERM_WRITE;
 /// `RouteInfoManager.DEFAULT_BROKER_CHANNEL_EXPIRED_TIME`: a broker that sends nothing for this
 /// long is removed, unless it registered with a timeout of its own.
 pub const DEFAULT_BROKER_EXPIRED_MS: i64 = 120_000;
-/// `TopicValidator.SYNC_BROKER_MEMBER_GROUP_PREFIX`: routes of these topics never contain an acting
-/// master.
+/// The routes of topics with this name prefix never contain an acting master (upstream
+/// `TopicValidator.SYNC_BROKER_MEMBER_GROUP_PREFIX`).
 const SYNC_BROKER_MEMBER_GROUP_PREFIX: &str = "rmq_sys_SYNC_BROKER_MEMBER_";
 /// Every broker creates this topic at startup, so a registration without this topic does not carry
 /// the complete topic table.
@@ -99,9 +99,9 @@ struct GroupJoin {
     previous_addr: Option<String>,
     /// Whether the broker's id is lower than the group's previous minimum.
     lowers_min_id: bool,
-    /// Whether the broker is the slave with the lowest id in a group without a master. Its topics
-    /// then define the group's routes. Old brokers, which do not send `enableActingMaster`, never
-    /// qualify.
+    /// Whether the broker's group has no master, and the broker is the slave with the lowest id.
+    /// The topics of such a slave define the group's routes. This is always false for old brokers,
+    /// which do not send `enableActingMaster`.
     is_prime_slave: bool,
 }
 
@@ -113,10 +113,10 @@ pub struct BrokerRegistration {
     pub broker_addr: String,
     pub broker_id: i64,
     pub ha_server_addr: String,
-    /// Only our brokers send this field.
+    /// The broker's gRPC port. Only our brokers send this field.
     pub grpc_port: Option<u16>,
     pub zone: Option<String>,
-    /// Old brokers do not send this field.
+    /// The broker's `enableActingMaster` setting. Old brokers do not send this field.
     pub enable_acting_master: Option<bool>,
     pub heartbeat_timeout_ms: Option<i64>,
     pub data_version: DataVersion,
@@ -130,7 +130,8 @@ pub struct BrokerRegistration {
     pub connection: ConnectionId,
 }
 
-/// The range of topic names for which a registration lists every topic of its broker.
+/// The part of a broker's topic table that one registration covers. The registration lists all of
+/// the broker's topics whose names are in this range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicNameRange {
     /// The range begins after this name; without a value it begins at the first topic.
@@ -146,8 +147,8 @@ pub struct RegisterBrokerResult {
     pub master_addr: Option<String>,
     pub ha_server_addr: Option<String>,
     pub min_broker_id_change: Option<MinBrokerIdChange>,
-    /// The address of another live broker that was registered with the same name and id, and that
-    /// this registration has replaced. Clients no longer reach the replaced broker.
+    /// Set if this registration has replaced another live broker with the same name and id. The
+    /// value is the address of the replaced broker, which clients no longer reach.
     pub replaced_broker_addr: Option<String>,
     /// Set if `maxRoutes` left no room for new topics. The broker is still registered, and keeps
     /// its existing routes.
@@ -157,8 +158,8 @@ pub struct RegisterBrokerResult {
 /// Why a registration is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistrationError {
-    /// The registration contains a single topic, so it is incremental. But the broker is unknown,
-    /// so this name server has no topic table to which it could apply the change.
+    /// The registration contains a single topic, which means that it is incremental. But the broker
+    /// is unknown, so this name server has no topic table to apply the change to.
     #[error("register broker failed")]
     FullRegistrationRequired,
     #[error("this name server takes {0} brokers (maxBrokers)")]
@@ -176,10 +177,11 @@ pub struct BrokerUnregistration {
     pub broker_name: String,
     pub broker_addr: String,
     pub broker_id: i64,
-    /// The closed connection that caused this unregistration, if any. If the broker has since
-    /// registered through another connection, its entry is kept. Otherwise a broker that reconnects
-    /// immediately would be missing from the routes until its next registration.
-    pub closed_connection: Option<ConnectionId>,
+    /// Set if the broker is unregistered because this connection was closed or silent. If the
+    /// broker has registered through another connection in the meantime, it stays registered.
+    /// Without this check, a broker that reconnects immediately would be missing from the routes
+    /// until its next registration.
+    pub observed_connection: Option<ConnectionId>,
 }
 
 /// A change of the smallest broker id in a group. The group's members are notified (request 905) if
@@ -232,20 +234,22 @@ pub struct RouteInfoManager {
     live_brokers: HashMap<BrokerAddrInfo, BrokerLiveInfo>,
     filter_servers: HashMap<BrokerAddrInfo, Vec<String>>,
     static_topic_mappings: BTreeMap<String, BTreeMap<String, TopicQueueMappingInfo>>,
-    /// The groups that are expected to have a registered broker: their master had a writable topic
-    /// in its last full registration. A group that is removed on purpose is made read-only first,
-    /// so it is not in this set.
+    /// The broker groups that are expected to have a registered broker. A group is in this set if
+    /// its master's last full registration had a writable topic. A group that is removed on purpose
+    /// is made read-only first, and so leaves this set.
     expected_broker_groups: BTreeSet<String>,
 }
 
-/// The maximum number of groups that are remembered without a registered broker.
+/// The maximum number of missing broker groups that the name server remembers. A group is missing
+/// if it is expected to have a registered broker, but has none.
 const MAX_MISSING_BROKER_GROUPS: usize = 256;
 
 impl RouteInfoManager {
     /// REGISTER_BROKER (103): adds or refreshes a broker and the routes of its topics.
     ///
-    /// The registration is stale if another broker with a higher state version holds the same name
-    /// and id. A stale registration is ignored, and its sender is no longer considered live.
+    /// A registration is *superseded* if another broker with a higher state version has the same
+    /// name and id. A superseded registration is ignored, and its sender is no longer considered
+    /// live.
     pub fn register(
         &mut self,
         registration: BrokerRegistration,
@@ -259,9 +263,10 @@ impl RouteInfoManager {
         }
         self.check_admission(&registration, &key, options)?;
 
-        // Count the routes before calling `join_group`. `route_count` counts the `Arc` references
-        // to each group's name. `join` holds such a reference too, which would be mistaken for a
-        // route.
+        // A route holds the queues of one topic in one broker group, and the number of routes is
+        // limited. Count the routes before `join_group`. The reason is that `route_count` derives
+        // the count from the `Arc` references to each group's name, and `join` will hold one more
+        // such reference.
         let free_routes = options.max_routes.saturating_sub(self.route_count());
         let join = self.join_group(&registration);
 
@@ -274,15 +279,20 @@ impl RouteInfoManager {
             if options.delete_topic_with_registration {
                 self.delete_unlisted_topics(&registration);
             }
-            let has_omitted_topics = self.update_queues(&registration, &key, &join, free_routes);
+            let has_omitted_topics =
+                self.update_routes_within_limit(&registration, &key, &join, free_routes);
             result.omitted_routes = has_omitted_topics.then_some(TooManyRoutes(options.max_routes));
             self.update_mappings(&registration);
         }
+
+        // A master's complete topic table shows whether its group is expected to stay registered,
+        // or may be about to be removed.
         if is_master && is_full_registration(&registration.topics) {
             self.update_expected_groups(&registration);
         }
 
-        // This must come after `update_queues`, which needs the broker's previous data version.
+        // This must come after `update_routes_within_limit`, which needs the broker's previous data
+        // version.
         self.update_live_info(&registration, key, now_ms);
 
         // Report the address of a live broker that held the same name and id until now.
@@ -306,7 +316,7 @@ impl RouteInfoManager {
         Ok(result)
     }
 
-    /// Whether another live broker holds the registration's name and id with a higher state
+    /// Whether another live broker has the same name and id as `registration`, but a higher state
     /// version.
     fn is_superseded(&self, registration: &BrokerRegistration) -> bool {
         self.member_addr(&registration.broker_name, registration.broker_id)
@@ -317,8 +327,8 @@ impl RouteInfoManager {
             })
     }
 
-    /// Rejects an incremental registration of an unknown broker, and a new broker or group beyond
-    /// `maxBrokers`.
+    /// Checks whether a registration may be accepted. An incremental registration is rejected if
+    /// the broker is unknown. A new broker or group is rejected if it would exceed `maxBrokers`.
     fn check_admission(
         &self,
         registration: &BrokerRegistration,
@@ -382,9 +392,10 @@ impl RouteInfoManager {
         let previous_addr = members.insert(*broker_id, broker_addr.clone());
         let has_min_id = members.keys().next() == Some(broker_id);
 
-        // The prime slave may stand in for a missing master. It is a slave with the lowest id in
-        // its group, which implies that the group has no master. It must also have sent
-        // `enableActingMaster`, whether as true or false.
+        // The *prime slave* is the slave that may stand in for a missing master. This broker is the
+        // prime slave under two conditions. First, it is a slave and has the lowest id in its
+        // group, so the group has no master. Second, its registration has the field
+        // `enableActingMaster`, even if the value is false.
         let knows_acting_master = registration.enable_acting_master.is_some();
         let is_prime_slave = knows_acting_master && *broker_id != MASTER_ID && has_min_id;
 
@@ -399,21 +410,24 @@ impl RouteInfoManager {
     /// Adds or updates the routes of the registration's topics. A route holds the queues of one
     /// topic in one broker group. At most `free_routes` new routes are created. Returns whether any
     /// topic was omitted because of that limit.
-    fn update_queues(
+    fn update_routes_within_limit(
         &mut self,
         registration: &BrokerRegistration,
         key: &BrokerAddrInfo,
         join: &GroupJoin,
         mut free_routes: usize,
     ) -> bool {
-        // Existing routes need an update only if the broker's id is new in the group, or if its
-        // topic table has changed.
+        // Existing routes need an update only if the broker's id is new in the group, or if the
+        // broker's topic table has changed, which gives it a new data version.
         let has_new_version = self
             .live_brokers
             .get(key)
             .is_none_or(|live| live.data_version != registration.data_version);
         let is_new_id = join.previous_addr.is_none();
         let updates_existing_routes = is_new_id || has_new_version;
+
+        // The *prime slave* is the slave with the lowest id in a group without a master. With
+        // `enableActingMaster`, it stands in for the master, and is called the *acting master*.
         let is_acting_master =
             join.is_prime_slave && registration.enable_acting_master == Some(true);
 
@@ -424,21 +438,19 @@ impl RouteInfoManager {
                 .as_ref()
                 .is_some_and(|queues| queues.contains(&registration.broker_name));
 
-            // Skip an existing route that is up to date, and a new route for which there is no
-            // room.
-            if has_route {
-                if !updates_existing_routes {
+            if has_route && !updates_existing_routes {
+                continue;
+            }
+            let is_new_route = !has_route;
+            if is_new_route {
+                if free_routes == 0 {
+                    has_omitted_topics = true;
                     continue;
                 }
-            } else if free_routes == 0 {
-                has_omitted_topics = true;
-                continue;
-            } else {
                 free_routes -= 1;
             }
 
-            // An acting master is a slave that stands in for a missing master, and serves only
-            // reads.
+            // An acting master serves only reads.
             let perm = if is_acting_master {
                 config.perm & !PERM_WRITE
             } else {
@@ -567,8 +579,9 @@ impl RouteInfoManager {
     }
 
     /// Replaces the broker's static topic mappings by those in the registration. If the
-    /// registration carries a complete topic table, or a range of one, mappings that it does not
-    /// list are removed. Otherwise a new topic with the same name would appear to be static.
+    /// registration carries the complete topic table, or a complete range of it, the mappings that
+    /// the registration does not list are removed. Otherwise a new topic would appear to be static
+    /// if it reused the name of a deleted static topic.
     fn update_mappings(&mut self, registration: &BrokerRegistration) {
         let is_covered = |topic: &str| match &registration.covered_topic_name_range {
             Some(range) => {
@@ -614,10 +627,11 @@ impl RouteInfoManager {
             if registration.topics.contains_key(topic) {
                 return true;
             }
-            // Unlike `Vec::retain`, this returns whether any queue is left.
-            queues.retain(|name| name != registration.broker_name)
+            queues.retain(|name| name != registration.broker_name);
+            !queues.is_empty()
         };
 
+        // Without a range, the registration has the complete table or is incremental.
         let Some(covered) = &registration.covered_topic_name_range else {
             if is_full_registration(&registration.topics) {
                 self.topics
@@ -631,9 +645,8 @@ impl RouteInfoManager {
 
         // Skip an empty or inverted range, because `range_mut` panics if the start is after the
         // end.
-        if after
-            .zip(up_to)
-            .is_some_and(|(after, up_to)| after >= up_to)
+        if let (Some(after), Some(up_to)) = (after, up_to)
+            && after >= up_to
         {
             return;
         }
@@ -642,11 +655,13 @@ impl RouteInfoManager {
             after.map_or(Bound::Unbounded, Bound::Excluded),
             up_to.map_or(Bound::Unbounded, Bound::Included),
         );
-        let emptied_topics: Vec<Box<str>> = self
-            .topics
-            .range_mut::<str, _>(range)
-            .filter_map(|(topic, queues)| (!prune_topic(topic, queues)).then(|| topic.clone()))
-            .collect();
+        let mut emptied_topics = Vec::new();
+        for (topic, queues) in self.topics.range_mut::<str, _>(range) {
+            let is_kept = prune_topic(topic, queues);
+            if !is_kept {
+                emptied_topics.push(topic.clone());
+            }
+        }
         for topic in emptied_topics {
             self.topics.remove(&topic);
         }
@@ -662,12 +677,13 @@ impl RouteInfoManager {
         let mut departed_min_addr_by_group: BTreeMap<&str, &str> = BTreeMap::new();
 
         for broker in batch {
-            // Skip a stale unregistration. It was caused by a closed connection, but the broker has
-            // reconnected since then.
+            // If a closed or silent connection has caused the unregistration, `observed_connection`
+            // names that connection. Such an unregistration is stale if the broker has a different
+            // connection by now.
             let key = BrokerAddrInfo::new(&broker.cluster, &broker.broker_addr);
             let current_connection = self.live_brokers.get(&key).map(|live| live.connection);
-            let is_stale = broker.closed_connection.is_some()
-                && broker.closed_connection != current_connection;
+            let is_stale = broker.observed_connection.is_some()
+                && broker.observed_connection != current_connection;
             if is_stale {
                 continue;
             }
@@ -717,8 +733,9 @@ impl RouteInfoManager {
         }
     }
 
-    /// Deletes the routes of `removed_groups`. `shrunk_groups` are the groups that have lost a
-    /// member. Such a group is made read-only if it has no master and has `enableActingMaster` set.
+    /// Updates the routes after brokers have been unregistered. Deletes the routes of
+    /// `removed_groups`. `shrunk_groups` are the groups that have lost a member but still exist.
+    /// Such a group is made read-only if it has no master and has `enableActingMaster` set.
     fn update_routes_after_departures(
         &mut self,
         removed_groups: &BTreeSet<&str>,
@@ -742,7 +759,8 @@ impl RouteInfoManager {
                     queue.perm &= !PERM_WRITE;
                 }
             }
-            queues.retain(|name| !removed_groups.contains(name))
+            queues.retain(|name| !removed_groups.contains(name));
+            !queues.is_empty()
         });
         self.remove_mappings(|_, broker| removed_groups.contains(broker));
     }
@@ -766,9 +784,9 @@ impl RouteInfoManager {
             Some(live.ha_server_addr.clone())
         });
 
-        // If a broker has left, notify all remaining members. If a broker has joined, that broker
-        // now has the lowest id, and only the other members are notified. This follows upstream's
-        // `chooseBrokerAddrsToNotify`.
+        // If a broker has left, notify all remaining members. Otherwise the member with the lowest
+        // id is the broker that has just joined, so notify only the other members. This follows
+        // upstream's `chooseBrokerAddrsToNotify`.
         let has_broker_left = offline_addr.is_some();
         let recipients = group
             .addr_by_broker_id
@@ -798,7 +816,7 @@ impl RouteInfoManager {
     }
 
     /// Returns an unregistration for each broker that has been silent for longer than its timeout.
-    /// `closed_connection` is set to the broker's connection.
+    /// `observed_connection` is set to the broker's connection.
     pub fn expired(&self, now_ms: i64) -> Vec<BrokerUnregistration> {
         self.live_brokers
             .iter()
@@ -930,8 +948,8 @@ impl RouteInfoManager {
     }
 
     /// GET_SYSTEM_TOPIC_LIST_FROM_NS (304): returns the names of all clusters and broker groups,
-    /// which are system topics. Also returns the address of one broker, which the admin tool asks
-    /// for the remaining system topics.
+    /// because each of these names is also a system topic. Also returns the address of one broker.
+    /// The admin tool asks that broker for the remaining system topics.
     pub fn system_topics(&self) -> (BTreeSet<String>, Option<String>) {
         let mut list = BTreeSet::new();
         for (cluster, names) in &self.broker_names_by_cluster {
@@ -985,13 +1003,14 @@ impl RouteInfoManager {
                 ) else {
                     return;
                 };
-                if !queues.retain(|name| !names.contains(name)) {
+                queues.retain(|name| !names.contains(name));
+                if queues.is_empty() {
                     self.topics.remove(topic);
                 }
             }
         }
 
-        // A topic without queues keeps no static mapping.
+        // If the topic has no queues left, remove its static topic mappings too.
         if !self.topics.contains_key(topic) {
             self.static_topic_mappings.remove(topic);
         }
@@ -1028,7 +1047,8 @@ impl RouteInfoManager {
     }
 
     /// WIPE_WRITE_PERM_OF_BROKER (205): makes all routes of a broker group read-only. Returns the
-    /// number of its topics, including those that were read-only already, as upstream does.
+    /// number of the group's topics. As in upstream, this number includes topics that were already
+    /// read-only.
     pub fn wipe_write_perm(&mut self, broker_name: &str) -> usize {
         self.expected_broker_groups.remove(broker_name);
         self.change_permissions(broker_name, |perm| perm & !PERM_WRITE)
@@ -1127,7 +1147,7 @@ fn unregistration(key: &BrokerAddrInfo, live: &BrokerLiveInfo) -> BrokerUnregist
         broker_name: live.broker_name.clone(),
         broker_addr: key.addr.clone(),
         broker_id: live.broker_id,
-        closed_connection: Some(live.connection),
+        observed_connection: Some(live.connection),
     }
 }
 

@@ -112,7 +112,8 @@ impl NameServer {
         Self::start_as(config, true, None)
     }
 
-    /// Starts the name server for a single broker that clients reach through a port mapping.
+    /// Starts a name server for the case that there is a single broker, and clients reach that
+    /// broker through a port mapping.
     ///
     /// `port` is an additional port that serves all requests. In responses on that port, the
     /// broker's address is replaced by the address that `published` returns for the client.
@@ -235,8 +236,8 @@ impl NameServer {
     }
 
     /// Returns a function that gives the result of `/livez`, for the container's health check.
-    /// Unlike `/readyz`, the function does not require a registered broker, because brokers may not
-    /// be started until this check succeeds.
+    /// Unlike `/readyz`, the function does not require a registered broker. The reason is that some
+    /// deployments wait for this check to succeed before they start their brokers.
     pub(crate) fn liveness_probe(&self) -> impl Fn() -> Result<(), HealthProbeFailure> + use<> {
         let health = Arc::clone(&self.health);
         move || health.live()
@@ -291,8 +292,8 @@ fn build_server_config(
         memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
         requires_authentication: tls.checks_peers(),
         max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
-        // Producers and consumers ask only for routes, so any other request is taken to come from a
-        // server.
+        // Producers and consumers ask only for routes, so assume that any other request comes from
+        // a server.
         is_server_request: Some(|code| code != protocol::request_code::GET_ROUTEINFO_BY_TOPIC),
         idle_timeout: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
         tls: Some(Arc::clone(tls)),
@@ -354,8 +355,8 @@ fn start_controller_server(
     Ok((address, controller))
 }
 
-/// Starts the HTTP server for probes and metrics. Returns `None` if the port is set to 0, or if the
-/// port is left at its default and cannot be used.
+/// Starts the HTTP server for probes and metrics. Returns `None` if the port is set to 0. Also
+/// returns `None` if no port is configured and the default port cannot be used.
 fn start_http(
     address: SocketAddr,
     is_default_port: bool,

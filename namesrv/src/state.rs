@@ -24,8 +24,8 @@ use crate::route_info::{
     RegisterBrokerResult, RegistrationError, RouteInfoManager, RouteInfoManagerOptions,
 };
 
-/// Time between the start and the first search for silent brokers, as in upstream's
-/// `NamesrvController`.
+/// The time from the name server's start until its first scan for brokers that have fallen silent,
+/// as in upstream's `NamesrvController`.
 const FIRST_SCAN: Duration = Duration::from_secs(5);
 /// After this time, a name server reports that it is ready even if no broker has registered,
 /// because the cluster may have no brokers yet.
@@ -101,8 +101,8 @@ impl NamesrvState {
         connection: &Arc<Connection>,
         config: &NamesrvConfig,
     ) -> Result<RegisterBrokerResult, RegistrationError> {
-        // Store the connection before the broker is added to the routes, so that the connection of
-        // every broker in the routes can be found.
+        // Store the connection before adding the broker to the route table. This ensures that every
+        // broker in the route table has an entry in `broker_connections`.
         self.broker_connections
             .lock()
             .insert(connection.id(), Arc::downgrade(connection));
@@ -131,8 +131,8 @@ impl NamesrvState {
             return;
         }
 
-        // Queue the unregistrations. Apply those that do not fit into the queue right away, so that
-        // no dead broker stays in the routes.
+        // Queue the unregistrations. If the queue is full, apply the remaining unregistrations
+        // right away, so that no dead broker stays in the routes.
         let overflow: Vec<_> = brokers
             .into_iter()
             .filter(|broker| !self.queue_unregistration(broker.clone()))
@@ -202,8 +202,7 @@ impl NamesrvState {
             (expired, min_broker_id_notices)
         };
 
-        // Close the connection of each expired broker. The field `closed_connection` has the id of
-        // that connection, which for an expired broker is still open.
+        // Close the connection of each expired broker.
         for broker in &expired {
             tracing::warn!(
                 "removed the broker {} of {} (brokerId {}), which has been silent for too long",
@@ -212,7 +211,7 @@ impl NamesrvState {
                 broker.broker_id
             );
             let connection = broker
-                .closed_connection
+                .observed_connection
                 .and_then(|id| self.broker_connections.lock().get(&id)?.upgrade());
             if let Some(connection) = connection {
                 connection.close();

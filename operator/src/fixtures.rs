@@ -41,7 +41,7 @@ use self::chaos::CallFault;
 use crate::controller::context::ReconcileContext;
 use crate::metrics::OperatorMetrics;
 
-/// The plural of an object's kind, its namespace, and its name.
+/// Identifies an object: the plural resource name, the namespace, and the object's name.
 type FakeObjectKey = (String, String, String);
 
 #[derive(Clone, Default)]
@@ -57,8 +57,8 @@ pub(crate) struct FakeKubeState {
     /// The recorded Events of type `Warning`.
     pub(crate) warnings: Vec<String>,
     calls: usize,
-    /// The planned crash: the sequence number of the write call that will fail, and whether the
-    /// call fails before or after it takes effect.
+    /// The planned crash, if any. The first value is the sequence number of the write call that
+    /// will fail. The second says whether the call fails before or after it takes effect.
     pub(crate) crash: Option<(usize, CrashPoint)>,
     pub(crate) crashed: bool,
     /// Brokers that the name servers do not list.
@@ -67,7 +67,7 @@ pub(crate) struct FakeKubeState {
     /// once all pods have been ready.
     pub(crate) worst: usize,
     all_were_there: bool,
-    /// The number of pods at the last tick if all of them were ready, and otherwise 0.
+    /// The number of pods at the last tick. It is 0 unless all pods were ready at that tick.
     there_now: usize,
     /// The number of ticks that each lagging pod still needs to catch up with its master's log.
     behind: BTreeMap<String, u32>,
@@ -92,7 +92,7 @@ pub(crate) struct FakeKubeState {
     pub(crate) violations: Vec<String>,
     /// The current config values of the running brokers, by pod.
     pub(crate) values: BTreeMap<String, BTreeMap<String, String>>,
-    /// For each name server pod, the addresses that it gives to external clients for the brokers.
+    /// The broker addresses that each name server gives to external clients, by name server pod.
     pub(crate) announced: BTreeMap<String, BTreeMap<String, String>>,
     /// Whether the storage class forbids volume expansion.
     pub(crate) no_growth: bool,
@@ -123,7 +123,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) invalid: BTreeSet<&'static str>,
     /// If set, an admission webhook rejects every Ingress with this message.
     pub(crate) refuses_ingresses: Option<String>,
-    /// The address that each broker has looked up at its start, by the uid of its pod.
+    /// The advertised address that each broker looked up when it started, by the uid of the
+    /// broker's pod.
     advertised: BTreeMap<String, String>,
     /// Whether brokers are ready only while a name server runs, as real brokers are.
     pub(crate) needs_name_server: bool,
@@ -135,7 +136,8 @@ pub(crate) struct FakeKubeState {
     pub(crate) max_pods: Option<usize>,
     /// Whether a claim is bound only once its pod exists, as with `WaitForFirstConsumer`.
     pub(crate) waits_for_first_consumer: bool,
-    /// Retained volumes that are reserved for the next claim with the same name, by claim name.
+    /// The retained volumes, by the name of their former claim. Each volume is reserved for the
+    /// next claim that has this name.
     reserved_volumes: BTreeMap<String, String>,
 }
 
@@ -185,8 +187,8 @@ impl FakeKube {
         self.context_of(OperatorDefaults::default())
     }
 
-    /// Returns the context of a newly started operator with the given defaults, for example those
-    /// of a new version.
+    /// Returns the context of a newly started operator that has the given defaults. For example,
+    /// these can be the defaults of a new operator version.
     pub(crate) fn context_of(&self, defaults: OperatorDefaults) -> Arc<ReconcileContext> {
         let fake = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -268,8 +270,8 @@ impl FakeKube {
                 if plural == "services" && object["spec"]["clusterIP"] != "None" {
                     object["spec"]["clusterIP"] = Value::Null;
                 }
-                // The record lists volume names, which contain the uids of their claims and so
-                // differ between runs. Keep only the number of volumes.
+                // The record annotation lists volume names. These names contain the uids of their
+                // claims, so they differ between runs. Keep only the number of volumes.
                 let annotations = object["metadata"].get_mut("annotations");
                 if let Some(text) = annotations.and_then(|all| all.get_mut(ANNOTATION_RECORD)) {
                     let mut record: Value = serde_json::from_str(text.as_str().unwrap()).unwrap();
@@ -288,7 +290,7 @@ impl FakeKube {
             .collect()
     }
 
-    /// Schedules a failure of the n-th write call from now, where n is `calls`.
+    /// Schedules a simulated crash: counting from now, write call number `calls` will fail.
     pub(crate) fn crash_after(&self, calls: usize, when: CrashPoint) {
         let mut state = self.state();
         let at = state.calls + calls;
@@ -301,8 +303,8 @@ impl FakeKube {
         state.there_now > 0 && pods.count() == state.there_now && state.behind.is_empty()
     }
 
-    /// Runs one step of all other programs: StatefulSets create and delete pods, and pods start
-    /// with the current config files and become ready.
+    /// Runs one step of all simulated programs other than the operator. StatefulSets create and
+    /// delete pods. Pods start with the current config files, and become ready.
     pub(crate) fn tick(&self) {
         let mut state = self.state();
         let sets: Vec<(FakeObjectKey, Value)> = state
@@ -433,7 +435,8 @@ impl FakeKube {
         let name = segments.get(at + 3).copied();
         let sub = segments.get(at + 4).copied();
 
-        // The objects of other namespaces have plurals such as `billing/secrets`.
+        // An object in another namespace is stored under a plural that includes its namespace, such
+        // as `billing/secrets`.
         let qualified = format!("{}/{plural}", segments[at + 1]);
         let is_elsewhere = segments[at + 1] != NAMESPACE && plural != "events";
         let plural = if is_elsewhere { &qualified } else { plural };
@@ -801,7 +804,7 @@ impl FakeKubeState {
         self.last_number
     }
 
-    /// Stores an object with a new version, if it has changed.
+    /// Stores an object. If the object has changed, it gets a new version.
     fn put(&mut self, key: FakeObjectKey, mut object: Value) {
         let before = self.objects.get(&key);
         if WITH_GENERATION.contains(&key.0.as_str()) {
@@ -1149,7 +1152,7 @@ fn merge_ports(spec: &mut Value, before: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Removes fields that a manager applied before and no longer applies.
+/// Removes from `object` the fields that a field manager applied in `before` but omits in `now`.
 fn drop_fields(object: &mut Value, before: &Value, now: &Value) {
     let (Some(object), Some(before)) = (object.as_object_mut(), before.as_object()) else {
         return;
@@ -1395,8 +1398,8 @@ impl ClusterAdmin for FakeKube {
         }
         let mut state = self.state();
 
-        // A request to a broker is counted like a write call: the operator may crash before or
-        // after it takes effect.
+        // A request to a broker is numbered as a crash point, like a write call. So the operator
+        // may crash before or after the request takes effect.
         state.calls += 1;
         let call = state.calls;
         let crash = state.crash.filter(|(at, _)| *at == call);

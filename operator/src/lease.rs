@@ -1,7 +1,8 @@
-//! Elects one of several replicas with a Lease. The rule is that of Kubernetes' client-go: a
-//! candidate takes over a Lease only after the Lease has stayed **unchanged for its full duration,
-//! measured with the candidate's own monotonic clock**. The timestamps in the Lease are only
-//! informational, so no decision depends on the clock of another machine.
+//! Elects a leader among the operator's replicas, using a Lease. The rule is the same as in
+//! Kubernetes' client-go: a candidate takes over a Lease only after the Lease has stayed
+//! **unchanged for its full duration, measured with the candidate's own monotonic clock**. The
+//! timestamps in the Lease are only informational, so no decision depends on the clock of another
+//! machine.
 //!
 //! Losing the Lease does no harm: every write of the operator can be repeated, and brokers and name
 //! servers do not need the operator.
@@ -20,17 +21,17 @@ use crate::error::is_conflict;
 
 /// How long a Lease is valid without a renewal.
 const DURATION: Duration = Duration::from_secs(15);
-/// A leader that could not renew the Lease for this long stops, well before another replica may
-/// take over.
+/// If the leader cannot renew the Lease for this long, it stops leading. This happens well before
+/// another replica may take over the Lease.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
-/// Pause between two attempts.
+/// The pause between two attempts to take or renew the Lease.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// What a candidate does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderLeaseAction {
-    /// Take the Lease, because this replica already holds it, it is free, or it has not changed for
-    /// its full duration.
+    /// Take or renew the Lease. This is allowed if this replica already holds the Lease, if the
+    /// Lease is free, or if the Lease has not changed for its full duration.
     Take,
     /// Wait, because another replica holds the Lease.
     Wait,
@@ -39,8 +40,8 @@ enum LeaderLeaseAction {
 /// What a candidate has observed of the Lease.
 #[derive(Debug, Default)]
 struct LeaderLeaseObserver {
-    /// The content of the Lease when another replica was last seen to hold it, and when that
-    /// content was first observed.
+    /// The last observed spec of the Lease while another replica held it, and the time at which
+    /// that spec was first observed.
     last_seen: Option<(LeaseSpec, Instant)>,
 }
 
@@ -201,7 +202,8 @@ impl LeaderElector {
         Ok(true)
     }
 
-    /// Returns the spec with which this replica takes or renews a Lease whose spec is `before`.
+    /// Returns the new spec that this replica writes to take or renew the Lease. `before` is the
+    /// Lease's current spec.
     fn spec(&self, before: &LeaseSpec, now: MicroTime) -> LeaseSpec {
         let is_renewal = before.holder_identity.as_deref() == Some(self.identity.as_str());
         LeaseSpec {
@@ -251,7 +253,8 @@ pub async fn leader(client: Client, namespace: &str, name: &str) -> anyhow::Resu
         let spec = api.get_opt(name).await?.and_then(|lease| lease.spec);
         let holder = spec.as_ref().and_then(|spec| spec.holder_identity.clone());
 
-        // The Lease has been renewed once it differs from the first version that had a holder.
+        // Remember the first spec of the Lease that has a holder. As soon as the spec differs from
+        // that one, the holder has renewed the Lease.
         if let Some(holder) = holder.filter(|holder| !holder.is_empty())
             && first_spec.get_or_insert_with(|| spec.clone()) != &spec
         {

@@ -29,8 +29,8 @@ struct ConditionMetricLabels {
     condition: &'static str,
 }
 
-/// The conditions that are exported as metrics. The remaining conditions are not exported, because
-/// they only repeat the same information in the form that other tools expect.
+/// The conditions of a RocketCluster that are exported as metrics. `Reconciling` and `Stalled` are
+/// not exported, because they only repeat the same information in the form that other tools expect.
 const CONDITIONS: [&str; 7] = [
     READY,
     AVAILABLE,
@@ -152,7 +152,8 @@ impl OperatorMetrics {
     pub(crate) fn set_leader(&self, is_leader: bool) {
         self.leader.set(i64::from(is_leader));
         if !is_leader {
-            // Stop exporting the clusters' conditions, because the next leader exports them.
+            // This process is no longer the leader. Stop exporting the clusters' conditions,
+            // because the next leader exports them.
             self.conditions.clear();
         }
     }

@@ -32,9 +32,9 @@ use crate::traces::TracerGuard;
 /// milliseconds.
 const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The read timeout of requests to the API server. Without a timeout, a request to an API server
-/// whose node is lost would block its reconcile forever. The timeout must be longer than a watch,
-/// which the API server ends after 290 s.
+/// The read timeout of requests to the API server. If the API server's node is lost, a request
+/// without a timeout would block its reconcile forever. The timeout must be longer than the
+/// duration of a watch. The API server ends each watch after 290 s.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs the operator until it receives SIGTERM or SIGINT.
@@ -69,7 +69,8 @@ fn init_tracing(log_format: LogFormat) -> Option<TracerGuard> {
         .with(tracer.as_ref().map(TracerGuard::layer))
         .init();
 
-    // The operator runs even if traces cannot be exported, because the clusters matter more.
+    // Keep running even if traces cannot be exported, because managing the clusters is more
+    // important than tracing.
     if let Some(error) = tracer_error {
         tracing::error!("no traces: {error:#}");
     }
@@ -157,13 +158,19 @@ async fn serve(args: OperatorRunArgs) -> anyhow::Result<()> {
         metrics.set_leader(false);
     };
 
-    let namespace = &args.pod_namespace;
-    let lease = &args.lease_name;
-    let new_elector = || LeaderElector::new(client.clone(), namespace, lease, &args.pod_name);
-    // `lead` waits for the Lease and then runs the controllers. It returns true if the Lease was
-    // lost, and false at shutdown. After a loss, this replica competes for the Lease again, because
-    // the API server may only have been slow.
-    while new_elector().lead(shutdown.clone(), &run_controllers).await {
+    // After losing the Lease, this replica competes for it again, because the API server may only
+    // have been slow.
+    loop {
+        let elector = LeaderElector::new(
+            client.clone(),
+            &args.pod_namespace,
+            &args.lease_name,
+            &args.pod_name,
+        );
+        let is_lease_lost = elector.lead(shutdown.clone(), &run_controllers).await;
+        if !is_lease_lost {
+            break; // The operator is shutting down.
+        }
         metrics.set_leader(false);
     }
 
@@ -182,8 +189,8 @@ fn client_with_read_timeout(mut config: Config) -> kube::Result<Client> {
     Client::try_from(config)
 }
 
-/// Periodically returns free memory to the operating system. After hundreds of clusters were
-/// changed at once, most of the process's memory is free, but glibc does not release that memory by
+/// Periodically returns free memory to the operating system. Changing hundreds of clusters at once
+/// needs much memory. Afterwards most of that memory is free, but glibc does not release it by
 /// itself.
 async fn trim_memory() {
     let mut tick = tokio::time::interval(MEMORY_TRIM_INTERVAL);
@@ -245,7 +252,8 @@ impl remoting::http::HealthCheck for OperatorHealth {
         Ok(())
     }
 
-    // A replica also counts as ready while it waits for the leader Lease.
+    // An operator replica also counts as ready while it is not the leader and waits for the leader
+    // Lease.
     fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()
     }

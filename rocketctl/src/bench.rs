@@ -69,7 +69,7 @@ pub(crate) struct CommonBenchArgs {
     output: String,
 }
 
-// Limits of the options, which protect the machine that generates the load.
+// Upper limits for the command-line options. They protect the machine that generates the load.
 const MAX_CONNECTIONS: usize = 10_000;
 const MAX_IN_FLIGHT: usize = 200_000;
 const MAX_SECONDS: f64 = 3_600.0;
@@ -104,8 +104,9 @@ impl CommonBenchArgs {
 
     /// Returns the workload that the options describe.
     ///
-    /// `local_broker` is the address of a broker in the local cluster: the broker that `--broker`
-    /// names, or the first broker if that option is absent.
+    /// `local_broker` is the address that the caller has looked up in the local cluster, if any. It
+    /// belongs to the broker that `--broker` names, or to the first broker if that option is
+    /// absent.
     fn workload(
         &self,
         kind: BenchWorkloadKind,
@@ -113,13 +114,14 @@ impl CommonBenchArgs {
     ) -> Result<BenchWorkload> {
         self.validate()?;
 
-        // `--broker` is either a host:port, which is used as it is, or a pod name. If the local
-        // cluster has no such pod, the name is passed to `resolve`, which reports the error.
         let address = match self.broker.as_deref() {
-            Some(address) if address.contains(':') => Some(address),
-            pod_name => local_broker.as_deref().or(pod_name),
+            None => local_broker.as_deref().unwrap_or("127.0.0.1:10911"),
+            Some(host_and_port) if host_and_port.contains(':') => host_and_port,
+            // If the local cluster has no such pod, pass the pod's name on, so that `resolve`
+            // reports the error.
+            Some(pod_name) => local_broker.as_deref().unwrap_or(pod_name),
         };
-        let broker = resolve(address.unwrap_or("127.0.0.1:10911"))?;
+        let broker = resolve(address)?;
 
         // The broker's CPU time can be measured only if its process runs on this machine.
         let broker_pid = match self.pid {

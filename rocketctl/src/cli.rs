@@ -14,7 +14,9 @@ use protocol::response_code::{REQUEST_CODE_NOT_SUPPORTED, SYSTEM_ERROR};
 use remoting::connection::InvokeError;
 
 use crate::backup::BackupCommand;
-use crate::client::{CliCredentialSources, block_on, connect_as, local_cluster_of, local_pod_at};
+use crate::client::{
+    CliCredentialSources, block_on, local_cluster_of, local_pod_at, set_credential_sources,
+};
 use crate::console::{self, ConsoleArgs};
 use crate::convert::ConvertArgs;
 use crate::global_args::GlobalArgs;
@@ -140,9 +142,11 @@ impl Command {
         )
     }
 
-    /// Returns why the global option with the clap ID `option` has no effect on this command, or
-    /// `None` if it has an effect. Giving an option without effect is a usage error, because the
-    /// command would act on a different cluster than the user expects.
+    /// Returns the reason why a global option has no effect on this command, or `None` if the
+    /// option has an effect. `option` is the option's clap ID.
+    ///
+    /// It is a usage error to pass an option that has no effect, because the command would act on a
+    /// different cluster than the user expects.
     fn unsupported_option_reason(&self, option: &str) -> Option<&'static str> {
         match (self, option) {
             (Self::Up(_), "local") => Some("the file determines the cluster"),
@@ -214,9 +218,10 @@ fn run_kubectl_plugin(args: &[OsString]) -> ExitCode {
 fn run_rocketctl(args: &[OsString]) -> ExitCode {
     let code = run_arguments(args);
 
-    // `health` uses the exit codes 1 and 2 to describe the cluster, and exits with them directly. A
-    // failure that reaches this point means that the command itself has failed, so it needs a
-    // different exit code. Parse the arguments leniently, because the failure may be a usage error.
+    // The `health` command reports an unhealthy cluster with the exit codes 1 and 2. In that case
+    // the process has already exited. So a failure at this point means that the command itself has
+    // failed, which needs a different exit code. To find out whether the command is `health`, parse
+    // the arguments leniently, because the failure may be a usage error.
     let lenient_parser = Cli::command().ignore_errors(true);
     let is_health = |matches: ArgMatches| matches.subcommand_name() == Some("health");
     if code != ExitCode::SUCCESS
@@ -240,8 +245,8 @@ fn run_arguments(args: &[OsString]) -> ExitCode {
     let needs_brokers = cli.command.needs_registered_brokers();
 
     // If the command fails while no broker is registered, report the missing brokers as the cause.
-    // Skip this check if the command failed because a server did not answer, since that is already
-    // the real cause.
+    // Skip this check if the command failed because a server did not answer, since the error then
+    // already names the real cause.
     let result = run(cli).map_err(|error| {
         let is_unanswered = error
             .chain()
@@ -273,8 +278,8 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
         cli.global.namesrv = None;
     }
 
-    // Only an option on the command line is rejected. An environment variable may be meant for
-    // other commands, so it is ignored.
+    // Reject an option that has no effect only if the option was given on the command line. A value
+    // from an environment variable may be meant for other commands, so that value is just ignored.
     for (option, flag) in [("namesrv", "-n"), ("local", "--local")] {
         if is_given(&matches, option)
             && let Some(reason) = cli.command.unsupported_option_reason(option)
@@ -309,8 +314,8 @@ fn finish(program: &str, result: anyhow::Result<()>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Formats the chain of causes for a user. Local pods appear by name, and generic response codes
-/// are omitted.
+/// Formats an error and its causes for the user. The pods of a local cluster are shown by name, and
+/// generic response codes are omitted.
 fn format_error(error: &anyhow::Error) -> String {
     let server_name = |address: &String| local_pod_at(address).unwrap_or_else(|| address.clone());
     let causes = error.chain().map(|cause| match cause.downcast_ref() {
@@ -330,8 +335,9 @@ fn format_error(error: &anyhow::Error) -> String {
     Vec::from_iter(causes).join(": ")
 }
 
-/// Returns an error if no broker is registered with the name servers. In that state topics and
-/// groups appear to be missing, which would hide the real cause of a failure.
+/// Returns an error if no broker is registered with the name servers. Without brokers, all topics
+/// and groups appear to be missing, so a command's own error would hide the real cause of its
+/// failure.
 fn missing_brokers_error(global: &GlobalArgs) -> Option<anyhow::Error> {
     let name_servers = global.name_servers().ok()?;
     let cluster_info = block_on(async {
@@ -347,14 +353,15 @@ fn missing_brokers_error(global: &GlobalArgs) -> Option<anyhow::Error> {
     is_empty.then(|| anyhow::anyhow!("no broker is registered with {name_servers}: {hint}"))
 }
 
-/// Prints clap's output, which is a usage error, the help or the version, and returns its exit
-/// code.
+/// Prints the text that clap has produced, which is a usage error, the help or the version. Returns
+/// the matching exit code.
 fn print_parse_error(error: &clap::Error) -> ExitCode {
     let _ = error.print();
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// Whether the reader of the output has exited, as in `rocketctl … | head`. This is not a failure.
+/// Whether `error` means that the program reading our output has exited, as in
+/// `rocketctl … | head`. Such an error does not count as a failure.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
     error.chain().any(|c| {
         c.downcast_ref::<std::io::Error>()
@@ -378,14 +385,14 @@ fn prepare_process(cli: &Cli) -> anyhow::Result<()> {
     // credentials would even fail in the backup sidecar, which has a secret key (to verify the
     // operator's requests) but no access key.
     if !matches!(cli.command, Command::Backup(_) | Command::Completion { .. }) {
-        connect_as(CliCredentialSources {
+        set_credential_sources(CliCredentialSources {
             prefers_local_credentials: matches!(cli.command, Command::Up(_) | Command::Status(_)),
             ..global.credential_sources()?
         });
     }
 
     // `consume` and `logs` exist only for their output and may run forever, so they must exit when
-    // their output pipe is closed. All other commands keep running.
+    // their output pipe is closed. All other commands keep running after the pipe is closed.
     if !matches!(cli.command, Command::Consume(_) | Command::Logs(_)) {
         output::outlive_reader();
     }
@@ -598,7 +605,7 @@ mod tests {
         }
     }
 
-    /// Whether these words are a command that this version has.
+    /// Checks that `words` name a command that exists in this version of `rocketctl`.
     fn is_command(words: &[&str]) -> Result<(), clap::Error> {
         let args: Vec<OsString> = words.iter().map(OsString::from).collect();
         match MulticallProgram::pick(&args) {

@@ -30,16 +30,17 @@ pub(crate) struct CliCredentialSources {
 
 static CREDENTIAL_SOURCES: Mutex<Option<CliCredentialSources>> = Mutex::new(None);
 
-/// Sets the sources from which [`client`] takes its credentials and TLS settings.
-pub(crate) fn connect_as(sources: CliCredentialSources) {
+/// Sets the sources from which [`client_config`] takes its credentials and TLS settings.
+pub(crate) fn set_credential_sources(sources: CliCredentialSources) {
     *CREDENTIAL_SOURCES.lock() = Some(sources);
 }
 
 /// Returns the settings for a new client of `servers`, a list of `host:port` separated by `;`.
 ///
 /// If the servers belong to a local cluster, that cluster's credentials and TLS settings fill in
-/// whatever the user has not supplied. With `prefers_local_credentials`, they replace the user's.
-pub(crate) fn client(servers: &str) -> ClientConfig {
+/// whatever the user has not supplied. If `prefers_local_credentials` is set, the cluster's
+/// settings replace the user's settings instead.
+pub(crate) fn client_config(servers: &str) -> ClientConfig {
     let sources = CREDENTIAL_SOURCES.lock().clone().unwrap_or_default();
     let local_access = sources.local_clusters.and_then(|root| {
         access_to(&root, servers).unwrap_or_else(|error| {
@@ -54,7 +55,7 @@ pub(crate) fn client(servers: &str) -> ClientConfig {
             config.credentials = None;
             config.tls = None;
         }
-        if let Err(error) = local_access.complete(&mut config) {
+        if let Err(error) = local_access.fill_in_client_config(&mut config) {
             eprintln!("warning: {error:#}");
         }
     }
@@ -81,10 +82,13 @@ pub(crate) fn local_broker_named(name_servers: &str, name: &str) -> Option<Strin
 }
 
 pub(crate) fn admin(name_servers: &str) -> AdminClient {
-    AdminClient::new(RemotingClient::new(client(name_servers)), name_servers)
+    AdminClient::new(
+        RemotingClient::new(client_config(name_servers)),
+        name_servers,
+    )
 }
 
 /// Creates an admin client that talks to a single broker and uses no name servers.
 pub(crate) fn broker_admin(broker: &str) -> AdminClient {
-    AdminClient::new(RemotingClient::new(client(broker)), "")
+    AdminClient::new(RemotingClient::new(client_config(broker)), "")
 }

@@ -8,8 +8,8 @@ use clap::Args;
 /// What a command is about to do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageLoss {
-    /// The messages stay stored, but consumers skip them. It is easy to cause this by mistake, so a
-    /// script must pass `--yes`.
+    /// The messages stay stored, but consumers skip them. This is easy to cause by mistake, so a
+    /// script that runs the command must pass `--yes`.
     Hidden,
     /// The messages are deleted, which is the purpose of the command. A script needs no `--yes`.
     Deleted,

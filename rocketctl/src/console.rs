@@ -107,7 +107,7 @@ impl ConsoleServer {
     async fn serve(self, name_servers: &str) -> Result<()> {
         let mut config = ClientConfig {
             connect_timeout: CONNECT_TIMEOUT,
-            ..crate::client::client(name_servers)
+            ..crate::client::client_config(name_servers)
         };
         if self.settings.requires_sign_in && self.settings.auth_proxy.is_none() {
             // Requests are signed with the credentials of the signed-in user, never with those of

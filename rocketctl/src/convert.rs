@@ -87,8 +87,9 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
         .collect();
     converted.extend(kubeblocks::convert(objects));
 
-    // Operators generate StatefulSets too. Convert StatefulSets only if no operator's object was
-    // found, so that no cluster is converted twice.
+    // An operator's object and the StatefulSets that it generates describe the same cluster. So
+    // convert StatefulSets only if no operator's object was found. Otherwise a cluster could be
+    // converted twice.
     if converted.is_empty() {
         converted.extend(convert_stateful_sets(objects));
     }
@@ -103,8 +104,9 @@ fn convert(objects: &[Value]) -> Result<Vec<ConvertedCluster>> {
     Ok(converted)
 }
 
-/// Adds a warning for each `Controller`, `Console` and `TopicTransfer` of the old operator, and
-/// enables the new console if the old cluster had one.
+/// Adds a warning for each `Controller`, `Console` and `TopicTransfer` object of
+/// apache/rocketmq-operator. Also enables the console in the new cluster if the old cluster had a
+/// console.
 fn convert_auxiliary_objects(objects: &[Value], converted: &mut ConvertedCluster) {
     for (kind, sentence) in [
         (
@@ -577,15 +579,15 @@ struct LegacyNames {
 }
 
 /// Fills in the topology and configuration of `old` from the StatefulSets of its brokers. Returns
-/// the cluster name and the broker names that their config files set.
+/// the cluster name and the broker names that the brokers' config files contain.
 fn read_broker_sets<'a>(
     old: &mut LegacyCluster<'a>,
     broker_sets: &[&Value],
     objects: &'a [Value],
 ) -> LegacyNames {
     let mut names = LegacyNames::default();
-    let mut master_count: i64 = 0;
-    let mut slave_count: i64 = 0;
+    let mut total_replicas: i64 = 0;
+    let mut fixed_slave_count: i64 = 0;
 
     for set in broker_sets {
         let replicas = set["spec"]["replicas"].as_i64().unwrap_or(1);
@@ -602,18 +604,19 @@ fn read_broker_sets<'a>(
             }
         }
 
-        // Without elections, `brokerRole` says whether these replicas are slaves. With elections,
-        // count all replicas as masters for now; the counts are corrected after the loop.
-        if old.election == MasterElectionBackend::None
-            && property("brokerRole").as_deref() == Some("SLAVE")
-        {
-            slave_count += replicas;
+        total_replicas += replicas;
+
+        // Without elections, the roles are fixed, so some StatefulSets run nothing but slaves.
+        // Count the replicas of such a StatefulSet, but take no names or settings from it.
+        let runs_only_slaves = old.election == MasterElectionBackend::None
+            && property("brokerRole").as_deref() == Some("SLAVE");
+        if runs_only_slaves {
+            fixed_slave_count += replicas;
             continue;
         }
 
-        // The names come from the config files of all masters. The other settings come from the
-        // config files of the first master.
-        master_count += replicas;
+        // This StatefulSet may run masters. Collect the broker name of every such StatefulSet. Take
+        // the cluster name and the config files from the first one that has them.
         names.brokers.extend(property("brokerName"));
         if names.cluster.is_none() {
             names.cluster = property("brokerClusterName");
@@ -623,13 +626,14 @@ fn read_broker_sets<'a>(
         }
     }
 
-    // With elections, there is one master for each `brokerName`, no matter how the members of a
-    // group are spread over StatefulSets.
-    if old.election != MasterElectionBackend::None {
-        let members = master_count + slave_count;
-        master_count = i64::try_from(names.brokers.len()).unwrap_or(1).max(1);
-        slave_count = (members - master_count).max(0);
-    }
+    let master_count = if old.election == MasterElectionBackend::None {
+        total_replicas - fixed_slave_count
+    } else {
+        // There is one master for each `brokerName`, no matter how the members of a group are
+        // spread over StatefulSets.
+        i64::try_from(names.brokers.len()).unwrap_or(1).max(1)
+    };
+    let slave_count = (total_replicas - master_count).max(0);
 
     // Each master has one group. All new groups have the same size, so round the number of slaves
     // per group up.
@@ -651,8 +655,8 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     let names = read_broker_sets(&mut old, &broker_sets, objects);
     let mut new_spec = old.build_spec();
 
-    // Keep the old cluster name and broker names: a migration needs them, and they cannot be
-    // changed later.
+    // Keep the old cluster name and broker names. A migration of the old cluster needs these names,
+    // and a RocketCluster cannot change them after it has been created.
     let cluster_name = names
         .cluster
         .unwrap_or_else(|| DEFAULT_CLUSTER_NAME.to_owned());
@@ -682,8 +686,8 @@ fn convert_stateful_sets(objects: &[Value]) -> Option<ConvertedCluster> {
     Some(old.into_converted(new_spec))
 }
 
-/// Removes the keys with the cluster's and the brokers' names from `spec.broker.config`, because
-/// the spec has its own fields for these names.
+/// Removes the config keys that set the cluster name and the broker names from
+/// `spec.broker.config`. The spec has its own fields for these names.
 fn remove_name_keys(spec: &mut Map<String, Value>) {
     if let Some(config) = spec["broker"]["config"].as_object_mut() {
         config.retain(|key, _| !["brokerName", "brokerClusterName"].contains(&key.as_str()));

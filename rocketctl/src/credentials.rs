@@ -6,11 +6,12 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use remoting::Credentials;
 
-/// Reads the credentials from `file`, which has the format of upstream's `conf/tools.yml`. Without
-/// a file, they come from `ROCKETMQ_ACCESS_KEY` and `ROCKETMQ_SECRET_KEY`, or else from
-/// `$ROCKETMQ_HOME/conf/tools.yml`.
+/// Reads the credentials from `file`, which has the format of upstream's `conf/tools.yml`. If
+/// `file` is `None`, the credentials come from `ROCKETMQ_ACCESS_KEY` and `ROCKETMQ_SECRET_KEY`, or
+/// else from `$ROCKETMQ_HOME/conf/tools.yml`.
 ///
-/// There is no option for the secret key, because other users could read it in the process list.
+/// There is no command-line option for the secret key, because other users could read the key in
+/// the process list.
 pub(crate) fn read(file: Option<&Path>) -> Result<Option<Arc<Credentials>>> {
     if let Some(file) = file {
         return Ok(Some(Arc::new(from_file(file)?)));
@@ -35,8 +36,8 @@ const SECRET_KEY: &str = "ROCKETMQ_SECRET_KEY";
 /// Builds credentials from the values of `ROCKETMQ_ACCESS_KEY` and `ROCKETMQ_SECRET_KEY`. Returns
 /// `None` if neither is set.
 ///
-/// Setting only one of the variables is an error. If that variable were ignored instead, this
-/// program could fall back to signing as the super user of a local cluster.
+/// Setting only one of the two variables is an error. If a lone variable were ignored, this program
+/// could fall back to other credentials, such as those of a local cluster's super user.
 fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Option<Credentials>> {
     for (name, value) in [(ACCESS_KEY, &access_key), (SECRET_KEY, &secret_key)] {
         if value.as_ref().is_some_and(String::is_empty) {
@@ -58,7 +59,8 @@ fn from_env(access_key: Option<String>, secret_key: Option<String>) -> Result<Op
 fn from_file(path: &Path) -> Result<Credentials> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    // The error must not quote the line, which may contain the secret key.
+    // A parse error must not quote the offending line of the file, because that line may contain
+    // the secret key.
     let options = serde_saphyr::options! { with_snippet: false };
     let credentials: Credentials = serde_saphyr::from_str_with_options(&text, options)
         .with_context(|| format!("{}: expected accessKey and secretKey", path.display()))?;

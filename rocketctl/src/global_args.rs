@@ -83,8 +83,9 @@ impl GlobalArgs {
         self.namesrv.as_ref().is_some_and(is_remote)
     }
 
-    /// The credentials with which this process connects to servers. Local clusters need no options,
-    /// because their credentials are found in the data directory.
+    /// Returns the sources of the credentials with which this process connects to servers. No
+    /// command-line options are needed for a local cluster, because its credentials are in the data
+    /// directory.
     pub(crate) fn credential_sources(&self) -> anyhow::Result<CliCredentialSources> {
         Ok(CliCredentialSources {
             user_supplied_config: self.client_config()?,
@@ -143,9 +144,9 @@ impl GlobalArgs {
         let options = self.tls_options()?;
         let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
 
-        // Only `connects_with_tls` decides whether this client uses TLS. The settings file may be
-        // shared with a server and require TLS for that server, but that does not turn on TLS for
-        // this client.
+        // Only `connects_with_tls` decides whether this client uses TLS. A server may share the
+        // settings file with this client. If the file requires TLS for that server, this does not
+        // turn on TLS for the client.
         if !settings.connects_with_tls {
             return Ok(None);
         }
@@ -161,9 +162,8 @@ impl GlobalArgs {
         LocalClustersRootDir::new(self.data_dir.clone())
     }
 
-    /// Returns the name server addresses. `-n` or `NAMESRV_ADDR` takes precedence. The next choice
-    /// is the name server in this container, and the last choice is the name servers of the running
-    /// local cluster.
+    /// Returns the name server addresses from the first of these sources that has any: `-n` or
+    /// `NAMESRV_ADDR`, the name server in this container, and the running local cluster.
     pub(crate) fn name_servers(&self) -> anyhow::Result<String> {
         match self.namesrv.clone().or_else(container::health::name_server) {
             Some(addresses) => Ok(addresses),

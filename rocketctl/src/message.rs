@@ -199,9 +199,10 @@ async fn message_group_queue(
     Ok(queues[index].0.clone())
 }
 
-/// Runs the `send` command. The command fails at the first message that cannot be sent. If a broker
-/// stores a message with a status other than `SEND_OK`, the command sends the remaining messages
-/// and fails at the end.
+/// Runs the `send` command. The command fails at the first message that cannot be sent.
+///
+/// A message is *unacknowledged* if a broker stores it with a status other than `SEND_OK`. After
+/// such a message, the command sends the remaining messages and fails at the end.
 pub(crate) async fn send(name_servers: &str, args: &SendArgs) -> Result<()> {
     let admin = admin(name_servers);
     let queues = writable_queues(&admin, &args.topic).await?;
@@ -270,8 +271,9 @@ struct CliProducer<'a> {
     first_queue_index: usize,
     extra_properties: BTreeMap<String, String>,
     sent_count: u64,
-    /// The number of sent messages for each status other than `SEND_OK`. These messages are stored,
-    /// so resending them would create duplicates.
+    /// For each status other than `SEND_OK`, the number of messages that were sent with that
+    /// result. The broker has stored these messages anyway, so resending them would create
+    /// duplicates.
     unacknowledged_by_status: BTreeMap<&'static str, u64>,
     route_fetched_at: Instant,
 }
@@ -348,22 +350,9 @@ impl CliProducer<'_> {
             .first_queue_index
             .wrapping_add(usize::try_from(self.sent_count).unwrap_or(0));
 
-        // Brokers come and go, and masters change, so refresh the route periodically.
-        let is_refresh_due = self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL;
-        let has_just_refreshed = is_refresh_due && self.refresh_route().await.is_ok();
-
-        // A send may fail because the route is outdated. In that case, refresh the route and send
-        // once more, unless the route was just refreshed above.
-        let (queue, sent) = match self
-            .send_with_failover(start_index, &properties, body)
-            .await
-        {
-            Err(_) if !has_just_refreshed && self.refresh_route().await.is_ok() => {
-                self.send_with_failover(start_index, &properties, body)
-                    .await?
-            }
-            outcome => outcome?,
-        };
+        let (queue, sent) = self
+            .send_with_fresh_route(start_index, &properties, body)
+            .await?;
 
         self.sent_count += 1;
         if !sent.is_acknowledged() {
@@ -393,6 +382,32 @@ impl CliProducer<'_> {
         args.output.show(&result_json, print_line)
     }
 
+    /// Sends a message with [`Self::send_with_failover`]. Refreshes the topic's route if the route
+    /// is old, or if the send fails.
+    async fn send_with_fresh_route(
+        &mut self,
+        start_index: usize,
+        properties: &[u8],
+        body: &[u8],
+    ) -> Result<(MessageQueue, SendResult)> {
+        // Brokers come and go, and masters change, so refresh the route periodically.
+        let mut has_fresh_route = false;
+        if self.route_fetched_at.elapsed() >= ROUTE_REFRESH_INTERVAL {
+            has_fresh_route = self.refresh_route().await.is_ok();
+        }
+
+        let first_result = self.send_with_failover(start_index, properties, body).await;
+        if first_result.is_ok() || has_fresh_route {
+            return first_result;
+        }
+
+        // The send may have failed because the route is outdated. Send once more with a new route.
+        if self.refresh_route().await.is_err() {
+            return first_result;
+        }
+        self.send_with_failover(start_index, properties, body).await
+    }
+
     /// Tries to send the message to a few queues in turn, beginning at index `start`, until a
     /// master accepts the message. If the producer is pinned to one queue to keep its messages in
     /// order, only that queue is tried.
@@ -410,19 +425,7 @@ impl CliProducer<'_> {
         let mut last_error = anyhow::anyhow!("nothing was sent");
 
         let (start, max_attempts) = match &self.pinned_queue {
-            Some(pinned) => {
-                let index = self
-                    .queues_with_master_address
-                    .iter()
-                    .position(|(queue, _)| queue == pinned);
-                let unwritable = || {
-                    format!(
-                        "the message group's queue on {} is not writable",
-                        pinned.broker_name
-                    )
-                };
-                (index.with_context(unwritable)?, 1)
-            }
+            Some(pinned) => (self.index_of_pinned_queue(pinned)?, 1),
             // `failover_queues` yields only a few queues, so no further limit is needed.
             None => (start, usize::MAX),
         };
@@ -436,6 +439,19 @@ impl CliProducer<'_> {
             }
         }
         Err(last_error)
+    }
+
+    /// Returns the index of `pinned` among the writable queues. Fails if it is not writable.
+    fn index_of_pinned_queue(&self, pinned: &MessageQueue) -> Result<usize> {
+        self.queues_with_master_address
+            .iter()
+            .position(|(queue, _)| queue == pinned)
+            .with_context(|| {
+                format!(
+                    "the message group's queue on {} is not writable",
+                    pinned.broker_name
+                )
+            })
     }
 
     async fn refresh_route(&mut self) -> Result<()> {
@@ -551,13 +567,15 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
 
     let stop_request = crate::signals::stop_signal()?;
 
-    // `from_first` decides where to start in a queue for which the group has no offset. A group
-    // with offsets in other queues has consumed this topic before, and would skip messages if it
-    // started at the end. Such a group therefore starts at the beginning even without
-    // `--from-first`.
-    let from_first = match &args.group {
-        Some(group) if !args.from_first => has_offsets(&admin, group, &args.topic).await?,
-        _ => args.from_first,
+    // Decide where to start in a queue for which the group has no offset. A group with offsets in
+    // other queues has consumed this topic before, and would skip messages if it started at the
+    // end. Such a group therefore starts at the beginning even without `--from-first`.
+    let starts_from_first_offset = if args.from_first {
+        true
+    } else if let Some(group) = &args.group {
+        has_offsets(&admin, group, &args.topic).await?
+    } else {
+        false
     };
 
     let consumer = Arc::new(CliConsumer {
@@ -572,7 +590,7 @@ pub(crate) async fn consume(name_servers: &str, args: &ConsumeArgs) -> Result<()
             args.tags.clone()
         },
         tags,
-        starts_from_first_offset: from_first,
+        starts_from_first_offset,
     });
 
     let stops_at_end = args.from_first && !args.follow && args.count.is_none();
@@ -625,8 +643,8 @@ struct QueueReaders {
     tasks: BTreeMap<MessageQueue, (String, JoinHandle<()>)>,
     /// The queues that have been read to their end at least once.
     ended: BTreeSet<MessageQueue>,
-    /// The queues that could not be read or were removed from the route, and have not been read to
-    /// their end since.
+    /// The queues that could not be read, or that were removed from the route. A queue leaves this
+    /// set once it has been read to its end.
     failed: BTreeSet<MessageQueue>,
 }
 
@@ -656,7 +674,7 @@ impl QueueReaders {
 
         for (queue, address) in assigned {
             self.tasks.entry(queue).or_insert_with_key(|queue| {
-                let reader = read(
+                let reader = read_until_cancelled(
                     consumer.clone(),
                     queue.clone(),
                     address.clone(),
@@ -680,6 +698,16 @@ impl QueueReaders {
 
     fn have_all_ended(&self) -> bool {
         self.tasks.keys().all(|queue| self.ended.contains(queue))
+    }
+
+    /// Fails if any queue was not read to its end. It is not enough that all current readers have
+    /// ended. A queue that was removed from the route has lost its reader, and may still have
+    /// unread messages.
+    fn ensure_all_were_read(&self) -> Result<()> {
+        if let Some(queue) = self.failed.first() {
+            bail!("the messages of {} could not be read", queue.broker_name);
+        }
+        Ok(())
     }
 }
 
@@ -751,14 +779,8 @@ async fn print_messages(
             },
         }
 
-        // The command is done when all current readers have reached their end. However, a queue may
-        // have left the route before it was read to its end. Such a queue has no reader any more
-        // and is listed in `readers.failed`, so the output is incomplete.
         if stops_at_end && readers.have_all_ended() {
-            if let Some(queue) = readers.failed.first() {
-                bail!("the messages of {} could not be read", queue.broker_name);
-            }
-            return Ok(());
+            return readers.ensure_all_were_read();
         }
     }
 }
@@ -1009,7 +1031,7 @@ impl CliConsumer {
 
 /// Reads one queue until the task is cancelled or `events` is closed. Failures are reported as
 /// events and retried.
-async fn read(
+async fn read_until_cancelled(
     consumer: Arc<CliConsumer>,
     queue: MessageQueue,
     address: String,

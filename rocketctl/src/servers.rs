@@ -42,9 +42,9 @@ impl MulticallProgram {
         }
     }
 
-    /// Selects the program by the name of the executable, or else by the first argument. Returns
-    /// the program and its arguments, which begin with the name that selected it. Returns `None` if
-    /// neither the executable's name nor the first argument is the name of a program.
+    /// Selects the program to run by the name of the executable, or else by the first argument.
+    /// Returns the program and its arguments. The returned arguments begin with the program's name.
+    /// Returns `None` if neither the executable's name nor the first argument names a program.
     pub(crate) fn pick(args: &[OsString]) -> Option<(Self, &[OsString])> {
         let named_program = args
             .first()
@@ -79,9 +79,9 @@ impl MulticallProgram {
     }
 }
 
-/// Arranges for this process to get SIGTERM when its supervisor exits. A pod that outlived its
-/// supervisor would keep the next supervisor from starting that pod. Does nothing if the process
-/// has no supervisor.
+/// Arranges for this process to get SIGTERM when its supervisor exits. Otherwise the pod that this
+/// process runs would stay alive, and the next supervisor could not start that pod again. Does
+/// nothing if the process has no supervisor.
 pub(crate) fn exit_with_supervisor() -> Result<()> {
     let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return Ok(());
@@ -91,8 +91,8 @@ pub(crate) fn exit_with_supervisor() -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot ask for the supervisor's death signal")?;
 
-    // If the supervisor exited before the death signal was set, the signal never arrives. In that
-    // case this process already has another parent.
+    // If the supervisor exited before the parent-death signal was set, the signal will never
+    // arrive. Detect this case by checking whether this process now has a different parent.
     let parent = Pid::as_raw(rustix::process::getppid());
     if cfg!(target_os = "linux") && parent.to_string() != supervisor {
         bail!("the supervisor (process {supervisor}) is gone");

@@ -6,8 +6,8 @@ use std::io;
 use anyhow::Result;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Shells report a process that was killed by a signal with the exit code 128 plus the signal's
-/// number.
+/// When a signal kills a process, shells report this base plus the signal's number as the exit
+/// code.
 const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
 /// Installs handlers for SIGTERM and SIGINT at once. The returned future resolves to the first of
@@ -23,8 +23,9 @@ pub(crate) fn stop_signal() -> io::Result<impl Future<Output = SignalKind>> {
     })
 }
 
-/// Makes SIGTERM and SIGINT terminate this process if it is the first process of a container, as
-/// they would terminate any other process. This is for commands that do not handle the signals.
+/// Makes SIGTERM and SIGINT terminate this process even if it is the first process of a container.
+/// Such a process would otherwise ignore these signals. Call this in commands that do not handle
+/// the signals themselves.
 pub(crate) fn exit_on_stop_signal() -> Result<()> {
     if std::process::id() != 1 {
         return Ok(());

@@ -2,10 +2,10 @@
 //! container in an application's tests.
 //!
 //! With a port mapping, the process does not know at which address clients reach it. gRPC clients
-//! include that address in their requests, but remoting clients do not. However, a test first waits
-//! for the container by sending an HTTP readiness request. The broker's port serves that request,
-//! and [`AdvertisedAddresses`] remembers the request's `Host` header. The name server then puts the
-//! remembered address into the routes for that client.
+//! include that address in their requests, but remoting clients do not. For remoting clients, the
+//! address comes from the HTTP readiness request with which a test waits for the container. The
+//! broker's port serves that request, and [`AdvertisedAddresses`] remembers the request's `Host`
+//! header. The name server then puts the remembered address into the routes for that client.
 //!
 //! The broker and the console connect to a second port of the name server. The routes that are
 //! served on that port contain the broker's own address.
@@ -38,8 +38,8 @@ const LOG_FILE_BYTES: i64 = 64 * 1024 * 1024;
 /// reached, a new host evicts the oldest entry.
 const MAX_CLIENT_HOSTS: usize = 256;
 /// The timeout of the broker's first registration, and of each request that creates a topic or a
-/// group. These requests do not leave the process, but they wait for the disk, so the timeout is
-/// generous.
+/// group. These requests go to servers in the same process. The timeout is still generous, because
+/// the requests wait for the disk.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGE_TYPE: &str = "message.type";
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -125,9 +125,9 @@ struct AdvertisedAddresses {
     /// Whether clients must authenticate. If so, the addresses in readiness requests are ignored,
     /// because those requests are not signed.
     has_access_control: bool,
-    /// The broker address that each client host used in its latest readiness request, oldest entry
-    /// first. The addresses are kept per host, so a wrong address affects only the clients on the
-    /// host that sent it.
+    /// For each client host, the broker address that the host used in its latest readiness request.
+    /// The oldest entry comes first. Because the addresses are kept per host, a wrong address
+    /// affects only the clients on the host that sent it.
     address_by_client_ip: Mutex<VecDeque<(IpAddr, String)>>,
     is_ready: AtomicBool,
 }
@@ -201,9 +201,9 @@ pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
         .broker_ip1
         .parse::<IpAddr>()
         .is_ok_and(|ip| !ip.is_loopback());
-    let listens_externally = !settings.bind_address.is_loopback();
+    let is_unreachable = advertises_external_ip && settings.bind_address.is_loopback();
     ensure!(
-        listens_externally || !advertises_external_ip,
+        !is_unreachable,
         "brokerIP1 is {}, but the server listens only on {}: set bindAddress",
         settings.raw_config.broker_ip1,
         settings.bind_address
@@ -276,9 +276,9 @@ async fn serve(args: &StandaloneArgs, mut settings: BrokerSettings) -> Result<()
     result
 }
 
-/// Starts the name server with two ports. Clients use `--namesrv-port`, where routes contain the
-/// broker address from `addresses`. The broker and the console use a second port, which the
-/// operating system chooses.
+/// Starts the name server with two ports. Clients use the port `--namesrv-port`. The routes on that
+/// port contain the broker address from `addresses`. The broker and the console use a second port,
+/// which the operating system chooses.
 async fn start_name_server(
     args: &StandaloneArgs,
     broker: &BrokerSettings,
@@ -328,7 +328,7 @@ async fn create_topics_and_groups(args: &StandaloneArgs, broker: &Broker) -> Res
 
     // Sign the requests with the credentials that the user has supplied. If there are none, use the
     // broker's internal credentials.
-    let mut client_config = crate::client::client(&address);
+    let mut client_config = crate::client::client_config(&address);
     client_config.credentials = client_config
         .credentials
         .or(node.settings.inner_client_credentials.clone());

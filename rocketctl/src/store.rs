@@ -1,5 +1,6 @@
-//! `rocketctl store`: finds the member of a stopped Java DLedger group that has every acknowledged
-//! message, and converts its store. Also compares the stores of a group (`docs/migration.md`).
+//! `rocketctl store`: tools for the stores of a stopped Java DLedger group. The command finds the
+//! member that has every acknowledged message, and converts that member's store. It can also
+//! compare the stores of a group (`docs/migration.md`).
 
 mod compare;
 
@@ -15,8 +16,8 @@ use store::{Disk as _, JavaDLedgerPaths, JavaDLedgerStore, RealDisk};
 
 use self::compare::{CommitLogSummary, StoreLocationArgs};
 
-/// The default of `diskMaxUsedSpaceRatio`. If its disk is fuller than this, a broker begins to
-/// delete files.
+/// The default of `diskMaxUsedSpaceRatio`. A broker begins to delete files when its disk is fuller
+/// than this percentage.
 const DISK_WARNING_PERCENT: u64 = 75;
 /// The text that stands in place of `TERM:INDEX` for a member whose store can no longer be read.
 const LOST: &str = "lost";
@@ -208,8 +209,8 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
                 eprintln!("warning: {loss}");
             }
             if member.store.is_damaged()? {
-                // A damaged store does not show what this member has acknowledged, so report it as
-                // lost.
+                // A damaged store does not show what this member has acknowledged, so report the
+                // store as lost.
                 member.log_end.last_term_and_index = None;
             }
             say!("{}", member.log_end);
@@ -231,7 +232,8 @@ fn convert(args: &ConvertDledgerArgs) -> Result<()> {
         peer_ids,
     } = StoppedJavaDLedgerBroker::open(&args.broker.config)?;
 
-    // Collect the reasons why messages might be lost. `check_most_recent` may add one reason.
+    // Collect the reasons why messages might be lost. `check_most_recent` fails if another member
+    // has a more recent log, and returns one more reason if too few members still have a log.
     let mut loss_warnings = store.losses()?;
     loss_warnings.extend(check_most_recent(&log_end, &peer_ids, &args.others)?);
     ensure!(
@@ -324,10 +326,10 @@ fn check_most_recent(
         );
     }
 
-    // An acknowledged message was stored by a majority of the members, so every majority of the
-    // logs includes it. An empty log counts as lost, because the member may have a new volume that
-    // lacks the messages it once acknowledged.
-    let empty_log_end = Some((0, 0));
+    // An acknowledged message was stored by a majority of the members. So if a majority still have
+    // their logs, at least one of these logs includes the message. An empty log counts as lost,
+    // because the member may have a new volume that lacks the messages it once acknowledged.
+    let empty_log_end = Some((0, 0)); // Term 0 and index 0. A lost log (`None`) is even less.
     let log_count = end_by_member
         .values()
         .filter(|end| **end > empty_log_end)

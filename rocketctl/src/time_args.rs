@@ -45,6 +45,6 @@ pub(crate) fn now_ms() -> i64 {
 }
 
 /// The time `period` ago, in milliseconds since 1970.
-pub(crate) fn before(period: Duration) -> i64 {
+pub(crate) fn timestamp_ms_ago(period: Duration) -> i64 {
     now_ms().saturating_sub(i64::try_from(period.as_millis()).unwrap_or(i64::MAX))
 }

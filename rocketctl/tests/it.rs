@@ -1,5 +1,5 @@
-//! Tests of the laptop runner with real processes. Every test has its own data directory and
-//! therefore its own network.
+//! Tests of the local clusters that `rocketctl` runs, with real processes. Every test has its own
+//! data directory and therefore its own network.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "it/changes.rs"]
@@ -85,7 +85,7 @@ impl LocalClusterFixture {
         path
     }
 
-    /// Writes a manifest with the cluster, followed by the given other objects.
+    /// Writes a manifest that contains a cluster with this `spec`, followed by `objects`.
     fn file_with(&self, spec: &str, objects: &str) -> PathBuf {
         let path = self.file(spec);
         let cluster = std::fs::read_to_string(&path).unwrap();
@@ -400,7 +400,8 @@ fn a_new_broker_group_gets_the_topics_and_a_share_of_the_sends() {
     gets_sends("broker-1");
     assert_eq!(pid(&f.pod("demo-broker-0-0")), first);
 
-    // A group that is added while the cluster is stopped gets the topics too.
+    // A broker group that is added while the cluster is stopped also gets the topics of the
+    // existing groups.
     f.ok(&["down"]);
     up(3);
     gets_sends("broker-2");
@@ -465,7 +466,8 @@ fn consumers_of_a_group_share_their_offsets() {
     let f = LocalClusterFixture::new();
     f.up(&f.file("{mode: single-master}"), &[]);
 
-    // With `-n`, `status` reports on the cluster of the given name servers.
+    // With `-n`, the `status` command reports on the cluster to which the given name servers
+    // belong.
     let name_server = f.pod("demo-namesrv-0")["address"].clone();
     let brokers = f.ok(&["status", "-n", name_server.as_str().unwrap()]);
     assert!(brokers.contains("CLUSTER  BROKER"), "{brokers}");
@@ -633,8 +635,8 @@ fn users_and_certificates_come_from_the_same_file() {
     let config = f.ok(&["mqadmin", "getBrokerConfig", "-b", address]);
     assert!(config.contains("authenticationEnabled"), "{config}");
 
-    // Other clients must authenticate as a user, and have the permissions that the manifest grants
-    // to that user.
+    // Other clients must authenticate as a user. They then have the permissions that the manifest
+    // grants to that user.
     let send = |user: &str, password: &str, topic: &str| {
         let mut command = f.command(&["send", "-t", topic, "-m", "x"]);
         command
@@ -879,8 +881,8 @@ fn dledger_group_restarts_its_leader_last_and_survives_its_crash() {
         );
     }
 
-    // Kill the leader. Another member that has all messages is elected, either before or after the
-    // killed member is back.
+    // Kill the leader. Another member that has all messages becomes the leader. The election may
+    // finish before or after the killed member has restarted.
     let mut led = None;
     eventually_blocking("a leader", || {
         led = leader(&f);

@@ -163,9 +163,9 @@ fn a_file_for_apaches_image_keeps_its_messages_with_only_the_images_changed() {
     )));
     assert_contains(&sent, "broker-a");
     assert_contains(&sent, "broker-b");
-    // Check that no store is in a container's own writable layer. Checking the messages would not
-    // reveal such a store, because a broker that has lost its store gets the messages back from its
-    // peer.
+    // Check that no store is in a container's own writable layer. Such a store would be lost with
+    // its container. Checking the messages would not reveal that loss, because a broker that has
+    // lost its store gets the messages back from its peer.
     for container in project.containers() {
         let changes = own_layer(&container);
         assert!(!changes.contains("commitlog"), "{changes}");

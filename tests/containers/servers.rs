@@ -25,8 +25,8 @@ fn the_servers_start_without_arguments_and_keep_their_data_in_the_home_directory
     let check = attempt(&mut alone.exec("mqbroker --health-check"));
     assert_contains(&check.unwrap_err(), "namesrvAddr is empty");
 
-    // `--link` adds the name server to the broker's /etc/hosts. The compose files resolve names
-    // differently, through the container engine's DNS server.
+    // `--link` adds the name server to the broker's /etc/hosts. This tests a different way of
+    // resolving names than the compose files do, which use the container engine's DNS server.
     let link = format!("--link {}:names", name_server.name);
     let broker = Container::start(&link, "mqbroker", "-n names:9876");
     broker.await_healthy();
@@ -153,7 +153,8 @@ fn a_command_that_cannot_run_says_what_to_change() {
         assert_contains(&container.log(), remedy);
     }
 
-    // Run a command as the container engine runs a `healthcheck` of the kind CMD-SHELL.
+    // Run a command in the same way in which the container engine runs a `healthcheck` of the kind
+    // CMD-SHELL.
     let name_server = Container::start("", "mqnamesrv", "");
     let check = attempt(name_server.exec("/bin/sh -c").arg("nc -z localhost 9876"));
     assert_contains(&check.unwrap_err(), "`healthcheck`, remove it");

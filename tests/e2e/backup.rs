@@ -108,9 +108,9 @@ async fn unread(space: &TestNamespace, cluster: &str) -> Result<String> {
 }
 
 /// Consumes some messages, requests a backup, and keeps using the cluster before deleting it. Then
-/// restores two new clusters with other names. One must have everything up to the last message, and
-/// the other must have the state of the requested backup. In both clusters, consumers must continue
-/// at their offsets.
+/// restores two new clusters with other names. One cluster must have everything up to the last
+/// message, and the other must have the state of the requested backup. In both clusters, consumers
+/// must continue at their committed offsets.
 async fn begin_with_backups(
     space: TestNamespace,
     old: &str,
@@ -187,6 +187,7 @@ async fn begin_with_backups(
         space.wait_ready(name).await?;
         let messages = unread(&space, name).await?;
         // The consumer offsets in the requested backup may be a few seconds older than the backup.
+        // Consumers may then receive earlier messages again, so compare only the end of the list.
         ensure!(messages.ends_with(expected), "{name}: {messages}");
         println!("    consumers of {name} continue with {messages}");
     }

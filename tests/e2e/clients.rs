@@ -18,8 +18,8 @@ use crate::kubernetes::{TestNamespace, is_ready, run, wait_until};
 
 /// Versions of the Apache Java clients in the image.
 pub(crate) const JAVA: [&str; 2] = ["4.9.8", "5.3.3"];
-/// The timeout for a client's next line of output, in case the client hangs. A client that does not
-/// hang stops by itself when no message arrives for five minutes.
+/// How long to wait for a client's next line of output. The timeout matters only if the client
+/// hangs, because a working client stops by itself when no message arrives for five minutes.
 const LINE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The prefix of the output line in which a client reports the results of a phase.
@@ -28,8 +28,8 @@ const PHASE: &str = "phase ";
 /// The number of lines that are kept from the end of a client's error output.
 const LAST_ERRORS: usize = 60;
 
-/// Counts failed sends by their reason. Ids and times are cut off, so that equal reasons are
-/// counted together.
+/// Counts failed sends by their reason. Ids and times are removed from the error texts, so that
+/// failures with the same cause are counted together.
 fn failures_by_reason(errors: &str) -> BTreeMap<&str, usize> {
     let mut kinds = BTreeMap::new();
     for line in errors.lines().filter_map(|l| l.strip_prefix("send: ")) {
@@ -53,8 +53,8 @@ pub(crate) struct ClientPod {
 pub(crate) struct TrafficReport {
     pub(crate) acked: u64,
     pub(crate) missing: u64,
-    /// The number of sends that failed despite the client's own retries. Each was repeated until it
-    /// was acknowledged.
+    /// The number of sends that failed despite the client library's own retries. The test client
+    /// repeated each of these sends until it was acknowledged.
     #[serde(default)]
     pub(crate) refused: u64,
     /// Messages received more than once.
@@ -174,8 +174,8 @@ impl ClientPod {
         self.exec(&[&program, arguments].concat())
     }
 
-    /// Starts a producer and a push consumer, and waits until messages arrive. The producer keeps
-    /// track of its messages in order to check them.
+    /// Starts a producer and a push consumer, and waits until messages arrive. The producer
+    /// remembers the messages that it sends, so that it can check them later.
     pub(crate) async fn start_traffic(
         &self,
         version: &str,
@@ -401,10 +401,12 @@ impl RunningTraffic {
     /// Stops the producer and waits until all acknowledged messages have been consumed. Fails if an
     /// acknowledged message is missing.
     pub(crate) async fn end(mut self) -> Result<TrafficReport> {
-        // When kubectl closes stdin, it reuses the write deadline of its last write, and that
-        // deadline may have passed (see findings/kubectl-exec-stale-write-deadline.sh). Renew the
-        // deadline by writing a space, which the client ignores. The write fails if the client has
-        // exited, but then the client's output gives the reason.
+        // When kubectl closes stdin, it reuses the write deadline of its last write. That deadline
+        // may already have passed (see findings/kubectl-exec-stale-write-deadline.sh). Renew the
+        // deadline by writing a space, which the client ignores.
+        //
+        // The write fails if the client has exited. Ignore that error, because the client's output
+        // says why the client exited.
         let stdin = self.child.stdin.as_mut().context("its input")?;
         let _ = stdin.write_all(b" ").await;
         self.final_report().await

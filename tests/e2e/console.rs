@@ -12,8 +12,8 @@ use crate::kubernetes::{TestNamespace, pod_incarnations, wait_until};
 use crate::scenarios::cluster;
 
 /// A console starts in a `restricted` namespace and shows the brokers. The operator undoes manual
-/// changes to the console, and removes the console when it is removed from the spec. None of this
-/// restarts a broker.
+/// changes to the console. When the spec no longer asks for a console, the operator deletes the
+/// console. None of this restarts a broker.
 pub(crate) async fn a_console_comes_shows_the_cluster_and_goes(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))

@@ -12,8 +12,8 @@ use crate::scaling::{create, takes};
 use crate::scenarios::{NAMESRV, cluster};
 
 /// The volume claim of the only broker is deleted by mistake, and then a spec change calls for a
-/// restart. The operator must not restart the pod. Following the remedy in the `Degraded` condition
-/// must save all messages.
+/// restart. The operator must not restart the pod. The test then applies the remedy that the
+/// `Degraded` condition describes, and no message may be lost.
 pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const CLAIM: &str = "data-demo-broker-0-0";
@@ -73,8 +73,8 @@ pub(crate) async fn a_deleted_claim_is_kept_and_saved(space: TestNamespace) -> R
     space.kubectl(&arguments).await.map(drop)
 }
 
-/// A cluster is deleted and applied again while a scale-in waits for unconsumed messages. The
-/// scale-in continues, and all messages can be read.
+/// A RocketCluster is deleted and applied again while a scale-in is waiting for the remaining
+/// messages to be consumed. The scale-in must continue, and all messages must still be readable.
 pub(crate) async fn a_scale_in_outlives_its_cluster(space: TestNamespace) -> Result<()> {
     const TOPIC: &str = "unread";
     const COUNT: u32 = 100;
@@ -178,7 +178,8 @@ pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespa
     space.wait_ready("demo").await?;
     clients.produce(NAMESRV, "kept", COUNT).await?;
 
-    // Pause the operator, because otherwise it may undo the scaling before Kubernetes acts on it.
+    // Pause the operator. Otherwise the operator may undo the `kubectl scale` before Kubernetes has
+    // stopped the pods.
     let pause = async |paused: bool| {
         let change = json!({"spec": {"paused": paused}});
         space.patch("demo", &change).await
@@ -213,8 +214,8 @@ pub(crate) async fn a_group_that_is_scaled_by_hand_comes_back(space: TestNamespa
     .await
 }
 
-/// An environment variable refers to a missing Secret, so the change is rolled back. When the
-/// Secret is created later, the operator retries the same spec.
+/// A spec change adds an environment variable that refers to a missing Secret, so the operator
+/// rolls the change back. When the Secret is created later, the operator retries the same spec.
 pub(crate) async fn a_late_secret_ends_a_rollback(space: TestNamespace) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     space

@@ -17,8 +17,8 @@ use crate::topics::{admin, check_ready, list, object};
 
 /// The name of the scenario, from which the name of its namespace is derived.
 const SCENARIO: &str = "the_same_file_restores_a_lost_namespace";
-/// The name from which the namespace of the object store is derived. That namespace survives the
-/// disaster.
+/// The name from which the object store's namespace is derived. The object store has its own
+/// namespace, so that it survives the loss of the cluster's namespace.
 const OUTSIDE: &str = "outside_of_a_lost_namespace";
 const GROUPS: i32 = 3;
 const MESSAGES: u32 = 60;

@@ -15,8 +15,8 @@ use crate::replicated::{KEPT, POWER_GAP, check_send_gap};
 use crate::resilience::NodeLossPrediction;
 use crate::scenarios::{NAMESRV, RATE, cluster, node_of, wait_for_node};
 
-/// Returns clients that never refresh their routes. They reach a new master only through
-/// forwarding, or through a Service that is redirected to it.
+/// Returns clients that never refresh their routes. Such clients can reach a new master in only two
+/// ways: another broker forwards their requests, or a Service is redirected to the new master.
 fn with_first_routes(clients: &ClientPod) -> ClientPod {
     clients.with(&["-Drocketcluster.pollMs=3600000".to_owned()])
 }

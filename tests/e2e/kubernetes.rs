@@ -26,13 +26,13 @@ use crate::stats::DisruptionStats;
 
 /// The namespace of the operator.
 pub(crate) const OPERATOR_NAMESPACE: &str = "rocketcluster-system";
-/// How often a wait checks its condition.
+/// How often the helpers that wait for a condition check that condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A wait fails if nothing that it watches has changed for this long.
+/// Waiting for a condition fails if the observed state has not changed for this long.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout of a request that is not retried. It allows for a busy machine.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Lines of each command's output that are kept after a failure.
+/// After a failure, diagnostic commands are run. This many lines of each command's output are kept.
 const DIAGNOSIS_LINES: usize = 150;
 /// Label of every namespace that the tests create.
 const SCENARIO_LABEL: &str = "rocketcluster-e2e";
@@ -159,9 +159,10 @@ impl TestEnvironment {
             .create(&PostParams::default(), &namespace)
             .await?;
 
-        // Create the default ServiceAccount here. The admission cache can still hold a terminating
-        // namespace of the same name. In that case, Kubernetes fails to create the account and
-        // never retries (see `syncNamespace` in its `ServiceAccountsController`).
+        // Create the default ServiceAccount instead of waiting for Kubernetes to create it. The
+        // admission cache can still hold a terminating namespace of the same name. In that case,
+        // Kubernetes fails to create the account and never retries (see `syncNamespace` in its
+        // `ServiceAccountsController`).
         let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &name);
         let account = Patch::Apply(
             json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}),
@@ -272,7 +273,7 @@ impl TestEnvironment {
         }
     }
 
-    /// Runs a script of the cluster, such as `node-down.sh`.
+    /// Runs one of the scripts that control the Kubernetes cluster, such as `node-down.sh`.
     pub(crate) async fn script(&self, name: &str, arguments: &[&str]) -> Result<()> {
         let directory = self.scripts.as_ref().context("no cluster of our own")?;
         run(
@@ -313,9 +314,9 @@ pub(crate) async fn run(command: &mut Command, input: Option<&str>) -> Result<St
     Ok(out)
 }
 
-/// Calls `look` repeatedly until it returns `Ok`. Fails with the last error if that error has not
-/// changed for [`TIMEOUT`]. There is no limit on the total time, because a wait may take long on a
-/// slow machine.
+/// Calls `look` repeatedly until it returns `Ok`. If `look` keeps returning the same error for
+/// [`TIMEOUT`], fails with that error. There is no limit on the total time, because a wait may take
+/// long on a slow machine.
 pub(crate) async fn wait_until<T>(
     what: &str,
     mut look: impl AsyncFnMut() -> Result<T>,
@@ -404,7 +405,7 @@ impl TestNamespace {
         .map(drop)
     }
 
-    /// Checks that the API server refuses the manifest with this message.
+    /// Checks that the API server refuses the manifest with an error that contains `sentence`.
     pub(crate) async fn expect_rejected(&self, manifest: &Value, sentence: &str) -> Result<()> {
         match self.apply(manifest).await {
             Ok(()) => bail!("accepted, instead of refused with \"{sentence}\": {manifest}"),

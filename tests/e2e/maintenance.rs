@@ -290,9 +290,9 @@ pub(crate) async fn a_drain_during_a_roll(space: TestNamespace) -> Result<()> {
     space.wait_ready("demo").await?;
     let before = space.pods("demo", "broker").await?;
 
-    // Choose a node with only one broker, or the drain would never finish. The disruption budget
-    // allows one eviction at a time, and an evicted broker stays pending because its volume is
-    // local to the node.
+    // Choose a node with only one broker. An evicted broker stays pending, because its volume is
+    // local to the node. The disruption budget would then forbid the eviction of a second broker,
+    // and the drain would never finish.
     let nodes = Vec::from_iter(before.values().map(node_of));
     let has_one = |node: &&String| nodes.iter().filter(|other| other == node).count() == 1;
     let on_node = nodes
@@ -426,8 +426,12 @@ pub(crate) async fn a_hanging_master_is_not_restarted_before_its_slave(
     flow.end().await.map(drop)
 }
 
-/// The chart's own test passes, an upgrade installs the new CRD, a second operator replica does not
-/// become leader, and uninstalling touches no cluster.
+/// Checks four properties of the Helm chart:
+///
+/// - The chart's own test passes.
+/// - An upgrade installs the new CRD.
+/// - A second operator replica does not become leader.
+/// - Uninstalling the chart touches no cluster.
 pub(crate) async fn the_chart_is_upgraded_scaled_and_removed(space: TestNamespace) -> Result<()> {
     let world = &space.world;
     let helm = async |arguments: &[&str]| {

@@ -220,8 +220,8 @@ pub(crate) async fn a_cluster_takes_over_from_apache_masters(space: TestNamespac
 }
 
 /// Makes the first new broker delete its oldest log file, as it would on a volume that is too
-/// small. The group must get in sync again only after the test has applied the remedy that the
-/// cluster's status suggests.
+/// small. The cluster's status then suggests a remedy. Checks that the broker group stays out of
+/// sync until the test applies that remedy.
 async fn lose_and_recopy_oldest_file(space: &TestNamespace, old_master: &str) -> Result<()> {
     const POD: &str = "demo-broker-0-0";
     const FILLER_BYTES: usize = 1 << 20;
@@ -296,7 +296,8 @@ async fn new_master(space: &TestNamespace, group: usize) -> Result<String> {
     Ok(format!("{ip}:{BROKER_PORT}"))
 }
 
-/// Follows "The way back" of `docs/migration.md`.
+/// Hands the broker groups back to the old Apache brokers, as described under "The way back" in
+/// `docs/migration.md`.
 async fn give_back(space: &TestNamespace, load: &InFlightLoad) -> Result<()> {
     start_old_brokers(space, OldBrokerRole::Slave).await?;
     for group in 0..MASTERS.len() {

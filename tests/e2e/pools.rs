@@ -61,9 +61,9 @@ async fn start(space: &TestNamespace, mode: &str, types: &[&str]) -> Result<Vec<
     Ok(load)
 }
 
-/// Makes this pool the cluster's only pool, and gives it a second storage class. Then checks that
-/// only the given brokers have claims, that all claims have the second class, and that no message
-/// was lost.
+/// Makes `pool` the cluster's only pool, and puts it on a second storage class. Then checks that
+/// only `brokers` have PersistentVolumeClaims, that all these claims have the second class, and
+/// that no message was lost.
 async fn move_to(
     space: &TestNamespace,
     mut pool: Value,
@@ -118,8 +118,8 @@ pub(crate) async fn a_cluster_moves_to_another_storage_class(space: TestNamespac
     .await
 }
 
-/// The cluster moves to a pool whose group has another number, so the old group, which has the
-/// lowest number, is drained. `kubectl scale` then scales the new pool.
+/// The cluster moves to a new pool whose broker group has a higher number. So the old group is
+/// drained, although it has the lowest number. `kubectl scale` then scales the new pool.
 pub(crate) async fn a_pool_is_drained_and_removed(space: TestNamespace) -> Result<()> {
     let load = start(&space, "multi-master", &["timer", "transaction"]).await?;
     move_to(

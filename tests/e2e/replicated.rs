@@ -67,8 +67,9 @@ fn has_ready_brokers(cluster: &RocketCluster, count: usize) -> bool {
         .is_some_and(|s| s.desired_brokers == count && s.ready_brokers == count)
 }
 
-/// Checks that a RocketCluster was not written between two reads. Status changes are tolerated if a
-/// pod missed a probe or the leader changed, which can happen on a busy machine.
+/// Checks that a RocketCluster object did not change between the two reads `before` and `after`. A
+/// change of its status is tolerated if a pod missed a probe or the leader changed, which can
+/// happen on a busy machine.
 fn check_not_written(before: &RocketCluster, after: &RocketCluster) -> Result<()> {
     let health = |cluster: &RocketCluster| {
         let conditions = cluster.status.iter().flat_map(|s| &s.conditions);
@@ -85,7 +86,7 @@ fn check_not_written(before: &RocketCluster, after: &RocketCluster) -> Result<()
     Ok(())
 }
 
-/// Brokers that do not have the current settings yet.
+/// Returns the pods of the brokers that do not have the current settings yet.
 fn outdated(cluster: &RocketCluster) -> Vec<String> {
     cluster
         .status
@@ -370,8 +371,9 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
             ("2m-2s-sync", 2, 4),
             ("multi-master", 1, 2),
         ] {
-            // From now on, the availability check ignores the pods that are being removed. It
-            // checks a new pod only after that pod has been ready once.
+            // Tell `one_of_a_group_at_a_time` the new number of replicas, so that it ignores the
+            // pods that are being removed. It also ignores a new pod until that pod has been ready
+            // once.
             replicas.set(copies);
             let broker = json!({"groups": 2, "replicasPerGroup": copies});
             space
@@ -440,8 +442,8 @@ async fn scale_operator(space: &TestNamespace, replicas: i32) -> Result<()> {
     .await
 }
 
-/// The pod that the name servers list as master. The name servers are asked directly, because
-/// without an operator the status is not updated.
+/// Returns the pod that the name servers list as master. This function asks the name servers
+/// directly, because the cluster's status is not updated while no operator runs.
 async fn registered_leader(space: &TestNamespace) -> Result<String> {
     let name_servers = space.pods("demo", "namesrv").await?;
     let client = RemotingClient::new(ClientConfig::default());
@@ -490,9 +492,9 @@ async fn all_ready(space: &TestNamespace, count: usize) -> Result<()> {
     .await
 }
 
-/// The leader's machine loses power while no operator runs, and the group elects another leader by
-/// itself. A second cluster with failover loses its master and a name server, and also recovers by
-/// itself.
+/// While no operator runs, the leader's machine loses power, and the group elects another leader by
+/// itself. The same power cut takes the master and a name server from a second cluster, which has
+/// failover enabled. That cluster also recovers by itself.
 pub(crate) async fn an_elected_group_outlives_its_leaders_machine(
     space: TestNamespace,
 ) -> Result<()> {
@@ -566,7 +568,8 @@ async fn lose_machine(
     let (report, promoted) = reports?;
     wait_for_node(world, node).await?;
 
-    // The pod's status is outdated until its containers have been restarted.
+    // Wait until the pod's containers have been restarted. Until then, the pod's status still shows
+    // the state from before the power cut.
     wait_until("the member to be back", async || {
         let pod = space.get::<Pod>(leader).await?;
         ensure!(lives_of(&pod) != before, "it has not been restarted yet");
@@ -589,8 +592,8 @@ async fn lose_machine(
     Ok(())
 }
 
-/// Checks that the longest gap between sends is below `limit`. To allow for a slow machine, the
-/// limit is raised to the client's startup time if that time is longer.
+/// Checks that the longest gap between sends is below `limit`. On a slow machine, the client may
+/// have taken longer than `limit` to start. In that case, its startup time is used as the limit.
 pub(crate) fn check_send_gap(limit: u64, report: &TrafficReport) -> Result<()> {
     ensure!(
         report.longest_gap_ms < limit.max(report.start_ms),
@@ -696,8 +699,8 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     space.wait_replaced(&leader, &killed).await?;
     wait_for_full_group(&space, 3).await?;
 
-    // Both the election and the return of the pod may interrupt sends, so use the longer of the two
-    // gaps.
+    // Sends may be interrupted twice: by the election, and by the return of the pod. Report the
+    // longer of the two gaps.
     let what = "the leader's pod deleted with no time to stop";
     rows.push((what, elected.and(flow.end().await?)));
     for (what, report) in rows {
@@ -789,7 +792,8 @@ async fn lose_volume(space: &TestNamespace, pod: &str) -> Result<()> {
     let old = claims.get(&claim).await?.uid();
     claims.delete(&claim, &DeleteParams::default()).await?;
     let killed = kill_pod(space, pod).await?;
-    // Wait for the new pod first, because the status may be stale until then.
+    // Wait for the new pod first, because the cluster's status may be stale until the new pod is
+    // ready.
     space.wait_replaced(pod, &killed).await?;
     let now = claims.get(&claim).await?.uid();
     ensure!(now != old, "the volume is still the old one");

@@ -93,8 +93,9 @@ impl NodeLossPrediction {
     }
 }
 
-/// A wrong image tag must not cause any send of a running client to fail. After a config key has
-/// broken its startup, the cluster's only broker must recover without manual intervention.
+/// Tests two bad spec changes. A wrong image tag must not cause any send of a running client to
+/// fail. A config key that keeps the cluster's only broker from starting must not need a manual
+/// repair: the broker must recover automatically.
 pub(crate) async fn a_bad_change_undoes_itself(space: TestNamespace) -> Result<()> {
     space
         .apply(&cluster("demo", "single-master", json!({})))
@@ -192,7 +193,8 @@ pub(crate) async fn the_pods_of_a_lost_node_are_rebuilt(space: TestNamespace) ->
     world.script("node-down.sh", &[number, "kill"]).await?;
     let healed = async {
         prediction.check(&space).await?;
-        // Do by hand what Kubernetes would do, more slowly, when the Node is deleted.
+        // When a Node is deleted, Kubernetes eventually cleans up after it. Do that cleanup by
+        // hand, which is faster.
         space.kubectl(&["cordon", victim]).await?;
         let mut lost = space.list::<Pod>("rocketcluster.io/cluster=demo").await?;
         lost.retain(|pod| node_of(pod) == *victim);
@@ -214,7 +216,7 @@ pub(crate) async fn the_pods_of_a_lost_node_are_rebuilt(space: TestNamespace) ->
         clients.consume(NAMESRV, "kept", KEPT).await.map(drop)
     };
     let healed = healed.await;
-    // The node is started again even after a failure, because other scenarios need it.
+    // Start the node again even if this test has failed, because other scenarios need the node.
     world.script("node-up.sh", &[number]).await?;
     space.kubectl(&["uncordon", victim]).await?;
     wait_for_node(world, victim).await?;

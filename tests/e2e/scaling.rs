@@ -28,8 +28,9 @@ async fn broker_address(space: &TestNamespace, pod: &str) -> Result<String> {
     Ok(format!("{}:10911", ip.context("no address")?))
 }
 
-/// Creates `topic` and the consumer group `group`, only on the broker in `pod`. Also commits offset
-/// 0 for the group in the topic `unread`, so that the group has consumed nothing of that topic.
+/// Creates `topic` and the consumer group `group`, but only on the broker in `pod`. `unread` is the
+/// name of a topic that the group must appear not to have consumed yet, so offset 0 is committed
+/// for it.
 pub(crate) async fn create(
     space: &TestNamespace,
     pod: &str,
@@ -52,8 +53,9 @@ pub(crate) async fn create(
 }
 
 /// Adds a second broker group, which must get the topics of the first group before it accepts
-/// messages. Then removes the second group, although it has a topic of its own and consumers that
-/// never return. No message may be lost, and no remaining broker may be touched.
+/// messages. Then removes the second group. At that point, the second group has a topic that no
+/// other group has, and some of its consumers never come back online. No message may be lost, and
+/// no remaining broker may be touched.
 ///
 /// Finally, adds and removes the group once more. This removal must wait for consumers that ran
 /// only while the group was gone.
@@ -123,8 +125,8 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamesp
     scale("2").await?;
     takes(&space, "later", &["broker-0", "broker-1"]).await?;
 
-    // The returned broker knows this topic from before, but has never seen the consumer group
-    // `nightly`.
+    // The re-added broker still has the topic `only-there` on its old volume, but has never seen
+    // the consumer group `nightly`.
     let returned_broker = broker_address(&space, broker).await?;
     let queue = MessageQueue::new("only-there", "broker-1", 1);
     send_to(&admin(), "shop", &queue, &returned_broker, b"", b"x").await?;
@@ -133,8 +135,8 @@ pub(crate) async fn a_group_comes_and_goes_while_messages_flow(space: TestNamesp
         .await?;
     ensure!(offset == Some(0), "nightly would begin at {offset:?}");
 
-    // The consumer group `weekly` never reaches the returned broker, although that broker is
-    // running.
+    // Create the consumer group `weekly` only on the first broker. The re-added broker is running,
+    // but never learns of this group.
     create(&space, "demo-broker-0-0", "unused", "weekly", "only-there").await?;
     scale("1").await?;
     wait_until("the drain to wait for both consumer groups", async || {

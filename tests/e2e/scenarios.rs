@@ -346,9 +346,10 @@ async fn bad_clusters_are_refused(space: TestNamespace) -> Result<()> {
     Ok(())
 }
 
-/// Applies `examples/single-master.yaml` as a user would. Also covers three special cases: empty
-/// fields as templates print them, `kubectl scale` on a spec that sets no number of groups, and a
-/// quota that prevents all pods from being created.
+/// Applies `examples/single-master.yaml` as a user would. Also covers three special cases:
+/// - a manifest with empty fields, as templates often generate them,
+/// - `kubectl scale` on a cluster whose spec does not set the number of groups,
+/// - a resource quota that prevents any pod from being created.
 async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
     block_pod_creation(&space).await?;
     let scale = async |name: &str| -> Result<Value> {
@@ -401,8 +402,8 @@ async fn empty_fields_scale_and_quota(space: TestNamespace) -> Result<()> {
         .await?;
     }
 
-    // If a user later sets the number of groups, that change does not conflict with a field that
-    // the operator manages.
+    // A user can later set the number of groups with server-side apply. This must not conflict with
+    // a field that the operator manages.
     let more = json!({"apiVersion": "rocketcluster.io/v1beta1", "kind": "RocketCluster",
         "metadata": {"name": "m-multi-master"}, "spec": {"mode": "multi-master", "broker": {"groups": 3}}});
     let mut kubectl = space.world.command("kubectl");
@@ -897,7 +898,7 @@ async fn a_broken_object_stops_no_other(space: TestNamespace) -> Result<()> {
     })
     .await?;
 
-    // After the correction the cluster starts by itself.
+    // Once the spec is corrected, the cluster starts without further action.
     space
         .patch(
             "broken",
@@ -1029,8 +1030,8 @@ async fn a_restarted_operator_touches_nothing(space: TestNamespace) -> Result<()
     })
     .await?;
 
-    // Create a second cluster as a marker. Once the operator has created it, the operator has also
-    // reconciled the existing clusters.
+    // Create a second cluster, to learn when the new operator has done its work. Once the second
+    // cluster is ready, the operator has also reconciled the existing clusters.
     space
         .apply(&cluster("second", "single-master", json!({})))
         .await?;

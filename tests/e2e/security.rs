@@ -40,10 +40,11 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -
     let said = signed.expect_rejected(NAMESRV, "salaries").await?;
     ensure!(said.contains("permission"), "{said}");
 
-    // A user that is created again has another password.
+    // If a user is deleted and created again, it gets a new password.
     space.kubectl(&["delete", "rocketuser", "shop"]).await?;
     space.apply(&user).await?;
-    // Kubernetes deletes the old Secret some time after its owner.
+    // Kubernetes deletes the old Secret only some time after the RocketUser that owned it, so wait
+    // for the new password.
     let renewed = wait_until("a new password", async || {
         let renewed = client_options(&space).await?;
         ensure!(renewed != options, "the user has its old password");
@@ -60,7 +61,8 @@ pub(crate) async fn users_sign_in_and_others_are_refused(space: TestNamespace) -
     Ok(())
 }
 
-/// Waits for the RocketUser `shop`, and returns the options of a Java client with its Secret.
+/// Waits for the RocketUser `shop`. Returns the options with which a Java client uses that user's
+/// Secret.
 pub(crate) async fn client_options(space: &TestNamespace) -> Result<[String; 3]> {
     wait_until("the user", async || {
         let user = space.get::<RocketUser>("shop").await?;

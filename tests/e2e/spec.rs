@@ -36,8 +36,8 @@ pub(crate) async fn the_smallest_file_fits_a_quota(space: TestNamespace) -> Resu
     .await
 }
 
-/// The second name server's pod stays pending instead of running in the same zone as the first name
-/// server.
+/// With `zoneSpread: Required` and only one usable zone, the second name server's pod must stay
+/// pending. It must not run in the same zone as the first name server.
 pub(crate) async fn zones_are_required(space: TestNamespace) -> Result<()> {
     let mut demo = cluster("demo", "single-master", json!({}));
     let one_zone = json!({"topology.kubernetes.io/zone": "zone1"});
@@ -111,8 +111,9 @@ pub(crate) async fn the_operator_cannot_write_a_spec(space: TestNamespace) -> Re
     Ok(())
 }
 
-/// Server-side apply can change the block of each feature from `x: {field: value}` to `x: {}`. The
-/// apply also does not conflict with a `caRenewal` that was added by a separate patch.
+/// Checks that server-side apply can remove all fields from a feature's block in the spec, which
+/// changes `x: {field: value}` to `x: {}`. Also checks that the apply does not conflict with a
+/// `caRenewal` that a separate patch has added.
 pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -> Result<()> {
     let api = space.api::<RocketCluster>();
     let apply = async |features: Value| {
@@ -149,9 +150,9 @@ pub(crate) async fn features_survive_losing_their_fields(space: TestNamespace) -
     Ok(())
 }
 
-/// The operator reports a spec field that it does not know, and changes nothing. The test puts the
-/// field inside an embedded Kubernetes type, where the CRD accepts unknown fields. So the field
-/// reaches the operator just as a field of a newer CRD would.
+/// If the spec has a field that the operator does not know, the operator reports the field and
+/// changes nothing. The test puts the field inside an embedded Kubernetes type, where the CRD
+/// accepts unknown fields. So the field reaches the operator just as a field of a newer CRD would.
 pub(crate) async fn an_unknown_field_changes_nothing(space: TestNamespace) -> Result<()> {
     let pod = json!({"affinity": {"nodeAffinity": {"newer": true}}});
     let demo = cluster("demo", "single-master", json!({"pod": pod}));

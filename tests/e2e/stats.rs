@@ -17,7 +17,8 @@ const BEGIN: &str = "<!-- measured: begin -->\n";
 const END: &str = "<!-- measured: end -->";
 const HEAD: &str = "| Mode | What happened | Acknowledged | Lost | Duplicates | Order kept | Failed sends | Longest gap in sends |\n|---|---|---|---|---|---|---|---|\n";
 
-/// The rows, by mode and event.
+/// The rows of the statistics table: the effect on the applications' traffic, keyed by cluster mode
+/// and disruptive event.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DisruptionStats(Arc<Mutex<BTreeMap<(String, String), TrafficReport>>>);
 

@@ -1,4 +1,4 @@
-//! Tests of topics and users that are declared in a different namespace from their cluster.
+//! Tests of topics and users that are declared outside the namespace of their cluster.
 
 use anyhow::{Result, ensure};
 use operator_core::api::{RocketTopic, RocketUser};
@@ -10,7 +10,7 @@ use crate::scenarios::{NAMESRV, cluster};
 use crate::security::client_options;
 use crate::topics::{check_ready, list, object};
 
-/// The scenario name with which the tenant's namespace is created and labelled.
+/// The scenario name that is used to create and label the tenant's namespace.
 const TENANT: &str = "tenant_of_a_cluster";
 
 /// A tenant supplies its own password, and can use its own topic but no other. When the tenant's

@@ -88,8 +88,9 @@ async fn wait_for_queues(space: &TestNamespace, topic: &str, number: i32) -> Res
     .await
 }
 
-/// A topic, a consumer group and their cluster are applied together. Manual changes are reverted,
-/// even on a broker that was down meanwhile. Topics without an object are left alone.
+/// The test applies a topic, a consumer group and their cluster together. The operator must revert
+/// manual changes. A change to the topic's object must also reach a broker that was down at the
+/// time. The operator must leave alone any topic that has no Kubernetes object.
 pub(crate) async fn topics_and_groups_are_objects(space: TestNamespace) -> Result<()> {
     let orders = |queues: i32| {
         object(

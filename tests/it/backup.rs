@@ -83,8 +83,8 @@ async fn consumers_of_a_restored_broker_resume_at_the_offsets_of_the_backup() {
     config.broker_name = "broker-b".to_owned();
     let restored = start_broker(config).await;
     let address = restored.state.node.listen_address().to_string();
-    // The restored broker appears in the route once it has become a master, and `send` waits for
-    // that.
+    // The restored broker appears in the route only once it has become a master. `send` waits until
+    // the broker is in the route.
     assert_eq!(send(&rig, "broker-b", "e").await, 4);
     let offset = admin.consumer_offset(&address, GROUP, TOPIC, 0).await;
     assert_eq!(offset.unwrap(), Some(2));

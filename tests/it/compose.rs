@@ -61,8 +61,9 @@ fn plain(text: &str) -> String {
     out + rest
 }
 
-/// Returns the file mounts and the volume mounts of a service. The first maps each local file to
-/// its path in the container, and the second does the same for each volume.
+/// Returns the file mounts and the volume mounts of a service. The file mounts map a path in the
+/// container to the local file. Each volume mount is a pair of the volume's name and its path in
+/// the container.
 fn mounts(service: &BTreeMap<String, Value>) -> (BTreeMap<String, PathBuf>, Vec<(String, String)>) {
     let mut files = BTreeMap::new();
     let mut volumes = Vec::new();

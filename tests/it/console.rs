@@ -178,7 +178,7 @@ async fn every_page_shows_the_cluster_and_changes_must_be_enabled() {
             .await
             .contains("9007199254740993")
     );
-    // A search streams its results before it has finished.
+    // The console streams the results of a search while the search is still running.
     let found = browser.page("/messages?topic=orders&text=first").await;
     let parts = [
         "transfer-encoding: chunked",
@@ -466,8 +466,8 @@ async fn signed_in_users_see_only_what_their_permissions_allow() {
         "{page}"
     );
     assert_eq!(proxied.request("GET /", &asked("console"), "").await.0, 403);
-    // A request with two user name headers is rejected, because the proxy sets only one, so the
-    // other must come from the client.
+    // A request with two user name headers is rejected. The proxy sets only one such header, so the
+    // second header must come from the client.
     let two = asked("root") + &asked("clerk");
     assert_eq!(proxied.request("GET /", &two, "").await.0, 303);
     // The header is ignored if it does not come from the proxy's address.
@@ -528,9 +528,9 @@ async fn signed_in_users_see_only_what_their_permissions_allow() {
 async fn idle_connections_are_closed_to_admit_new_ones() {
     let admin = harness::admin_client("");
     let browser = ConsoleClient::start_as(admin, console::ConsoleSettings::default()).await;
-    // Open more idle connections than the console allows, so that it closes the oldest without a
-    // response. Without a connection limit, each connection would eventually get a timeout response
-    // instead.
+    // Open more idle connections than the console allows. The console must then close the oldest
+    // connection without a response. If there were no connection limit, that connection would
+    // eventually get a timeout response instead.
     let mut idle = Vec::new();
     for _ in 0..300 {
         let mut stream = TcpStream::connect(browser.0).await.unwrap();
@@ -635,8 +635,8 @@ async fn a_message_that_has_failed_is_not_shown_as_consumed() {
         (found.len() == 4).then_some(found)
     })
     .await;
-    // Send three messages back: one becomes a dead letter, one is retried in two hours, and one is
-    // retried in a second.
+    // The consumer sends three messages back to the broker. One becomes a dead letter, one is
+    // retried in two hours, and one is retried in a second.
     for (message, level) in messages[1..].iter().zip(["-1", "18", "1"]) {
         let offset = message.physical_offset.to_string();
         let fields = [

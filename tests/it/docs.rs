@@ -99,8 +99,9 @@ fn the_page_of_the_chart_has_every_value() {
     assert_section("docs/chart-values.md", "values", &table);
 }
 
-/// The clients page contains copies of the example programs. It does not use mdBook's
-/// `{{#include}}`, which shows nothing when the page is read in the repository.
+/// Checks the copies of the example programs on the documentation page about clients. The page
+/// contains copies because mdBook's `{{#include}}` shows nothing when the page is read in the
+/// repository.
 #[test]
 fn the_clients_page_shows_the_example_programs() {
     for (language, file) in [
@@ -161,8 +162,8 @@ fn the_tables_of_contents_of_the_readmes_list_every_section() {
     }
 }
 
-/// Returns the numbers in a page's table of measurements. That table is recognized by the ratios in
-/// it.
+/// Returns the numbers in a page's table of measurements. That table is the first one that contains
+/// a ratio, which is written with `×`.
 fn figures(page: &str) -> Vec<&str> {
     let has_ratios = |paragraph: &&str| paragraph.starts_with('|') && paragraph.contains('×');
     let table = page.split("\n\n").find(has_ratios).unwrap();

@@ -1,6 +1,8 @@
-//! Checks that dynamic keys, which take effect without a restart, are always read from the current
-//! configuration and never from the startup settings. The only exception is the store's settings,
-//! which are computed from both sources and are updated after each change.
+//! Checks that the code always reads dynamic keys from the current configuration, and never from
+//! the startup settings. A dynamic key is a key that takes effect without a restart.
+//!
+//! The store's settings are the only exception. They are computed from both sources, and are
+//! updated after each change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -48,7 +50,8 @@ fn no_dynamic_key_is_read_from_the_startup_settings() {
 
     let mut wrong = Vec::new();
     for file in files {
-        // These two files contain the table of keys, and the computation of the store's settings.
+        // Skip two files that may use the startup settings: one defines the table of keys, and the
+        // other computes the store's settings.
         if file.ends_with("node/config.rs") || file.ends_with("node/store_config.rs") {
             continue;
         }

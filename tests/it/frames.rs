@@ -2,9 +2,9 @@
 //! servers. Each response must have the same form as the recorded response: the same code, header
 //! field names and body member names.
 //!
-//! The requests that created the recorded topics, groups and clients are sent first. Some responses
-//! depend on state that these requests do not recreate. In that case, the test only checks that a
-//! response arrives.
+//! The test first replays the requests that created topics, groups and clients during the
+//! recording. Some responses depend on state that these requests do not recreate. For those
+//! responses, the test only checks that they arrive.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -33,7 +33,7 @@ fn command(hex: &str) -> RemotingCommand {
     RemotingCommand::decode(&bytes[4..]).unwrap()
 }
 
-/// The recorded requests, without those that servers sent to clients.
+/// The recorded exchanges, except for those in which a server sent the request to a client.
 fn exchanges() -> Vec<RecordedExchange> {
     let path = Path::new("../crates/protocol/tests/fixtures/frames.jsonl.gz");
     let mut text = String::new();
@@ -165,7 +165,7 @@ fn names(command: &RemotingCommand) -> BTreeSet<String> {
 }
 
 /// Returns the sort key for replaying a request. Requests that create topics, groups, clients and
-/// messages come first, and requests that delete them come last.
+/// messages come first, and requests that delete these things come last.
 fn replay_order(code: i32) -> u8 {
     match code {
         code::UPDATE_AND_CREATE_TOPIC | code::UPDATE_AND_CREATE_TOPIC_LIST => 0,
@@ -190,8 +190,8 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
     let rig = TestCluster::start().await;
     let client = RemotingClient::new(ClientConfig::default());
 
-    // The broker takes this connection for the recorded consumer's, and may send requests over it.
-    // Respond that these requests are not supported.
+    // The broker treats this connection as that of the recorded consumer, so the broker may send
+    // requests over it. Respond that these requests are not supported.
     client.set_handler(|_, request| Some(RemotingCommand::not_supported(request.code)));
     let broker = rig.broker_address();
     let name_server = rig.name_server.address().to_string();
@@ -214,15 +214,15 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
         let oneway = request.is_oneway();
 
         let answer = if oneway {
-            // Send a request that gets a response after the one-way request. The response shows
-            // that the one-way request has been handled.
+            // After the one-way request, send an ordinary request and wait for its response. That
+            // response shows that the one-way request has been handled.
             client.oneway(address, request).await.unwrap();
             client
                 .invoke(address, RemotingCommand::request(9999), TIMEOUT)
                 .await
         } else {
             // The recorded send-back requests fail, because they refer to messages in another
-            // broker's log.
+            // broker's log. Make sure that the broker responds to them anyway.
             let request = harness::always_answered(request);
             client.invoke(address, request, TIMEOUT).await
         };
@@ -241,8 +241,8 @@ async fn recorded_requests_get_answers_of_the_recorded_shape() {
             continue;
         }
 
-        // Skip a pop request that has failed, because the topics and groups of the recorded pops do
-        // not exist on this broker.
+        // Skip a pop request if it has failed. Such failures are expected, because the topics and
+        // groups of the recorded pops do not exist on this broker.
         if POPS.contains(&exchange.code) && ours.code != response_code::SUCCESS {
             continue;
         }

@@ -188,8 +188,9 @@ fn no_crate_has_a_module_cycle() {
 }
 
 /// A module and its descendants may import each other. For example, `store.rs` defines a struct,
-/// while `store/*.rs` hold the struct's field types and `impl` blocks. So a cycle is allowed if it
-/// exists only through both kinds of import: one from an ancestor, and one from a descendant.
+/// while `store/*.rs` hold the struct's field types and `impl` blocks. So the test searches for
+/// cycles twice. One search ignores imports from ancestors, and the other ignores imports from
+/// descendants. A cycle that needs both kinds of import is therefore allowed.
 ///
 /// Every other cycle is checked. That includes a cycle between siblings that import each other's
 /// items through their parent.

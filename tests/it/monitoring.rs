@@ -48,8 +48,8 @@ fn alerts() -> Value {
     Value::Array(["alerts.yaml", "operator-alerts.yaml"].map(read).into())
 }
 
-/// The metrics of a master, a slave, members of both kinds of elected groups, a name server, the
-/// operator and the sidecar for backups.
+/// Collects the metrics of every kind of server: a master, a slave, a dledger member, a broker in
+/// controller mode, a name server, the operator and the backup sidecar.
 async fn all_metrics() -> Vec<(&'static str, MetricDescriptions)> {
     let rig = TestCluster::start().await;
     let directory = tempfile::tempdir().unwrap();

@@ -127,7 +127,8 @@ async fn operator_observes_replication_and_updates_a_brokers_config() {
     rig.stop().await;
 }
 
-/// After a migration, a slave keeps its id until the rolling restart reaches it.
+/// After a migration, a slave keeps its old broker id until the rolling restart reaches the slave's
+/// pod.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_is_registered_with_the_id_that_it_was_started_with() {
     const SLAVE: &str = "demo-broker-0-1";
@@ -227,8 +228,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
         unread: Some("broker-b".to_owned()),
     };
     let wire = RemotingClusterAdmin::default();
-    // Retry, because a master that has just started must first load its delayed messages and open
-    // transactions.
+    // Retry the inspection, because a master that has just started must first load its delayed
+    // messages and its open transactions.
     let told = tokio::time::timeout(TIMEOUT, async {
         loop {
             let seen = wire.inspect(request.clone()).await;
@@ -270,8 +271,8 @@ async fn topics_and_groups_are_seen_and_copied_to_another_broker() {
     assert!(unread.topics.is_empty(), "the group reads it: {unread:?}");
     assert_eq!(unread.groups[0].messages, 1);
 
-    // A consumer group that is copied later must start at offset 0, so that it gets the message
-    // that was just sent.
+    // This consumer group is copied to the second broker only after a message was sent to that
+    // broker. The group must start at offset 0 there, so that it gets the message.
     let group = SubscriptionGroupConfig::new("weekly");
     admin.create_subscription_group(&to, &group).await.unwrap();
     let tables = PlannedMetadataCopy {
@@ -300,8 +301,8 @@ async fn topics_and_groups_are_changed_in_batches_and_their_versions_change() {
     let topic = MetadataResourceKind::Topic;
     let group = MetadataResourceKind::ConsumerGroup;
 
-    // The operator reads a few entries by requesting each name. For many entries, it fetches the
-    // whole table.
+    // If the operator needs only a few entries, it requests each of them by name. If it needs many
+    // entries, it fetches the whole table.
     for (kind, count, mut spec) in [
         (
             topic,
@@ -391,8 +392,8 @@ async fn user_is_reconciled_with_its_object_and_copied_to_new_brokers() {
     let strict = Broker::start(BrokerSettings::new(config).unwrap())
         .await
         .unwrap();
-    // Wait for the registration, because until then the broker does not know whether it is the
-    // master.
+    // Wait until the broker has registered with the name server. Until then, the broker does not
+    // know whether it is the master.
     rig.wait_until_registered("broker-b").await;
     let address = strict.state.node.listen_address().to_string();
     let client = RemotingClient::new(ClientConfig {
@@ -414,8 +415,8 @@ async fn user_is_reconciled_with_its_object_and_copied_to_new_brokers() {
         )
         .changes
     };
-    // Even if the broker rejects part of a change, removed permissions are revoked and the quota is
-    // applied.
+    // The broker rejects a part of each change below. Even so, the permissions that the change
+    // removes must be revoked, and the quota must be applied.
     let deny = json!({"resource": "Topic:b", "actions": ["Pub"], "decision": "Deny"});
     let invalid = json!({"resource": "Topic:a-*", "actions": ["Pub"], "decision": "Deny", "sourceIps": ["nowhere"]});
     let wide = user(json!({"publish": ["a-*", "a-b-*", "c"], "permissions": [deny]}));

@@ -33,7 +33,8 @@ const SENDERS: usize = 4;
 struct MasterSlavePair {
     master: Arc<Broker>,
     slave: Arc<Broker>,
-    /// Proxies for the master's replication port and main port. Only the slave uses them.
+    /// The proxy in front of the master's replication port. `main` is the proxy in front of the
+    /// master's main port. Only the slave connects through these proxies.
     stream: FaultProxy,
     main: FaultProxy,
     clock: Arc<AdjustableClock>,

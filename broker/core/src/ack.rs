@@ -1,7 +1,8 @@
-//! Holds back send responses until their messages are durable enough. Each response is queued with
-//! the log position at which its message ends. The response is sent once the watermark of its
-//! [`SendAckLevel`] reaches that position. If several responses of a connection become ready
-//! together, the connection is woken only once.
+//! Holds back the responses to send requests until their messages are durable enough. Each response
+//! is queued with the log position at which its message ends. Each [`SendAckLevel`] has a
+//! watermark, which is the position up to which the log is as durable as that level requires. A
+//! response is sent once the watermark of its level reaches the end of its message. If several
+//! responses of a connection become ready together, the connection is woken only once.
 //!
 //! [`store::CommitLogOffsetWaiters`] explains why no queued response can be missed.
 
@@ -46,9 +47,9 @@ pub enum SendAckLevel {
     Replicated,
     /// The message is flushed to disk, and enough slaves have it.
     FlushedReplicated,
-    /// The message is replicated. On an elected asynchronous master that holds a lease, it is
-    /// enough that the message is in the page cache. In both cases, the message may not be visible
-    /// to consumers yet.
+    /// The message is in the page cache, and enough slaves have it. An elected asynchronous master
+    /// does not wait for slaves while it holds a lease. Unlike with `Replicated`, the message may
+    /// not be visible to consumers yet.
     Written,
 }
 
@@ -60,7 +61,7 @@ impl SendAckLevel {
 
     /// Returns the log position up to which messages are as durable as this level requires.
     /// `replicated` is the position up to which enough slaves have replicated the log.
-    pub fn reached(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
+    pub fn durable_offset(self, marks: &CommitLogWatermarks, replicated: u64) -> u64 {
         let backpressure_limit = marks.flushed.saturating_add(BACKPRESSURE_UNFLUSHED_BYTES);
         let confirmed = marks.confirm.min(backpressure_limit);
         match self {
@@ -85,11 +86,13 @@ pub enum SendAckPayload {
     /// The result of sending a timer message that is not due yet. Contains the handle with which
     /// the producer can recall the message.
     TimerMessage(Box<str>),
-    /// No content. Used for ending a transaction and for acknowledging messages.
+    /// The response has no content. This variant answers requests that end a transaction or
+    /// acknowledge messages.
     Done,
     /// A complete, encoded response to a request other than a send.
     Frame(Box<Bytes>),
-    /// No response is sent. Instead, a waiting task receives the code and the remark.
+    /// No response is sent to a client. Instead, the response code and the remark are passed to a
+    /// task that waits for its records to become durable.
     Notifier(Arc<DurabilityWaiter>),
 }
 
@@ -109,9 +112,9 @@ impl PartialEq for DurabilityWaiter {
 impl Eq for DurabilityWaiter {}
 
 impl DurabilityWaiter {
-    /// Wakes the waiting task, and passes it this response code and remark. A `SYSTEM_ERROR`
-    /// without a remark means that the outcome is unknown. In that case, a remark that says so is
-    /// added.
+    /// Wakes the waiting task, and passes it this response code and remark. If the code is
+    /// `SYSTEM_ERROR` and there is no remark, the outcome is unknown, and the task gets a remark
+    /// that says so.
     pub fn complete(&self, code: i32, remark: Option<&str>) {
         let remark =
             remark.or((code == response_code::SYSTEM_ERROR).then_some(COMMIT_UNKNOWN_REMARK));
@@ -137,7 +140,8 @@ pub struct SendAck {
     pub opaque: i32,
     /// The header format of the request.
     pub serialize_type: SerializeType,
-    /// The response code to use if nothing fails: success, or the code for an unavailable slave.
+    /// The response code to send once the message is durable enough. It is `SUCCESS`, the code that
+    /// reports an unavailable slave, or `SYSTEM_ERROR` if the outcome has become unknown.
     pub response_code: i32,
     /// The id of the message's queue.
     pub queue_id: i32,
@@ -165,8 +169,8 @@ impl SendAck {
 
         metrics.put_latency.record(latency);
 
-        // Only failed sends are counted as errors. A failed `Notifier` is not counted here, because
-        // the task that waits for it records its own failures.
+        // Only failed sends are counted as errors. A failure with the payload `Notifier` is not
+        // counted here, because the notified task records its own failures.
         if code != response_code::SUCCESS
             && matches!(
                 self.payload,
@@ -267,8 +271,9 @@ impl SendResponseEncoder {
         }
     }
 
-    /// Encodes the response for `ack`, with `code` and `remark`, and appends it to `out`. `ids` is
-    /// a scratch buffer for the message ids.
+    /// Encodes the response for `ack`, with `code` and `remark`, and appends the response to `out`.
+    /// An ack stands for a response that has waited until the records of its request were stored.
+    /// Usually that request is a send. `ids` is a scratch buffer for the message ids.
     ///
     /// If the payload of `ack` is a [`SendAckPayload::Notifier`], nothing is appended. Instead, the
     /// task that waits on the notifier receives `code` and `remark`.
@@ -305,8 +310,8 @@ impl SendResponseEncoder {
         }
 
         // Handle the payloads that need no encoding. A `Frame` holds an already encoded success
-        // response, so it can be used only if `code` is `SUCCESS`. For any other code, an empty
-        // response is encoded below.
+        // response, so it can be used only if `code` is `SUCCESS`. With any other code, a `Frame`
+        // falls through and gets an empty response.
         match &ack.payload {
             SendAckPayload::Frame(frame) if code == response_code::SUCCESS => {
                 return out.extend_from_slice(frame);
@@ -315,8 +320,9 @@ impl SendResponseEncoder {
             _ => {}
         }
 
-        // A send response has the comma-separated ids of its messages. All other payloads get a
-        // response with only the code and the remark.
+        // Encode all other responses here. The response to a send has the comma-separated ids of
+        // its messages. Any other request gets an empty response, with only the code and the
+        // remark.
         ids.clear();
         self.push_id(ids, ack.phy_offset);
         let mut transaction_id = None;
@@ -372,10 +378,10 @@ struct EndedEpoch {
 impl EndedEpoch {
     /// Whether the records of `ack` were committed in this epoch, as durably as `level` requires.
     ///
-    /// An end position of 0 marks a request that wrote no records. It never counts as committed,
-    /// because its result may be stale.
+    /// If `ack.end_phy_offset` is 0, the request wrote no records. Such a request never counts as
+    /// committed, because its result may be stale.
     fn has_committed(&self, level: SendAckLevel, ack: &SendAck) -> bool {
-        let reached = level.reached(&self.watermarks, self.replicated_offset);
+        let reached = level.durable_offset(&self.watermarks, self.replicated_offset);
         let committed_offset = reached.min(self.watermarks.confirm);
         ack.ack_epoch_at_append == self.epoch
             && (1..=committed_offset).contains(&ack.end_phy_offset)
@@ -398,8 +404,8 @@ pub struct PendingSendAckTable {
     slave_timeout_response: (i32, &'static str),
     in_flight_bytes: AtomicI64,
     ack_epoch: AtomicU64,
-    /// The most recently ended epoch, kept until this broker becomes master again. The lock is held
-    /// while `ack_epoch` is incremented.
+    /// The watermarks of the ack epoch that ended last. They are kept until this broker becomes
+    /// master again. This mutex is also held while `ack_epoch` is incremented.
     last_ended_epoch: Mutex<Option<EndedEpoch>>,
     encoder: ArcSwap<SendResponseEncoder>,
     metrics: Arc<BrokerMetrics>,
@@ -464,7 +470,7 @@ impl PendingSendAckTable {
     /// Queues the response until the watermark of `level` reaches the end of the message. The
     /// closure `watermark` returns the current watermark. If the watermark has already reached the
     /// end of the message, the response is returned instead, and the caller must send it.
-    pub fn wait(
+    pub fn queue_unless_ready(
         &self,
         level: SendAckLevel,
         connection: &Arc<Connection>,
@@ -478,9 +484,9 @@ impl PendingSendAckTable {
         Some(ready_ack)
     }
 
-    /// Like [`Self::wait`], for a response created by [`SendAck::with_notifier`], which has no
+    /// Like [`Self::queue_unless_ready`], for a response created by [`SendAck::with_notifier`], which has no
     /// connection.
-    pub fn wait_detached(
+    pub fn queue_detached_unless_ready(
         &self,
         level: SendAckLevel,
         ack: SendAck,
@@ -489,13 +495,15 @@ impl PendingSendAckTable {
         self.enqueue(level, None, ack, watermark)
     }
 
-    /// Queues `ack` until `watermark` reaches the end of the message that `ack` acknowledges.
-    /// Returns `None` if `ack` was queued.
+    /// Holds back `ack`, the response to a send, until the sent message is as durable as `level`
+    /// demands. `watermark` returns the log position up to which the log is that durable. Returns
+    /// `None` if `ack` was queued.
     ///
     /// In two cases, `ack` is not queued but returned, for the caller to send at once:
     /// - The watermark has already reached the end of the message.
-    /// - The [epoch](Self::epoch) in which the message was appended has ended. The returned ack may
-    ///   then say "outcome unknown".
+    /// - The [epoch](Self::epoch) in which the message was appended has ended. An epoch ends when
+    ///   recent messages may be lost, for example because this broker has lost the master role. The
+    ///   returned ack may then say "outcome unknown".
     fn enqueue(
         &self,
         level: SendAckLevel,
@@ -503,6 +511,8 @@ impl PendingSendAckTable {
         ack: SendAck,
         watermark: impl Fn() -> u64,
     ) -> Option<SendAck> {
+        // The queues of acks that wait for slaves are skipped until this flag is set. So set the
+        // flag before queuing such an ack.
         if SendAckLevel::REPLICATED.contains(&level) {
             self.has_waited_for_slave.store(true, Ordering::SeqCst);
         }
@@ -512,14 +522,15 @@ impl PendingSendAckTable {
         let epoch = ack.ack_epoch_at_append;
         let entry = SendAckWithConnection { connection, ack };
 
-        // Count the bytes before queuing. Once the entry is queued, another thread may send the ack
-        // and subtract the bytes at any time.
+        // `in_flight_bytes` is the total size of the requests whose acks are queued. Add this
+        // request's bytes before queuing, because once the entry is queued, another thread may send
+        // the ack and subtract the bytes at any time.
         self.in_flight_bytes
             .fetch_add(to_i64(bytes), Ordering::Relaxed);
 
-        // An ack whose epoch has ended must not be queued, because other messages may take the
-        // place of its message in the log. Treat such an ack as ready, and let `check_epoch` decide
-        // its outcome.
+        // Once the epoch has ended, the log may be truncated and refilled with other messages. The
+        // watermark then says nothing about this message, so the ack must not wait for it.
+        // `u64::MAX` makes `wait` return the ack at once.
         let effective_watermark = || {
             if self.epoch() == epoch {
                 watermark()
@@ -528,20 +539,20 @@ impl PendingSendAckTable {
             }
         };
         let Some(ready_entry) = self.queue(level).wait(end, entry, effective_watermark) else {
-            // The ack is queued, and stays in flight.
+            // The ack is queued, so its bytes stay counted.
             return None;
         };
 
-        // The ack was not queued after all, so it is not in flight.
+        // The ack was not queued after all, so take its bytes out of the count again.
         self.in_flight_bytes
             .fetch_sub(to_i64(bytes), Ordering::Relaxed);
-        Some(self.check_epoch(level, ready_entry.ack))
+        Some(self.mark_unknown_if_epoch_ended(level, ready_entry.ack))
     }
 
     /// Sends every waiting response whose message has reached the required durability level.
     pub fn release(&self, marks: &CommitLogWatermarks, replicated: u64) {
         for level in SendAckLevel::LOCAL {
-            self.release_queue(level, level.reached(marks, replicated));
+            self.release_queue(level, level.durable_offset(marks, replicated));
         }
         self.release_replicated(marks, replicated);
     }
@@ -553,7 +564,7 @@ impl PendingSendAckTable {
             return;
         }
         for level in SendAckLevel::REPLICATED {
-            self.release_queue(level, level.reached(marks, replicated));
+            self.release_queue(level, level.durable_offset(marks, replicated));
         }
     }
 
@@ -569,8 +580,8 @@ impl PendingSendAckTable {
         self.fail_all_with(response_code::SYSTEM_ERROR, remark);
     }
 
-    /// The current ack epoch. It is incremented whenever the outcome of the waiting sends becomes
-    /// unknown.
+    /// Returns the current ack epoch. The epoch is a counter that is incremented whenever the
+    /// broker can no longer know whether the messages of the waiting sends will stay in the log.
     pub fn epoch(&self) -> u64 {
         self.ack_epoch.load(Ordering::Acquire)
     }
@@ -579,8 +590,11 @@ impl PendingSendAckTable {
     ///
     /// A waiting send succeeds if its message has reached the required level, according to
     /// `watermarks` and `replicated_offset`. The other waiting sends fail with "outcome unknown",
-    /// because the group's log may lose their messages. For a send that is appended but not yet
-    /// queued, [`Self::check_epoch`] later makes the same decision from the same positions.
+    /// because the group's log may lose their messages.
+    ///
+    /// Some sends may have appended their message without having queued their response yet. The
+    /// positions are saved, so that [`Self::mark_unknown_if_epoch_ended`] can later apply the same
+    /// rule to these sends.
     ///
     /// Call this before the messages of the waiting sends can be overwritten in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {
@@ -596,15 +610,16 @@ impl PendingSendAckTable {
         self.fail_all(COMMIT_UNKNOWN_REMARK);
     }
 
-    /// Makes the outcome of every send from an earlier epoch unknown. Call this before the broker
-    /// becomes master again, because its log may have been truncated in the meantime.
+    /// Discards the saved watermarks of the last ack epoch, so that every send from an earlier
+    /// epoch gets the response "outcome unknown". Call this before the broker becomes master again,
+    /// because the broker's log may have been truncated since that epoch ended.
     pub fn forget_ended_epoch(&self) {
         *self.last_ended_epoch.lock() = None;
     }
 
     /// Replaces `ack` with an "outcome unknown" response if the ack epoch ended before the message
     /// was committed. Otherwise returns `ack` unchanged.
-    pub fn check_epoch(&self, level: SendAckLevel, ack: SendAck) -> SendAck {
+    pub fn mark_unknown_if_epoch_ended(&self, level: SendAckLevel, ack: SendAck) -> SendAck {
         let was_committed = || {
             let ended_epoch = self.last_ended_epoch.lock();
             ended_epoch
@@ -631,9 +646,9 @@ impl PendingSendAckTable {
         }
     }
 
-    /// Times out the sends that were received by `deadline` and that too few slaves have
-    /// acknowledged. The code is `FLUSH_SLAVE_TIMEOUT`, except on an elected master (see
-    /// [`Self::with_elections`]).
+    /// Times out each send that was received at or before `deadline` and still waits for slaves to
+    /// acknowledge its message. The response code is `FLUSH_SLAVE_TIMEOUT`, except on an elected
+    /// master (see [`Self::with_elections`]).
     pub fn expire_replicated(&self, deadline: Instant, replicated: u64) {
         if !self.has_waited_for_slave.load(Ordering::SeqCst) {
             return;
@@ -646,9 +661,9 @@ impl PendingSendAckTable {
         }
     }
 
-    /// Times out all sends that still wait for slaves, because no more slave reports will arrive.
-    /// Their messages are stored locally, and possibly on a slave.
-    pub fn give_up_replicated(&self) {
+    /// Times out all sends that still wait for slaves. Call this when no slave will report its
+    /// offset any more. The messages of these sends are stored locally, and possibly on a slave.
+    pub fn time_out_waits_for_slaves(&self) {
         for level in SendAckLevel::REPLICATED {
             let entries = self.take(level, |_| true);
             self.respond(entries, Some(self.slave_timeout_response));
@@ -677,8 +692,8 @@ impl PendingSendAckTable {
     /// messages that end at or before the log position `replicated`. Later messages may still be
     /// truncated, so they fail with "outcome unknown".
     pub fn expire(&self, deadline: Instant, replicated: u64) {
-        // The table does not store `is_elected`. It can be derived from the response code for a
-        // slave timeout, because only `with_elections` changes that code.
+        // The table does not store whether the master is elected, so derive that from
+        // `slave_timeout_response`. Only `with_elections` changes the code in that field.
         let is_elected = self.slave_timeout_response.0 != response_code::FLUSH_SLAVE_TIMEOUT;
         for level in [SendAckLevel::Flushed, SendAckLevel::FlushedReplicated] {
             let may_be_truncated =
@@ -818,10 +833,10 @@ mod tests {
         let a = connection();
         let end = BACKPRESSURE_UNFLUSHED_BYTES + 1_000;
         let slow = marks(end + 5_000, 0);
-        let reached = || SendAckLevel::Confirmed.reached(&slow, 0);
+        let reached = || SendAckLevel::Confirmed.durable_offset(&slow, 0);
         assert!(
             table
-                .wait(SendAckLevel::Confirmed, &a, answer(1, end), reached)
+                .queue_unless_ready(SendAckLevel::Confirmed, &a, answer(1, end), reached)
                 .is_none()
         );
         table.release(&slow, 0);
@@ -831,12 +846,12 @@ mod tests {
 
         assert!(
             table
-                .wait(SendAckLevel::Confirmed, &a, answer(2, end), reached)
+                .queue_unless_ready(SendAckLevel::Confirmed, &a, answer(2, end), reached)
                 .is_none()
         );
         assert!(
             table
-                .wait(SendAckLevel::Confirmed, &a, answer(3, end + 9_000), reached)
+                .queue_unless_ready(SendAckLevel::Confirmed, &a, answer(3, end + 9_000), reached)
                 .is_none()
         );
         table.release_held(slow.confirm, 0, Instant::now());
@@ -852,14 +867,14 @@ mod tests {
         for (who, opaque, end) in [(&a, 1, 200), (&b, 2, 100), (&a, 3, 300)] {
             assert!(
                 table
-                    .wait(SendAckLevel::Confirmed, who, answer(opaque, end), || 0)
+                    .queue_unless_ready(SendAckLevel::Confirmed, who, answer(opaque, end), || 0)
                     .is_none()
             );
         }
 
         assert!(
             table
-                .wait(SendAckLevel::Flushed, &a, answer(4, 150), || 0)
+                .queue_unless_ready(SendAckLevel::Flushed, &a, answer(4, 150), || 0)
                 .is_none()
         );
         assert_eq!((table.waiting(), table.bytes_in_flight()), (4, 400));
@@ -877,7 +892,7 @@ mod tests {
     fn a_position_reached_meanwhile_is_not_waited_for() {
         let table = table();
         let a = connection();
-        let back = table.wait(SendAckLevel::Confirmed, &a, answer(1, 200), || 200);
+        let back = table.queue_unless_ready(SendAckLevel::Confirmed, &a, answer(1, 200), || 200);
         assert_eq!(back.map(|a| a.opaque), Some(1));
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
     }
@@ -889,7 +904,7 @@ mod tests {
         let table = table();
         let a = connection();
         for (opaque, end) in [(1, 300), (2, 301)] {
-            let back = table.wait(Confirmed, &a, answer(opaque, end), || 0);
+            let back = table.queue_unless_ready(Confirmed, &a, answer(opaque, end), || 0);
             assert!(back.is_none());
         }
 
@@ -905,7 +920,10 @@ mod tests {
                 end_phy_offset,
                 ..answer(3, 100)
             };
-            table.wait(level, &a, late, || 0).unwrap().response_code
+            table
+                .queue_unless_ready(level, &a, late, || 0)
+                .unwrap()
+                .response_code
         };
         for (level, last) in [(Confirmed, 300), (Flushed, 200), (Written, 300)] {
             assert_eq!([late(level, last), late(level, last + 1)], [0, UNKNOWN]);
@@ -924,7 +942,7 @@ mod tests {
         let a = connection();
         assert!(
             table
-                .wait(SendAckLevel::Flushed, &a, answer(1, 200), || 0)
+                .queue_unless_ready(SendAckLevel::Flushed, &a, answer(1, 200), || 0)
                 .is_none()
         );
 
@@ -934,7 +952,7 @@ mod tests {
         assert_eq!(sent(&a), [(1, response_code::FLUSH_DISK_TIMEOUT)]);
         assert!(
             table
-                .wait(SendAckLevel::Confirmed, &a, answer(2, 200), || 0)
+                .queue_unless_ready(SendAckLevel::Confirmed, &a, answer(2, 200), || 0)
                 .is_none()
         );
 
@@ -1000,7 +1018,11 @@ mod tests {
             (1, SendAckLevel::Replicated),
             (2, SendAckLevel::FlushedReplicated),
         ] {
-            assert!(table.wait(level, &a, answer(opaque, 200), || 0).is_none());
+            assert!(
+                table
+                    .queue_unless_ready(level, &a, answer(opaque, 200), || 0)
+                    .is_none()
+            );
         }
         table.release(&marks(300, 0), 199);
         assert_eq!(sent(&a), []);
@@ -1013,7 +1035,7 @@ mod tests {
             let answer = answer(opaque, end);
             assert!(
                 table
-                    .wait(SendAckLevel::Replicated, &a, answer, || 0)
+                    .queue_unless_ready(SendAckLevel::Replicated, &a, answer, || 0)
                     .is_none()
             );
         }
@@ -1021,7 +1043,7 @@ mod tests {
         assert_eq!(sent(&a), []);
         table.expire_replicated(Instant::now(), 200);
         assert_eq!(sent(&a), [(4, response_code::FLUSH_SLAVE_TIMEOUT)]);
-        table.give_up_replicated();
+        table.time_out_waits_for_slaves();
         assert_eq!(sent(&a), [(3, response_code::FLUSH_SLAVE_TIMEOUT)]);
         assert_eq!((table.waiting(), table.bytes_in_flight()), (0, 0));
     }

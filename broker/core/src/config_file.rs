@@ -23,8 +23,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The minimum interval at which [`ConfigFileWriter::save_later`] rewrites a file. Syncing config
 /// files too often would delay the syncs of the log.
 const MIN_REWRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// The rate at which [`ConfigFileWriter::save_later`] may rewrite a file, so that larger files are
-/// rewritten less often.
+/// The maximum rate at which [`ConfigFileWriter::save_later`] rewrites a file. With this limit,
+/// larger files are rewritten less often.
 const REWRITE_BYTES_PER_MS: u64 = 2 * 1024;
 /// The beginning of every text that [`with_checksum`] returns.
 const CHECKSUM_PREFIX: &str = "{\"checksum\":";
@@ -94,8 +94,8 @@ pub fn with_checksum(object: &str) -> String {
     format!("{CHECKSUM_PREFIX}{checksum},{fields}")
 }
 
-/// Whether another program or a person wrote the file: it is valid JSON, but lacks a matching
-/// checksum from [`with_checksum`].
+/// Whether another program or a person wrote the file. This is the case if the file is valid JSON,
+/// but lacks a matching checksum from [`with_checksum`].
 ///
 /// # Errors
 ///
@@ -337,7 +337,8 @@ impl SharedConfigWriterState {
                 return;
             }
 
-            // After a failure, back off until the retry is due or a new save clears the flag.
+            // After a failed write, back off until the retry is due, or until a new save clears
+            // `has_write_failed`.
             if state.has_write_failed {
                 if self.changed.wait_for(&mut state, RETRY_AFTER).timed_out() {
                     state.has_write_failed = false;
@@ -381,8 +382,8 @@ impl SharedConfigWriterState {
         });
         state.is_writing = false;
 
-        // The writes of a `FileContent::Later` file are rate-limited: the larger the file, the
-        // longer the pause before its next write.
+        // The content `FileContent::Later` is built only when the file is written. Such files are
+        // rate-limited: the larger the file, the longer the pause until the file is due again.
         if is_rate_limited {
             let pause = Duration::from_millis(text.len() as u64 / REWRITE_BYTES_PER_MS);
             let next_write_at = Instant::now() + pause.max(MIN_REWRITE_INTERVAL);

@@ -18,13 +18,14 @@ use std::time::Duration;
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// A fork expires after this time. It should not last forever, because it also rewinds consumers
-/// that have lost nothing and merely chose a later offset.
+/// A fork expires after this time. A fork should not last forever, because it also rewinds
+/// consumers that never read a lost message and merely chose a later offset.
 const FORK_LIFETIME_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 /// Consumers that were running when the log lost its tail are expected to reconnect within this
 /// time after the fork.
 const RECONNECT_PERIOD_MS: i64 = 10 * 60 * 1000;
-/// Maximum number of forks. A further fork replaces the oldest one.
+/// The maximum number of forks in the fork table. When the table is full, a new fork replaces the
+/// oldest one.
 const MAX_FORKS: usize = 8;
 /// A fork records the end offsets of light queues only if the broker has at most this many light
 /// queues.
@@ -33,11 +34,11 @@ pub(crate) const MAX_LIGHT_QUEUES: usize = 20_000;
 /// connections).
 const MAX_CROSSINGS: usize = 50_000;
 /// After one member has crossed a fork for its consumer group, the other members must still cross
-/// individually for this long. Until a member has rebalanced, it may keep using its old offset in a
-/// queue that another member has taken over. Stock clients send a heartbeat every 30 s, and
-/// rebalance every 20 s.
+/// individually for this long. The reason is that a member may keep using its old offset until it
+/// has rebalanced, even in a queue that another member has taken over. Stock clients send a
+/// heartbeat every 30 s, and rebalance every 20 s.
 const REBALANCE_PERIOD: Duration = Duration::from_mins(2);
-/// Maximum number of offsets that [`ForkTable::offer`] remembers.
+/// Maximum number of offsets that [`ForkTable::record_offered`] remembers.
 const MAX_OFFERED_OFFSETS: usize = 10_000;
 /// The maximum number of queues in one `QueueEnds` row. The limit allows a long list of queues to
 /// be split across several records of the state log.
@@ -50,9 +51,9 @@ const MAX_MEMBER_BYTES: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ForkId {
-    /// Where the log ended, in bytes.
+    /// The position at which the log ended after it had lost its tail, in bytes.
     pub position: u64,
-    /// When a master continued the log, in milliseconds since 1970.
+    /// The time at which a master continued the shortened log, in milliseconds since 1970.
     pub time_ms: i64,
 }
 
@@ -90,11 +91,11 @@ impl QueueReader {
 
 /// Identifies the consumer that sent a pull or an offset commit.
 ///
-/// Crossings are tracked for the group, for the connection and, if the consumer broadcasts, for the
-/// individual member. The three fields provide the keys for these.
+/// Fork crossings are tracked per group, per connection and, for broadcasting consumers, per
+/// member. The three fields provide the keys for these three kinds of crossing.
 #[derive(Clone, Debug)]
 pub struct ConsumerIdentity {
-    /// The consumer's group as a whole, together with the queue that the request names.
+    /// The reader that stands for the consumer's whole group in the requested queue.
     pub group: QueueReader,
     /// The socket address of the client, which identifies its connection. For a forwarded request,
     /// this is still the address of the original client.
@@ -116,12 +117,12 @@ pub enum Membership {
     Broadcasting(QueueReader),
 }
 
-/// A row of the state log about forks.
+/// A row in the state log that describes a fork or a crossing of a fork.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(crate) enum ForkRow {
-    /// A master has just created a fork. A snapshot repeats the rows of existing forks, but not
-    /// this row.
+    /// A master has just created a fork. This row is logged only at that moment. Unlike the other
+    /// rows of a fork, it is not repeated in snapshots of the state log.
     Created,
     /// Declares a fork. Later [`Self::QueueEnds`] rows give the end offsets of its queues. A queue
     /// that none of these rows lists was empty at the fork.
@@ -134,8 +135,9 @@ pub(crate) enum ForkRow {
     },
     /// The reader has crossed this fork and all earlier ones.
     Crossed { reader: QueueReader, fork: ForkId },
-    /// The group has not crossed any fork, although its first committed offset is past a fork. That
-    /// offset may come from lost messages, so it does not prove a crossing.
+    /// The consumer group has not crossed any fork, although its first committed offset is past the
+    /// queue's end offset at a fork. The committed offset may come from lost messages, so it does
+    /// not prove a crossing.
     Unproven { group: QueueReader },
 }
 
@@ -224,15 +226,16 @@ struct Rebalance {
 struct Tables {
     /// The current forks, oldest first.
     forks: Vec<Fork>,
-    /// The newest fork that each group has crossed, or `None` for [`ForkRow::Unproven`]. Evicting a
-    /// group's crossing is harmless, because its committed offset past the fork still proves the
-    /// crossing.
+    /// The newest fork that each group has crossed, or `None` for [`ForkRow::Unproven`]. It is
+    /// harmless to evict a group's crossing from this map: the group's committed offset is past the
+    /// fork, and that still proves the crossing.
     group_crossings: BoundedMap<QueueReader, Option<ForkId>, MAX_CROSSINGS>,
     /// The newest fork that each broadcasting member has crossed. A full table accepts no new
     /// members instead of evicting old ones, because an evicted member would reread everything
     /// since the fork.
     member_crossings: BTreeMap<QueueReader, ForkId>,
-    /// The newest fork that each connection of a group has crossed. Not in the state log.
+    /// The newest fork that each client connection has crossed, keyed by the client's address and
+    /// its group's reader. These crossings are not written to the state log.
     connection_crossings: BoundedMap<(SocketAddr, QueueReader), ForkId, MAX_CROSSINGS>,
     /// The latest rebalance period of each group. Not in the state log.
     rebalances: BoundedMap<QueueReader, Rebalance, MAX_CROSSINGS>,
@@ -244,7 +247,12 @@ struct Tables {
 }
 
 impl Tables {
-    /// Applies a row of the state log to the tables.
+    /// Applies a row of the state log to these tables.
+    ///
+    /// A *fork* is a point at which the log lost its tail, so that new messages reuse the queue
+    /// offsets of lost ones. A *reader* is a consumer group or a broadcasting consumer, in one
+    /// queue. A reader has *crossed* a fork once it has gone back to where the queue ended at the
+    /// fork, and so skips no new message.
     fn apply(&mut self, row: ForkRow) {
         match row {
             // `Created` only marks that a master has just created a fork. The fork's data arrives
@@ -277,12 +285,16 @@ impl Tables {
             ForkRow::Crossed { reader, fork } if reader.member.is_empty() => {
                 self.group_crossings.insert(reader, Some(fork));
             }
+            // Any other reader is a broadcasting consumer. Its crossing is dropped if the table has
+            // no room for it.
             ForkRow::Crossed { reader, fork } => {
                 if self.can_track(&reader) {
                     self.member_crossings.insert(reader, fork);
                 }
             }
-            // `None` marks that the group's committed offset does not prove a crossing.
+            // A committed offset past a fork normally proves that the group has crossed the fork.
+            // But this group's offset is its first commit, and may come from lost messages. The
+            // value `None` marks the group's offset as no proof.
             ForkRow::Unproven { group } => self.group_crossings.insert(group, None),
         }
     }
@@ -331,9 +343,34 @@ impl Tables {
     }
 
     /// The number of forks up to and including `fork`; 0 if `fork` is `None` or not in the table.
-    fn count_through(&self, fork: Option<ForkId>) -> usize {
+    fn fork_count_up_to(&self, fork: Option<ForkId>) -> usize {
         let index = self.forks.iter().position(|other| Some(other.id) == fork);
         index.map_or(0, |index| index + 1)
+    }
+
+    /// The number of forks, counted from the oldest, that `consumer` is recorded to have crossed.
+    /// `rebalance` is the running rebalance period of the consumer's group, if any.
+    #[inline]
+    fn recorded_crossing_count(
+        &self,
+        consumer: &ConsumerIdentity,
+        rebalance: Option<Rebalance>,
+    ) -> usize {
+        // Find the consumer's crossing in the state log. A broadcasting member has its own record
+        // there, and all other consumers use their group's record. Before its first heartbeat, a
+        // member is not known to broadcast, so it uses the group's record too.
+        let logged_crossing = match (&consumer.membership, rebalance) {
+            (Membership::Broadcasting(member), _) if self.can_track(member) => {
+                self.member_crossings.get(member).copied()
+            }
+            (_, Some(rebalance)) => rebalance.previous_crossing,
+            (_, None) => self.group_crossing(&consumer.group),
+        };
+
+        // A crossing may also be recorded for the consumer's connection. The later crossing counts.
+        let connection_crossing = self.connection_crossing(consumer);
+        self.fork_count_up_to(logged_crossing)
+            .max(self.fork_count_up_to(connection_crossing))
     }
 
     fn connection_crossing(&self, consumer: &ConsumerIdentity) -> Option<ForkId> {
@@ -345,12 +382,14 @@ impl Tables {
 /// The oldest fork that a reader has not crossed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UncrossedFork {
-    /// The highest offset that the reader may use. This is the end offset of the queue at the fork,
-    /// or the group's committed offset if that has advanced further since. If the reader has a
-    /// higher offset, that offset may come from lost messages.
+    /// The highest offset that the reader may use. A higher offset may come from lost messages.
+    ///
+    /// This is the end offset of the queue at the fork. During a rebalance period, it is the
+    /// group's committed offset instead, if that is higher.
     pub end_offset: i64,
-    /// The newest fork. A reader that now crosses the oldest fork cannot have read the messages
-    /// that were lost at later forks, so it crosses all forks up to this one at once.
+    /// The newest fork of the log. When the reader crosses its oldest uncrossed fork, it crosses
+    /// all forks up to `newest` at once, because it cannot have read the messages that were lost at
+    /// the later forks.
     pub newest: ForkId,
 }
 
@@ -369,11 +408,16 @@ impl ForkTable {
         !self.has_forks.load(Ordering::Acquire)
     }
 
-    /// Returns the oldest fork that a consumer has not crossed in its queue, or `None` if the
-    /// consumer has crossed all forks.
+    /// Finds the oldest fork that a consumer has not crossed in its queue.
     ///
-    /// A fork has been crossed if that is recorded for the consumer, or if the group's committed
-    /// offset is past the fork.
+    /// A *fork* is a point at which the log lost its tail, so that new messages reuse the queue
+    /// offsets of lost ones. The fork's *end offset* is where the queue ended after the loss. A
+    /// consumer *crosses* a fork by reading from the end offset, or from an earlier offset. A
+    /// crossing is known either from a record in the tables, or from the group's committed offset.
+    ///
+    /// Returns the highest offset that the consumer may use until it crosses, or `None` if the
+    /// consumer has crossed all forks. The result also names the log's newest fork, because
+    /// crossing the oldest uncrossed fork crosses all later forks too.
     ///
     /// - `committed_offset` is the group's committed offset, if the consumer shares the group's
     ///   offsets.
@@ -389,32 +433,17 @@ impl ForkTable {
     ) -> Option<UncrossedFork> {
         let group = &consumer.group;
         let tables = self.tables.lock();
-        let newest = tables.forks.last()?.id;
+        let newest_fork_id = tables.forks.last()?.id;
 
-        // When one member crosses a fork for its group, a rebalance period starts. During that
-        // period the crossing does not apply to the other members, which may not have rebalanced
-        // yet.
+        // When one member crosses a fork for its group, a rebalance period starts. Until that
+        // period ends, the other members may still use their old offsets, so each must cross by
+        // itself.
         let rebalance = tables
             .rebalances
             .get(group)
             .filter(|rebalance| now < rebalance.deadline);
 
-        // Find the consumer's crossing in the state log. A broadcasting member has its own record
-        // there, and all other consumers use their group's record. Before its first heartbeat, a
-        // member is not known to broadcast, so it uses the group's record too.
-        let logged_crossing = match (&consumer.membership, rebalance) {
-            (Membership::Broadcasting(member), _) if tables.can_track(member) => {
-                tables.member_crossings.get(member).copied()
-            }
-            (_, Some(rebalance)) => rebalance.previous_crossing,
-            (_, None) => tables.group_crossing(group),
-        };
-
-        // A crossing may also be recorded for the consumer's connection. The later crossing counts.
-        let connection_crossing = tables.connection_crossing(consumer);
-        let crossed_count = tables
-            .count_through(logged_crossing)
-            .max(tables.count_through(connection_crossing));
+        let crossed_count = tables.recorded_crossing_count(consumer, rebalance);
 
         // The queue's end offset at each fork without a recorded crossing, oldest fork first.
         let mut end_offsets = tables.forks[crossed_count..]
@@ -422,11 +451,12 @@ impl ForkTable {
             .filter(|fork| is_relevant(fork.id.position))
             .filter_map(|fork| fork.end(&group.topic, group.queue_id));
 
-        // A committed offset past a fork proves a crossing, because only an offset reset or a
-        // consumer that has crossed the fork can move the offset there. The exception is a group's
-        // first commit, whose offset may come from lost messages. Such a commit is marked as
-        // unproven, and is ignored here.
-        let committed_offset = if tables.is_unproven(group) {
+        // A committed offset past a fork's end offset proves a crossing. The reason is that only an
+        // offset reset, or a consumer that has crossed the fork, can move the offset there. The
+        // exception is a group's first commit, whose offset may come from lost messages. The group
+        // is then marked as *unproven*. An unproven or missing commit counts as offset 0, which is
+        // past no fork.
+        let trusted_commit = if tables.is_unproven(group) {
             0
         } else {
             committed_offset.unwrap_or(0)
@@ -435,11 +465,14 @@ impl ForkTable {
             // During a rebalance period, the commit may come from another member, so it does not
             // prove that this consumer has crossed. The consumer may still read up to the committed
             // offset.
-            Some(_) => end_offsets.next()?.max(committed_offset),
+            Some(_) => end_offsets.next()?.max(trusted_commit),
             // Skip the forks that the committed offset has passed.
-            None => end_offsets.find(|end| committed_offset <= *end)?,
+            None => end_offsets.find(|end| trusted_commit <= *end)?,
         };
-        Some(UncrossedFork { end_offset, newest })
+        Some(UncrossedFork {
+            end_offset,
+            newest: newest_fork_id,
+        })
     }
 
     /// The end offset of a queue at the newest fork.
@@ -449,7 +482,7 @@ impl ForkTable {
 
     /// Returns the end offset of a queue at the oldest recent fork. A fork is recent while
     /// consumers may still be reconnecting after it. `now_ms` is in milliseconds since 1970.
-    pub fn recent_end(&self, topic: &str, queue_id: i32, now_ms: i64) -> Option<i64> {
+    pub fn end_at_recent_fork(&self, topic: &str, queue_id: i32, now_ms: i64) -> Option<i64> {
         let tables = self.tables.lock();
         let is_recent = |fork: &&Fork| now_ms.saturating_sub(fork.id.time_ms) < RECONNECT_PERIOD_MS;
         tables.forks.iter().find(is_recent)?.end(topic, queue_id)
@@ -460,7 +493,11 @@ impl ForkTable {
         self.tables.lock().forks.last().map(|fork| fork.id)
     }
 
-    /// Records that a consumer has crossed all forks up to `fork`.
+    /// Records a consumer's crossing of `fork` and of all earlier forks, in one queue.
+    ///
+    /// A *fork* is a point at which the log lost its tail, so that new messages reuse the queue
+    /// offsets of lost ones. A consumer has *crossed* a fork once it has gone back to where the
+    /// queue ended at the fork, and so skips no new message.
     ///
     /// The crossing is recorded for the consumer's connection and for its group. A broadcasting
     /// consumer also gets a record of its own. Only a master writes the crossing to the state log.
@@ -475,13 +512,17 @@ impl ForkTable {
         let group = &consumer.group;
         let mut tables = self.tables.lock();
 
-        // The consumer may have just taken over this queue from another member, which still uses
-        // its offset from before the fork. So start a rebalance period, during which this crossing
-        // does not apply to the other members. A consumer that has not sent a heartbeat is not a
-        // member yet, and cannot have taken over a queue.
+        // The group's crossing normally counts for all members. But this consumer may have just
+        // taken over the queue from another member, and that member may still read at its offset
+        // from before the fork. So start a *rebalance period*, during which the other members must
+        // each cross by themselves.
+        //
+        // A consumer of `Unknown` membership starts no such period. Without a heartbeat it is not a
+        // member yet, so it cannot have taken over a queue.
         let previous_crossing = tables.group_crossing(group);
         let is_member = !matches!(consumer.membership, Membership::Unknown);
-        if is_member && previous_crossing != Some(fork) {
+        let is_new_for_group = previous_crossing != Some(fork);
+        if is_member && is_new_for_group {
             let rebalance = Rebalance {
                 deadline: now + REBALANCE_PERIOD,
                 previous_crossing,
@@ -522,11 +563,12 @@ impl ForkTable {
         self.tables.lock().is_unproven(&reader)
     }
 
-    /// Returns the fork that a broadcasting member crossed before its first heartbeat, when the
-    /// broker knew the member only by its connection. Returns `None` if there is no such crossing,
-    /// if the crossing is already recorded under the member's client id, or if there is no room to
-    /// record it.
-    pub fn anonymous_crossing(&self, consumer: &ConsumerIdentity) -> Option<ForkId> {
+    /// Returns the fork that a broadcasting member crossed before its first heartbeat. At that
+    /// time, the broker could record the crossing only for the member's connection.
+    ///
+    /// Returns `None` if there is no such crossing. Also returns `None` if the crossing is already
+    /// recorded under the member's client id, or if there is no room to record it.
+    pub fn crossing_before_first_heartbeat(&self, consumer: &ConsumerIdentity) -> Option<ForkId> {
         let Membership::Broadcasting(member) = &consumer.membership else {
             return None;
         };
@@ -538,14 +580,14 @@ impl ForkTable {
 
     /// Records that the broker has returned this offset to a client, for example as the end of the
     /// queue.
-    pub fn offer(&self, client: SocketAddr, topic: &str, queue_id: i32, offset: i64) {
+    pub fn record_offered(&self, client: SocketAddr, topic: &str, queue_id: i32, offset: i64) {
         if !self.is_empty() {
             let key = (client, topic.to_owned(), queue_id, offset);
             self.tables.lock().offered_offsets.insert(key, ());
         }
     }
 
-    /// Whether the broker has [returned](Self::offer) this offset to the client since the last
+    /// Whether the broker has [returned](Self::record_offered) this offset to the client since the last
     /// fork.
     pub fn was_offered(&self, client: SocketAddr, topic: &str, queue_id: i32, offset: i64) -> bool {
         let key = (client, topic.to_owned(), queue_id, offset);
@@ -621,7 +663,8 @@ impl ForkTable {
         std::mem::take(&mut self.tables.lock().unlogged)
     }
 
-    /// Undoes [`Self::take_unlogged`] after the state log has rejected the rows.
+    /// Puts back rows that [`Self::take_unlogged`] has returned. Call this if the rows could not be
+    /// appended to the state log.
     pub(crate) fn restore_unlogged(&self, rows: Vec<ForkRow>) {
         self.tables.lock().unlogged.splice(..0, rows);
     }
@@ -644,7 +687,7 @@ impl ForkTable {
             let reader = reader.clone();
             match crossing {
                 None => rows.push(ForkRow::Unproven { group: reader }),
-                Some(fork) if tables.count_through(crossing) > 0 => {
+                Some(fork) if tables.fork_count_up_to(crossing) > 0 => {
                     rows.push(ForkRow::Crossed { reader, fork });
                 }
                 // The fork has expired or was replaced, so its crossing no longer matters.
@@ -693,7 +736,7 @@ mod tests {
         fork.map(|fork| fork.end_offset)
     }
 
-    /// The highest offset that the consumer may use once its group has rebalanced.
+    /// The highest offset that the consumer may use once its group's rebalance period has ended.
     fn limit(table: &ForkTable, consumer: &ConsumerIdentity) -> Option<i64> {
         limit_at(table, consumer, None, REBALANCE_PERIOD)
     }

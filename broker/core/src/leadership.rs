@@ -1,9 +1,9 @@
-//! Changes a broker's role. No other module does so, in any replication mode (upstream
-//! `ReplicasManager.changeToMaster` and `changeToSlave`, `DLedgerRoleChangeHandler`).
+//! Changes a broker's role. In all replication modes, this is the only module that changes the role
+//! (upstream `ReplicasManager.changeToMaster` and `changeToSlave`, `DLedgerRoleChangeHandler`).
 //!
 //! The replication code decides which broker leads, and reports each decision to this module. The
-//! replication code also manages the log's write gate, truncation and epochs. The services that run
-//! only on a master then follow the new role
+//! replication code also manages the log's write gate, truncation and epochs. After a change of
+//! role, the services that run only on a master start or stop accordingly
 //! ([`ReplicaRoleWatch::signal`](crate::node::role::ReplicaRoleWatch::signal)).
 
 use protocol::constants::MASTER_ID;
@@ -26,7 +26,7 @@ pub enum RoleAfterStepDown {
     /// The master becomes a slave with this broker id. If the broker was not master, its role does
     /// not change.
     Slave(i64),
-    /// A broker without a role, which is removed from the routes.
+    /// The master becomes a broker without a role. Such a broker is removed from the routes.
     Undecided,
 }
 
@@ -35,15 +35,21 @@ impl<'a> Leadership<'a> {
         Self(broker)
     }
 
-    /// Prepares the promotion to master: applies the rest of the state log, and makes this broker
-    /// the writer of that log. This call blocks.
+    /// Prepares the promotion to master. The *state log* records the broker's metadata and offsets
+    /// in the commit log. This function applies the state log's remaining records, and makes this
+    /// broker its writer. The call blocks.
     ///
     /// Also corrects the offsets of consumers, delay levels and timers that are past the end of
     /// their queues. Otherwise the next messages in those queues would be skipped.
     pub fn prepare(self) -> PromotionToken {
         let broker = self.0;
+
+        // The log may have been truncated since this broker was last the master. So from now on,
+        // every send that is left from that time gets the response "outcome unknown".
         broker.pending_send_acks.forget_ended_epoch();
 
+        // `begin_writing` runs the closure after the remaining records are applied, and before this
+        // broker becomes the writer.
         broker.state_log.begin_writing(|| {
             broker.store.record_promotion();
             broker.schedule.correct_offsets();
@@ -58,9 +64,9 @@ impl<'a> Leadership<'a> {
             let mut progress = broker.schedule.delivery_progress();
             let has_no_timer_messages = broker.store.max_offset(TIMER_TOPIC, 0) == 0;
             if has_no_timer_messages {
-                // Log the initial timer progress explicitly. Otherwise the state log would have no
-                // timer progress until the first delivery ends, and the progress in the timer files
-                // would apply instead.
+                // The timer progress is stored both in files and in the state log. The state log
+                // overrides the files, but only once it has a timer progress. Normally it gets one
+                // only when the first delivery ends, so give it the initial progress now.
                 progress.timers = Some(TimerDeliveryProgress::default());
             }
             progress
@@ -104,10 +110,10 @@ impl<'a> Leadership<'a> {
     /// Gives up the master role, and then abandons all writes that are not confirmed. The log is
     /// known to be committed up to `committed`; see [`BrokerState::mark_unknown_after`].
     ///
-    /// The role is given up first, so that no new request can start waiting after the waiting
-    /// requests have been answered. Closing the log's write gate would have the same effect, but is
-    /// not always possible: a log with fixed roles has no gate, and the gate cannot be closed while
-    /// the disk hangs.
+    /// The role is given up first. Otherwise a new request could start waiting after the waiting
+    /// requests have been answered. Closing the log's write gate would prevent that too, but is not
+    /// always possible. With fixed roles the log has no gate, and a gate cannot be closed while the
+    /// disk hangs.
     pub fn step_down(self, next: RoleAfterStepDown, committed: u64) {
         match next {
             RoleAfterStepDown::Slave(broker_id) => self.begin_handover(broker_id),
@@ -140,8 +146,9 @@ impl<'a> Leadership<'a> {
         });
     }
 
-    /// Changes the addresses of the broker's master. Does nothing if this broker is itself master,
-    /// or if it has a fixed role and has not started serving yet.
+    /// Changes the addresses that this broker has for its master. Does nothing if this broker is
+    /// the master. Also does nothing if this broker has a fixed role and has not started serving
+    /// yet.
     pub fn update_master(self, change: impl FnOnce(&mut MasterAddress)) {
         let node = &self.0.node;
         node.role.update(|role| match role.role {

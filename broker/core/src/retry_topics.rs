@@ -7,10 +7,10 @@
 //! - the group `a_b`, for pops from the topic `c`.
 //!
 //! A group that pops owns a retry topic if the group has a committed offset in that topic. The
-//! group gets this offset before its first retry is stored. If the name could also be another
-//! group's, retries go to the topic `%RETRY%a+b_c` instead. That name is unambiguous, because group
-//! and topic names contain no `+`. So no additional state is stored, and Apache's brokers reach the
-//! same result.
+//! group gets this offset before its first retry is stored. If the name could also belong to
+//! another group, retries go to the topic `%RETRY%a+b_c` instead. That name is unambiguous, because
+//! group and topic names contain no `+`. With these rules, ownership needs no additional stored
+//! state, and Apache's brokers reach the same result.
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
@@ -33,9 +33,9 @@ fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 impl BrokerMetadata {
-    /// Returns the owner of a retry topic, or `None` for other topics. If the metadata does not
-    /// identify an owner, `requesting_group` counts as the owner, provided that the topic's name
-    /// can be that of one of this group's retry topics.
+    /// Returns the owner of a retry topic, or `None` for other topics. The metadata may not
+    /// identify an owner. In that case, `requesting_group` counts as the owner if `topic` is a
+    /// possible name for one of that group's retry topics.
     pub fn retry_topic_owner<'a>(
         &self,
         topic: &'a str,
@@ -51,9 +51,9 @@ impl BrokerMetadata {
         })
     }
 
-    /// Returns the group and the popped topic that a retry topic belongs to. `name` is the retry
-    /// topic's name without the prefix, and contains no `+`. Returns `None` if the topic counts as
-    /// a retry topic for pulls.
+    /// Finds the owner of a pop retry topic whose name is ambiguous. Returns the consumer group and
+    /// the topic from which that group pops. `name` is the retry topic's name without the prefix,
+    /// and contains no `+`. Returns `None` if the topic counts as a retry topic for pulls.
     fn ambiguous_pop_owner<'a>(
         &self,
         topic: &'a str,
@@ -75,7 +75,7 @@ impl BrokerMetadata {
         }
 
         // Choose any group that has an offset in the topic. If there is none, choose the requesting
-        // group, provided that the name fits it.
+        // group, provided that the name can be split into that group and a topic.
         self.pop_owners_with_offset(topic)
             .next()
             .or_else(|| splits(name).find(is_requester))
@@ -95,9 +95,9 @@ impl BrokerMetadata {
                 .is_some_and(|owner| owner.group == group)
     }
 
-    /// Chooses which form of retry topic gets the new retries of a group's pops. Normally this is
-    /// `%RETRY%group_topic`, which all clients know. If that name could also be another group's,
-    /// `%RETRY%group+topic` is used instead.
+    /// Chooses the form of the retry topic in which new retries are stored when `group` pops from
+    /// the topic `popped`. Normally the form is `%RETRY%group_topic`, which all clients know. If
+    /// that name could also belong to another group, `%RETRY%group+topic` is used instead.
     pub fn pop_retry_kind(&self, group: &str, popped: &str) -> PopSourceTopicKind {
         let topic = PopSourceTopicKind::Retry.topic(group, popped);
         let name = &topic[RETRY_GROUP_TOPIC_PREFIX.len()..];

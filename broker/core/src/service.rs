@@ -30,8 +30,8 @@ pub trait Service: Send {
     fn finish(&mut self) {}
 }
 
-/// When a service wants its next step to run. A wake-up makes the step run earlier, except after
-/// [`Self::Retry`].
+/// When the next step of a service should run. A wake-up makes the step run earlier, unless the
+/// service has returned [`Self::Retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
     /// At once.
@@ -66,7 +66,8 @@ impl ServiceWakeupSignal {
         self.is_stopped.load(Ordering::SeqCst)
     }
 
-    /// The flag that [`Self::is_stopped`] reads, so that long reads of the store can be cancelled.
+    /// Returns the flag behind [`Self::is_stopped`]. Pass this flag to a long read of the store, so
+    /// that stopping the service cancels the read.
     pub fn stop_flag(&self) -> &AtomicBool {
         &self.is_stopped
     }
@@ -127,7 +128,7 @@ pub enum ServiceMode {
 /// Starts and stops one service. The service can be restarted any number of times.
 pub struct ServiceRunner {
     name: &'static str,
-    executor: ServiceMode,
+    mode: ServiceMode,
     running: Mutex<Option<RunningService>>,
 }
 
@@ -138,10 +139,10 @@ enum RunningService {
 
 impl ServiceRunner {
     /// Creates a runner whose thread has this `name`.
-    pub fn new(name: &'static str, executor: ServiceMode) -> Self {
+    pub fn new(name: &'static str, mode: ServiceMode) -> Self {
         Self {
             name,
-            executor,
+            mode,
             running: Mutex::new(None),
         }
     }
@@ -161,7 +162,7 @@ impl ServiceRunner {
 
         let signal = Arc::clone(service.signal());
         signal.is_stopped.store(false, Ordering::SeqCst);
-        let ServiceMode::Threads(clock) = self.executor.clone() else {
+        let ServiceMode::Threads(clock) = self.mode.clone() else {
             *running = Some(RunningService::Manual(Box::new(service)));
             return Ok(());
         };

@@ -76,12 +76,13 @@ pub struct CommitLogEndSnapshot {
 pub enum MetadataAckLevel {
     /// Appended to this broker's log.
     Appended,
-    /// The change is flushed, and replicated like a message. The variant holds the value of
-    /// [`BrokerState::log_end`] from before the change.
+    /// The change must be flushed, and replicated like a message. The field is the value that
+    /// [`BrokerState::log_end`] returned before the change.
     Durable(CommitLogEndSnapshot),
 }
 
-/// Why a broker does not serve a request that needs a master. The text is the response's remark.
+/// Why a broker does not serve a request that needs a master. The error message becomes the remark
+/// of the response.
 #[derive(Debug, thiserror::Error)]
 pub enum MasterUnavailableReason {
     #[error("the broker[{0}] sending message is forbidden")]
@@ -121,14 +122,15 @@ impl MasterUnavailableReason {
     }
 }
 
-/// Why the broker cannot confirm that one of its own records is as durable as an acknowledged
-/// message.
+/// Why the broker cannot confirm that a record is as durable as an acknowledged message. The record
+/// is one that the broker has written itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurabilityWaitError {
     /// The log refused the record.
     #[error(transparent)]
     Refused(#[from] PutError),
-    /// The record is in this broker's log, but it is not known to survive the loss of that log.
+    /// The record is in this broker's log, but its durability was not confirmed. The record may not
+    /// survive the loss of this broker's log.
     #[error("the disk or the other brokers of the group did not confirm it in time")]
     Unconfirmed,
     /// This broker is not the master, so nothing was changed.
@@ -144,7 +146,8 @@ pub struct BrokerState {
     pub store: Arc<MessageStore>,
     /// Topics, groups and offsets.
     pub metadata: BrokerMetadata,
-    /// Makes offsets, progress and deletions durable, and replicates them.
+    /// The state log, which stores and replicates consumer offsets, delivery progress and
+    /// deletions.
     pub state_log: Arc<StateLog>,
     /// Connected clients.
     pub clients: ClientManagers,
@@ -176,9 +179,9 @@ pub struct BrokerState {
     pub metadata_sync: MetadataSyncState,
     /// On a slave: whether the slave stands in for its absent master.
     pub acting_master: ActingMasterState,
-    /// Connections to the masters of other broker groups. The connections carry replies for
-    /// producers that are connected only to those masters. They also carry messages that become due
-    /// while this group's master is down.
+    /// Connections to the masters of other broker groups. This broker uses them to pass on a reply
+    /// message if the waiting producer is connected only to another master. It also uses them to
+    /// deliver delayed messages that become due while its own master is down.
     pub other_masters_client: RemotingClient,
     /// Connections for requests to name servers.
     pub namesrv_client: RemotingClient,
@@ -201,11 +204,11 @@ pub struct BrokerMetadata {
     pub groups: Arc<SubscriptionGroupManager>,
     /// Consumer offsets.
     pub offsets: Arc<ConsumerOffsetManager>,
-    /// Which groups consume with pops.
+    /// The request mode (pull or pop) in which each consumer group consumes each topic.
     pub request_modes: Arc<MessageRequestModeManager>,
     /// The users of RocketMQ 5.3's access control, and their permissions.
     pub users: Arc<AclUserManager>,
-    /// Writes the JSON files.
+    /// Writes the JSON config files on a background thread.
     pub config_writer: Arc<ConfigFileWriter>,
 }
 
@@ -235,13 +238,14 @@ pub struct ClientManagers {
     pub connections: ClientConnectionTable,
     /// Limits the memory that the tables of consumers and producers use.
     pub registration_memory: ClientRegistrationMemoryTracker,
-    /// Locks of ordered consumers.
+    /// The queue locks that ordered consumers hold.
     pub locks: Arc<RebalanceLockManager>,
-    /// Consumers that a new master forces to rebalance.
+    /// Tracks the consumer groups that this broker forces to rebalance after it has become master.
     pub forced_rebalances: ForcedRebalanceTable,
     /// Consumer groups that have just begun to read a topic, for `honorConsumeFromWhere`.
     pub new_readers: crate::client::NewReaderTable,
-    /// Caches runs of consecutive messages that a consumer's tag filter is known to reject.
+    /// Caches the ranges of consecutive messages that are known not to match a consumer's tag
+    /// filter.
     pub filtered_runs: crate::client::FilteredRunCache,
     /// Requests that are forwarded to the master.
     pub forwarding: RequestForwardingState,
@@ -252,17 +256,19 @@ const THROTTLED_ONEWAY_BYTES: usize = 4 << 20;
 
 /// Threads and memory for requests that are not served on their connection's task.
 pub struct SlowRequestResourcePools {
-    /// Reads from disk for pulls.
+    /// The threads that read messages from disk for pulls.
     pub cold_reads: BlockingPool,
-    /// Administrative requests that read or write files, or wait for the log.
+    /// The threads for administrative requests that block, because they read or write files or wait
+    /// for the log.
     pub admin_requests: BlockingPool,
     /// One permit for each pull that waits for memory.
     pub waiting_pull_permits: Arc<Semaphore>,
     /// Memory for oneway sends that wait for a quota. Such sends may wait for hours, so they have
     /// their own memory pool.
     pub throttled_oneway_sends: memory::MemoryPool,
-    /// Buffers with the records of large responses that are being sent. The key is the memory
-    /// address of the records' queue, together with the queue offset after the last record.
+    /// The record buffers of the large responses that are being sent. Responses with the same
+    /// records share a buffer. The key has two parts: the memory address of the queue that holds
+    /// the records, and the queue offset after the last record.
     pub shared_response_buffers: SendBufferInterner<(usize, i64)>,
 }
 
@@ -373,23 +379,15 @@ impl BrokerState {
         let namesrv_client = node.name_server_client();
         let clients = ClientManagers::default();
 
-        // A replica counts as an *initial copy* until it has caught up, because until then its
-        // consumer offsets may be far too old.
-        //
-        // If the master is elected, every member starts as an initial copy. With fixed roles, only
-        // a slave with an empty log starts as one, because the master may be down for a long time.
-        // A slave without name servers never does, because it would never learn that it has caught
-        // up.
-        let is_new_slave = node.role.role() == ReplicaRole::Slave
-            && store.written_offset() == store.min_phy_offset()
-            && !node.config().namesrv_addr.is_empty();
+        // A broker is an *initial copy* while it has not caught up with its master yet. The
+        // consumer offsets of such a broker may be far too old.
         let metadata_sync = MetadataSyncState::default();
-        metadata_sync.set_initial_copy(node.elects_master() || is_new_slave);
+        metadata_sync.set_initial_copy(Self::starts_as_initial_copy(&node, &store));
 
         // If the master is elected, record the queue locks of ordered consumers in the state log,
         // so that a new master can take them over.
         if node.elects_master() {
-            state_log.include_locks(Arc::clone(&clients.locks));
+            state_log.include_queue_locks(Arc::clone(&clients.locks));
         }
 
         Self {
@@ -419,6 +417,22 @@ impl BrokerState {
             event_loop: EventLoop::default(),
             write_waiters: WriteWaiters::default(),
         }
+    }
+
+    /// Whether the broker starts as an *initial copy*: a replica that has not caught up yet, and
+    /// whose consumer offsets may therefore be far too old.
+    fn starts_as_initial_copy(node: &BrokerNode, store: &MessageStore) -> bool {
+        if node.elects_master() {
+            return true;
+        }
+
+        // With fixed roles, only a slave with an empty log starts as an initial copy. A slave that
+        // has a log is trusted at once, because its master may stay down for a long time. A slave
+        // without name servers is also trusted, because it would never learn that it has caught up.
+        let is_slave = node.role.role() == ReplicaRole::Slave;
+        let has_empty_log = store.written_offset() == store.min_phy_offset();
+        let has_name_servers = !node.config().namesrv_addr.is_empty();
+        is_slave && has_empty_log && has_name_servers
     }
 
     /// Wakes the suspended pop requests of a consumer group. Call this when messages that the group
@@ -547,8 +561,9 @@ impl BrokerState {
         self.state_log.flush().map_err(DurabilityWaitError::from)?;
         let end = self.store.appended_offset();
 
-        // Wait for the metadata first. The name of a deleted topic stays blocked until the record
-        // of the deletion is flushed, and that flush has to happen even if no slave responds.
+        // Wait for the metadata records first, because this wait also flushes them. A deleted topic
+        // cannot be created again until the record of its deletion is flushed. So the flush has to
+        // happen even if no slave responds and the second wait fails.
         self.wait_metadata_durable(log_end_before)?;
         self.wait_durable(end, log_end_before.ack_epoch)?;
         Ok(value)
@@ -582,10 +597,11 @@ impl BrokerState {
                 .map(|_| end);
         }
 
-        // This broker may have been deposed, and may have found nothing to change only because its
-        // tables are stale. The tables are proven to be current only if a record is confirmed after
-        // the request has arrived (Raft paper, section 8). So if the log has not grown, append an
-        // empty record. Then wait for a position past `log_end_before`.
+        // Another master may have replaced this broker. In that case, the request may have found
+        // nothing to change only because this broker's tables are stale. To prove that the tables
+        // are current, a record must be confirmed after the request has arrived (Raft paper,
+        // section 8). So if the log has not grown, append an empty record. Then wait until a
+        // position past `log_end_before` is confirmed.
         if self.store.appended_offset() == log_end_before.phy_offset {
             self.state_log.append_no_op()?;
         }
@@ -610,6 +626,9 @@ impl BrokerState {
             return (SendAckLevel::Confirmed, response_code::SUCCESS);
         }
 
+        // `local_level` is the level that applies if the response does not wait for slaves.
+        // `Confirmed` means that the record is visible to consumers, and `Flushed` that it is also
+        // on disk.
         let must_flush = config.flush_disk_type == FlushDiskType::SyncFlush && !no_wait;
         let local_level = if must_flush {
             SendAckLevel::Flushed
@@ -617,9 +636,9 @@ impl BrokerState {
             SendAckLevel::Confirmed
         };
 
-        // Only a synchronous master with a fixed role needs a level that waits for slaves. In
-        // controller mode, `Confirmed` already means that every member that could be elected has
-        // the record.
+        // Only a synchronous master with a fixed role needs a level that waits for slaves.
+        // Controller mode needs no such level, because there a record becomes `Confirmed` only when
+        // every member that could be elected has it.
         let needs_slave_ack = config.broker_role == BrokerRole::SyncMaster
             && !no_wait
             && !config.enable_controller_mode;
@@ -629,7 +648,7 @@ impl BrokerState {
 
         // If no slave has replicated nearly up to `end`, do not wait for slaves, and report
         // `SLAVE_NOT_AVAILABLE`. Upstream 4.9 does the same (`HAService`).
-        if !self.replicas.may_wait(config, end) {
+        if !self.replicas.has_slaves_to_wait_for(config, end) {
             return (local_level, response_code::SLAVE_NOT_AVAILABLE);
         }
 
@@ -655,9 +674,9 @@ impl BrokerState {
     ) -> (SendAckLevel, i32) {
         let (level, code) = self.ack_level(config, no_wait, end);
 
-        // The level is adjusted only in controller mode. There, an asynchronous master may respond
-        // before an unreferenced record is replicated and visible. All other sends wait for the
-        // slaves.
+        // Only controller mode adjusts the ack level. In that mode, a send normally waits for the
+        // slaves. The exception is an asynchronous master: if `is_referenced` is false, it may
+        // respond before the record is replicated and visible.
         match level {
             _ if !config.enable_controller_mode => (level, code),
             SendAckLevel::Flushed => (SendAckLevel::FlushedReplicated, code),
@@ -667,13 +686,13 @@ impl BrokerState {
     }
 
     /// Blocks until the log up to `end` is as durable as an acknowledged message. Returns the
-    /// response code that a send would get: success, or SLAVE_NOT_AVAILABLE. `epoch` is
-    /// [`PendingSendAckTable::epoch`] from before the append.
+    /// response code that a send would get: success, or SLAVE_NOT_AVAILABLE. `epoch` is the value
+    /// that [`PendingSendAckTable::epoch`] had before the records were appended.
     pub fn wait_durable(&self, end: u64, epoch: u64) -> Result<i32, DurabilityWaitError> {
         let (level, code) = self.ack_level(&self.node.config(), false, end);
         self.store.drive();
         let is_durable = self.wait_for_log(epoch, REPLICATION_POLL_INTERVAL, || {
-            self.reached(level) >= end
+            self.durable_offset(level) >= end
         });
         is_durable
             .then_some(code)
@@ -696,17 +715,20 @@ impl BrokerState {
         self.store
             .reconfigure(&store_config(&self.node.settings, &new_config));
 
-        // Clients learn of a new broker permission from the name servers. `advance_version`
-        // registers all topics with the name servers again. The idle time restarts, because it was
-        // measured under the old permission.
+        // If the broker's permission has changed, two things follow:
+        // - The broker's idle time (how long it has stored no message) restarts at zero, because it
+        //   was measured under the old permission.
+        // - `advance_version` registers all topics again, because clients learn of the permission
+        //   from the name servers.
         if new_config.broker_permission != old_config.broker_permission {
             self.node.stats.reset_idle_time();
             self.metadata.topics.advance_version();
         }
 
-        // The placement of topics depends on the config keys `brokerPermission` and
-        // `lostBrokerGroups`, so announce the placement again.
-        self.metadata.topics.announce_placement();
+        // The queue counts for ordered topics depend on the config keys `brokerPermission` and
+        // `lostBrokerGroups`, which may have changed. So tell the other masters to fetch this
+        // broker's counts again.
+        self.metadata.topics.request_queue_announcement();
         self.metadata
             .topics
             .update_auto_create_template(&new_config);
@@ -796,10 +818,11 @@ impl BrokerState {
         }
     }
 
-    /// The log position up to which the durability of `level` has been reached. Responses that wait
-    /// for this level can be sent for all records up to that position.
-    pub fn reached(&self, level: SendAckLevel) -> u64 {
-        level.reached(
+    /// Returns the log position up to which the log is as durable as `level` requires. If a
+    /// response waits for `level` and its record ends at or before this position, the response can
+    /// be sent.
+    pub fn durable_offset(&self, level: SendAckLevel) -> u64 {
+        level.durable_offset(
             &self.store.watermarks(),
             self.replicas.replicated_position(),
         )
@@ -835,8 +858,9 @@ impl BrokerState {
         })
     }
 
-    /// Blocks until the log is written up to `end`. Returns false if this takes too long, if the
-    /// store has failed, or if the outcome has become unknown since `epoch`.
+    /// Blocks until the log is written up to `end`. Returns false on timeout, or if the store has
+    /// failed. Also returns false if the ack epoch is no longer `epoch`, because the log may then
+    /// have lost the records.
     pub fn wait_written(&self, end: u64, epoch: u64) -> bool {
         self.store.drive();
         self.wait_for_log(epoch, INNER_PUT_TIMEOUT, || {
@@ -844,9 +868,9 @@ impl BrokerState {
         })
     }
 
-    /// Blocks until the log has reached the position that a record needs, and returns whether it
-    /// has. `is_reached` tests for that position. It is called whenever a watermark of the log
-    /// moves, and at least once per `interval`.
+    /// Blocks until `is_reached` returns true, and returns whether that happened. `is_reached`
+    /// tests whether a record has been written or replicated as far as the caller needs. It is
+    /// called whenever a watermark of the log moves, and at least once per `interval`.
     ///
     /// `epoch` is the value of [`PendingSendAckTable::epoch`] from before the record was appended.
     /// If the epoch has changed since, the log may have lost the record, so the result is false
@@ -863,32 +887,34 @@ impl BrokerState {
                 || self.pending_send_acks.epoch() != epoch
         };
 
-        // Wait through the clock. The real clock runs the closure below, which blocks. A simulated
-        // clock instead runs other work until `is_done` returns true.
-        self.node.clock.wait(&is_done, &mut || {
-            let deadline = runtime::time::now() + INNER_PUT_TIMEOUT;
-
-            // Count this thread as a waiter, because `watermark_moved` notifies the condition
-            // variable only if there are waiters.
-            self.write_waiters
-                .waiter_count
-                .fetch_add(1, Ordering::SeqCst);
-
-            let mut guard = self.write_waiters.lock.lock();
-            while !is_done() && runtime::time::now() < deadline {
-                let until = deadline.min(runtime::time::now() + interval);
-                self.write_waiters
-                    .write_position_advanced
-                    .wait_until(&mut guard, until);
-            }
-            drop(guard);
-
-            self.write_waiters
-                .waiter_count
-                .fetch_sub(1, Ordering::SeqCst);
-        });
+        // The real clock runs `block`. A simulated clock instead runs other work until `is_done`
+        // returns true.
+        let mut block = || self.block_until_done_or_timeout(&is_done, interval);
+        self.node.clock.wait(&is_done, &mut block);
 
         is_reached() && epoch == self.pending_send_acks.epoch()
+    }
+
+    /// Blocks this thread until `is_done` returns true, but no longer than `INNER_PUT_TIMEOUT`.
+    /// Calls `is_done` whenever a watermark of the log moves, and at least once per `interval`.
+    fn block_until_done_or_timeout(&self, is_done: &impl Fn() -> bool, interval: Duration) {
+        let deadline = runtime::time::now() + INNER_PUT_TIMEOUT;
+        let waiters = &self.write_waiters;
+
+        // Count this thread as a waiter, because `watermark_moved` notifies the condition variable
+        // only if there are waiters.
+        waiters.waiter_count.fetch_add(1, Ordering::SeqCst);
+
+        let mut guard = waiters.lock.lock();
+        while !is_done() && runtime::time::now() < deadline {
+            let until = deadline.min(runtime::time::now() + interval);
+            waiters
+                .write_position_advanced
+                .wait_until(&mut guard, until);
+        }
+        drop(guard);
+
+        waiters.waiter_count.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Called when a watermark of the commit log has moved. Sends the responses that were waiting

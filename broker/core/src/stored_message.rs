@@ -1,4 +1,5 @@
-//! Reads stored messages that the broker appends again.
+//! Helpers for reading a stored message and copying it, so that the broker can append the message
+//! again.
 
 use std::sync::Arc;
 
@@ -11,8 +12,9 @@ pub(crate) fn text_property<'a>(record: &MessageRecordView<'a>, name: &str) -> &
     text.and_then(Result::ok).unwrap_or_default()
 }
 
-/// Builds a copy of `record` for `queue`, with the encoded `properties`. The copy is indexed by the
-/// tags and keys of `record`, so `properties` must contain the same tags and keys.
+/// Builds a copy of `record` for `queue`, with the encoded `properties`. `properties` must contain
+/// the same tags and keys as `record`, because the copy is indexed by the tags and keys of
+/// `record`.
 pub fn copy_of<'a>(
     queue: &'a Arc<ConsumeQueue>,
     record: &MessageRecordView<'a>,

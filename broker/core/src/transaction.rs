@@ -16,19 +16,19 @@ use runtime::sync::{Condvar, Mutex};
 
 use crate::service::ServiceWakeupSignal;
 
-/// The table keeps the states of this many half messages before the first open one.
+/// The number of half messages before the first open half message whose states stay in the table.
 const RETAINED_STATES: i64 = 1 << 20;
-/// The table knows every decision about this many half messages before the first open one. It keeps
-/// more states than that ([`RETAINED_STATES`]) only to look up the original of a copied half
-/// message, which may be older.
+/// The number of half messages before the first open one for which the table knows every commit and
+/// rollback. The table also keeps older states ([`RETAINED_STATES`]), but uses them only to look up
+/// the original of a copied half message.
 const AUTHORITATIVE_STATES: i64 = RETAINED_STATES / 2;
 /// A half message is *distant* if it lies more than this many messages before the end of the half
-/// queue. If a distant message has been copied, the table may drop its state before it drops the
-/// states of the copies.
+/// queue. The table may drop the state of a distant message while it still has the states of that
+/// message's copies.
 const DISTANT_MESSAGE_GAP: i64 = RETAINED_STATES / 4;
 /// Maximum number of [`HalfMessageTableInner::half_op_checkpoints`]. When the list is full, a new
-/// checkpoint replaces the newest one. That only makes the committed offset of the op queue advance
-/// later.
+/// checkpoint replaces the newest one. Losing a checkpoint is harmless: it only delays the next
+/// offset commit for the op queue.
 const MAX_CHECKPOINTS: usize = 1_024;
 const STATES_PER_WORD: i64 = 32;
 /// A mask with the lower bit of each two-bit state in a word.
@@ -37,8 +37,8 @@ const LOW_BITS: u64 = u64::MAX / 3;
 /// The state of a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HalfMessageState {
-    /// The producer has not committed or rolled back the message yet, or the table does not know
-    /// that decision.
+    /// The producer has not committed or rolled back the message yet, or it has done so but the
+    /// table does not know.
     Open = 0,
     /// Committed or rolled back.
     Finished = 1,
@@ -60,9 +60,9 @@ struct HalfMessageStateBitmap {
     /// For half messages from this offset on, the table knows every commit and rollback. If such a
     /// message is a copy, this includes the decision about its original.
     all_decisions_known_from_offset: i64,
-    /// The offsets of finished messages that were [distant](DISTANT_MESSAGE_GAP) and may have
-    /// copies. This map remembers that they are finished even after their bits are dropped from
-    /// `words`.
+    /// The offsets of finished half messages that were [distant](DISTANT_MESSAGE_GAP) and may have
+    /// copies. This map remembers that these messages are finished, even after their bits are
+    /// dropped from `words`.
     ///
     /// The value for a message is [`Self::half_queue_max_offset`] at the time when the message was
     /// finished. All copies of the message lie below that value.
@@ -175,11 +175,12 @@ pub struct HalfMessageTableLoader {
 }
 
 impl HalfMessageTableLoader {
-    /// Starts loading at the committed offsets `begin`. All half messages below them are finished
-    /// or abandoned. `end` is the end of the half queue.
+    /// Starts loading at `begin`, the committed consumer offsets of the half queue and the op
+    /// queue. All half messages below `begin.half` are finished or abandoned. `end` is the end of
+    /// the half queue.
     ///
-    /// The caller must add every op message that lies after the half message `begin.half` in the
-    /// log.
+    /// The caller must then apply every op message that was appended to the log after the half
+    /// message at `begin.half`.
     pub fn new(begin: TransactionConsumerOffsets, end: i64) -> Self {
         Self {
             start_offsets: begin,
@@ -242,8 +243,8 @@ pub enum FinishHalfMessageOutcome {
     Finished(FinishUndoRecord),
 }
 
-/// The states of a half message and its original before [`HalfMessageTable::finish`], which
-/// [`HalfMessageTable::undo_finish`] restores.
+/// The states that a half message and its original had before a call of
+/// [`HalfMessageTable::finish`]. [`HalfMessageTable::undo_finish`] restores these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinishUndoRecord {
     half: HalfMessageOffsets,
@@ -251,8 +252,9 @@ pub struct FinishUndoRecord {
     previous_state_of_original: HalfMessageState,
 }
 
-/// The end offsets of the half queue, the op queue and the CommitLog. Read the end of the op queue
-/// first, so that the op messages before that end refer only to half messages below `half_queue`.
+/// The end offsets of the half queue, the op queue and the CommitLog. Read `op_queue` before
+/// `half_queue`. The op messages below `op_queue` then refer only to half messages below
+/// `half_queue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionQueueEnds {
     pub op_queue: i64,
@@ -279,8 +281,9 @@ struct HalfMessageTableInner {
     half_states: HalfMessageStateBitmap,
     /// The value of `first_unresolved_offset` at the last call of [`HalfMessageTable::advance`].
     previous_unresolved_offset: i64,
-    /// The next half queue offset to commit, and the position up to which the log must be durable
-    /// first. The op messages for all half messages below the offset lie before that position.
+    /// A pair of the next half queue offset to commit and a log position. The offset may be
+    /// committed only once the log is durable up to that position. The op messages for all half
+    /// messages below the offset lie before that position.
     pending_offset_commit: Option<(i64, u64)>,
     /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
     /// `half`.
@@ -292,6 +295,32 @@ struct HalfMessageTableInner {
 }
 
 impl HalfMessageTableInner {
+    /// Records the current ends of both queues. Once the half queue is committed up to `half_end`,
+    /// the op queue may be committed up to `op_end`. If the list of checkpoints is full, replaces
+    /// the newest one.
+    fn record_checkpoint(&mut self, half_end: i64, op_end: i64) {
+        if self.half_op_checkpoints.back() == Some(&(half_end, op_end)) {
+            return;
+        }
+        if self.half_op_checkpoints.len() == MAX_CHECKPOINTS {
+            self.half_op_checkpoints.pop_back();
+        }
+        self.half_op_checkpoints.push_back((half_end, op_end));
+    }
+
+    /// Returns the op queue offset that may be committed once the half queue is committed up to
+    /// `half_offset`. Removes the checkpoints up to `half_offset`.
+    fn take_committable_op_offset(&mut self, half_offset: i64) -> i64 {
+        let mut op_offset = self.committed_offsets.op;
+        while let Some((_, checkpoint_op)) = self
+            .half_op_checkpoints
+            .pop_front_if(|(checkpoint_half, _)| *checkpoint_half <= half_offset)
+        {
+            op_offset = checkpoint_op;
+        }
+        op_offset
+    }
+
     fn is_finished(&self, half: HalfMessageOffsets) -> bool {
         [half.queue_offset, half.original_queue_offset]
             .iter()
@@ -372,14 +401,14 @@ pub struct HalfMessageTable {
     /// Ranges of half queue offsets that have *escaped*: a slave has sent the open messages in them
     /// to another master while its own master was down.
     ///
-    /// A slave keeps the ranges until its master is back. The master keeps the ranges until it has
-    /// recorded them in its log.
+    /// A slave keeps the ranges until its master is back. The master then takes over the ranges,
+    /// and keeps them until it has recorded them in its log.
     escaped_half_offset_ranges: Mutex<Vec<Range<i64>>>,
 }
 
 impl HalfMessageTable {
-    /// Clears the table, which must then be loaded again. Call this when the log may change without
-    /// the table being updated. Returns the generation to pass to [`Self::replace`].
+    /// Clears the table, which must then be loaded again. Call this if the table may miss changes
+    /// to the log. Returns the generation to pass to [`Self::replace`].
     pub fn invalidate(&self) -> u64 {
         let mut table = self.table.lock();
         *table = HalfMessageTableInner {
@@ -533,7 +562,7 @@ impl HalfMessageTable {
     }
 
     /// Up to `max_count` open half messages in `from..end`, in order.
-    pub fn open(&self, from: i64, end: i64, max_count: usize) -> Vec<i64> {
+    pub fn open_offsets(&self, from: i64, end: i64, max_count: usize) -> Vec<i64> {
         let table = self.table.lock();
         if !table.is_loaded {
             return Vec::new();
@@ -572,17 +601,18 @@ impl HalfMessageTable {
     }
 
     /// Returns new consumer offsets to commit for the half queue and the op queue, or `None` if the
-    /// offsets have not changed. Call this periodically. `durable_position` is the position up to
-    /// which the commit log is durable.
+    /// offsets have not changed. Call this periodically. `ends` are the ends of both queues and of
+    /// the commit log, read just before the call. `durable_position` is the position up to which
+    /// the commit log is durable.
     ///
     /// An op message records that a half message is resolved. The half queue may be committed up to
     /// its first unresolved message, but only once the op messages of all earlier half messages are
-    /// durable. So an offset passes through three calls:
+    /// durable. So an offset passes through three steps, each in a different call:
     ///
-    /// 1. The first call notes the offset of the first unresolved half message.
-    /// 2. A later call makes that offset the pending commit, and stores the current end of the log
-    ///    with it. The op messages of all earlier half messages lie before that end.
-    /// 3. A third call returns the offset, once the log is durable up to the stored end.
+    /// 1. Note the offset of the first unresolved half message.
+    /// 2. Make that offset the pending commit, and store the current end of the log with it. The op
+    ///    messages of all earlier half messages lie before that end.
+    /// 3. Return the offset, once the log is durable up to the stored end.
     ///
     /// As a result, each half message below a committed offset has its op message in the log. That
     /// also holds after a power failure, and on a slave that has copied the offsets.
@@ -596,13 +626,16 @@ impl HalfMessageTable {
             return None;
         }
 
-        // Each call performs all three steps, for different offsets, and in reverse order.
+        // Each call performs all three steps, for different offsets. The steps run in reverse
+        // order, so that an offset advances by only one step per call.
+        //
         // Step 3: take the pending commit if its op messages are durable by now.
         let durable_commit = table
             .pending_offset_commit
             .take_if(|(_, log_end)| *log_end <= durable_position);
 
-        // Step 2: make the offset that the previous call noted the pending commit.
+        // Step 2: the offset that the previous call noted becomes the pending commit, unless an
+        // earlier commit is still pending.
         if table.pending_offset_commit.is_none() {
             table.pending_offset_commit = Some((table.previous_unresolved_offset, ends.commit_log));
         }
@@ -611,27 +644,13 @@ impl HalfMessageTable {
         table.advance_first_unresolved(ends.half_queue);
         table.previous_unresolved_offset = table.first_unresolved_offset;
 
-        // Record the current ends of both queues as a checkpoint. Once the half queue is committed
-        // up to a checkpoint's half offset, the op queue may be committed up to that checkpoint's
-        // op offset. If the list is full, replace the newest checkpoint.
-        if table.half_op_checkpoints.back() != Some(&(ends.half_queue, ends.op_queue)) {
-            if table.half_op_checkpoints.len() == MAX_CHECKPOINTS {
-                table.half_op_checkpoints.pop_back();
-            }
-            table
-                .half_op_checkpoints
-                .push_back((ends.half_queue, ends.op_queue));
-        }
+        // The op queue's offset is derived from the half queue's offset through *checkpoints*. A
+        // checkpoint pairs the current ends of both queues. Once the half queue is committed up to
+        // the first value of a pair, the op queue may be committed up to the second value.
+        table.record_checkpoint(ends.half_queue, ends.op_queue);
 
-        // Advance the op offset to the last checkpoint whose half messages are all committed.
         let (half_offset, _) = durable_commit?;
-        let mut op_offset = table.committed_offsets.op;
-        while let Some((_, checkpoint_op)) = table
-            .half_op_checkpoints
-            .pop_front_if(|(checkpoint_half, _)| *checkpoint_half <= half_offset)
-        {
-            op_offset = checkpoint_op;
-        }
+        let op_offset = table.take_committable_op_offset(half_offset);
 
         let offsets = TransactionConsumerOffsets {
             half: half_offset,
@@ -722,9 +741,9 @@ mod tests {
             table.finish(half(0), END),
             FinishHalfMessageOutcome::AlreadyFinished
         );
-        assert_eq!(table.open(0, 2, 9), [1]);
+        assert_eq!(table.open_offsets(0, 2, 9), [1]);
         table.undo_finish(undo);
-        assert_eq!(table.open(0, 2, 9), [0, 1]);
+        assert_eq!(table.open_offsets(0, 2, 9), [0, 1]);
         now(table.finish(half(0), END));
         assert_eq!((table.count(2), table.count(1)), (1, 0));
     }
@@ -754,7 +773,7 @@ mod tests {
             table.finish(half(12), END),
             FinishHalfMessageOutcome::AlreadyFinished
         );
-        assert_eq!(table.open(0, 15, 9), [13, 14]);
+        assert_eq!(table.open_offsets(0, 15, 9), [13, 14]);
     }
 
     #[test]
@@ -776,7 +795,7 @@ mod tests {
         let table = known(0);
         assert!(table.mark_moved(half(0), END));
         assert!(table.mark_moved(copy(1, 0), END));
-        assert_eq!(table.open(0, 3, 9), [2]);
+        assert_eq!(table.open_offsets(0, 3, 9), [2]);
         now(table.finish(half(0), END));
         assert!(table.is_finished(copy(2, 0)));
         assert_eq!(
@@ -796,7 +815,7 @@ mod tests {
     fn a_moved_half_message_can_still_be_committed_once() {
         let table = known(0);
         assert!(table.mark_moved(half(0), END));
-        assert!(table.open(0, 1, 9).is_empty());
+        assert!(table.open_offsets(0, 1, 9).is_empty());
         now(table.finish(half(0), END));
         assert_eq!(
             table.finish(half(0), END),
@@ -814,7 +833,7 @@ mod tests {
         for offset in [0, 1] {
             table.reopen(half(offset));
         }
-        assert_eq!(table.open(0, 2, 9), [0]);
+        assert_eq!(table.open_offsets(0, 2, 9), [0]);
         assert_eq!(
             table.finish(half(1), END),
             FinishHalfMessageOutcome::AlreadyFinished
@@ -848,7 +867,7 @@ mod tests {
         ));
         assert!(table.replace(reading, generation));
         assert!(table.is_loaded());
-        assert_eq!(table.open(0, 6, 9), [3, 5]);
+        assert_eq!(table.open_offsets(0, 6, 9), [3, 5]);
         assert_eq!(
             table.finish(half(1), END),
             FinishHalfMessageOutcome::AlreadyFinished
@@ -858,7 +877,7 @@ mod tests {
         assert_eq!(table.finish(half(0), END), FinishHalfMessageOutcome::TooOld);
 
         table.undo_finish(now(table.finish_undecided(half(0), END)));
-        assert_eq!(table.open(0, 6, 9), [3, 5]);
+        assert_eq!(table.open_offsets(0, 6, 9), [3, 5]);
     }
 
     #[test]
@@ -884,8 +903,9 @@ mod tests {
         assert_eq!(table.advance(ends(0, 2, 100), 100), None);
 
         now(table.finish(half(0), END));
-        // An offset is committed only some calls after `advance` has noted it. The previous call
-        // noted offset 0, because no message was finished yet. So these calls commit nothing.
+        // An offset that one call of `advance` notes is committed only by a later call. The call
+        // above noted offset 0, because no message was finished yet. So the next three calls commit
+        // nothing.
         assert_eq!(table.advance(ends(1, 2, 200), 100), None);
         assert_eq!(table.advance(ends(1, 2, 300), 150), None);
         assert_eq!(table.advance(ends(1, 2, 300), 300), None);

@@ -1,8 +1,9 @@
 //! Charges the memory that a connection's gRPC calls use to the process's memory budget.
 //!
-//! If a message does not arrive in one piece, memory for its full length is reserved before the
-//! rest is read. A long response is charged until it is written. As on the remoting ports, a peer
-//! must make progress while it holds memory that other peers are waiting for.
+//! If a request message does not arrive in one piece, memory for its full length is reserved before
+//! the rest is read. A long response counts against the budget until it is written. While a peer
+//! holds memory that other peers are waiting for, that peer must keep making progress. The same
+//! rule applies on the remoting ports.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -23,9 +24,10 @@ use tokio::time::{Instant, Sleep, sleep};
 pub(crate) const CALL_WINDOW: u32 = 128 << 10;
 /// The HTTP/2 flow-control window that all calls of a connection share.
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// Limit on the calls of a connection that wait for memory. The unread data of each such call can
-/// fill its [`CALL_WINDOW`], so together they take at most three quarters of the connection's
-/// window. The rest stays free for the calls that already have their memory.
+/// The maximum number of calls on one connection that may wait for memory. Each waiting call can
+/// fill its [`CALL_WINDOW`] with unread data. With this limit, the waiting calls together fill at
+/// most three quarters of the connection's window. The last quarter stays free for the calls that
+/// already have their memory.
 const MAX_WAITING_CALLS: u32 = CONNECTION_WINDOW / CALL_WINDOW / 4 * 3;
 /// Interval in which the progress of a peer is checked.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,8 +82,8 @@ impl ConnectionBudget {
         Some(requests.reserve(bytes).await)
     }
 
-    /// Wraps a response body. If it `may_be_long`, its chunks are counted in the memory budget, and
-    /// [`Self::poll_stalled`] monitors whether the peer reads them.
+    /// Wraps a response body. If `may_be_long` is set, the body's chunks are counted in the memory
+    /// budget, and [`Self::poll_stalled`] monitors whether the peer reads them.
     pub(crate) fn account_for<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
         let memory_tracker = may_be_long.then(|| {
             let sent_bytes = Arc::default();
@@ -111,8 +113,9 @@ impl ConnectionBudget {
     /// Returns `Ready` when the connection must be closed, because its peer has stopped reading a
     /// response and the memory pool for responses is exhausted.
     ///
-    /// Poll this function after polling the connection's calls, and always pass the same
-    /// `review_timer`.
+    /// While the connection has unfinished responses, this function reviews their progress every
+    /// `REVIEW_INTERVAL`. `review_timer` keeps the timer for the next review between polls, so
+    /// always pass the same one. Poll this function after polling the connection's calls.
     pub(crate) fn poll_stalled(
         &self,
         cx: &mut Context<'_>,
@@ -124,6 +127,7 @@ impl ConnectionBudget {
             *review_timer = None;
 
             // Review the progress of each response, and forget the responses that have finished.
+            // Each response has a counter of the bytes that it has sent since the last review.
             let now = Instant::now();
             let mut is_stalled = false;
             let mut responses = self.monitored_responses.lock();
@@ -133,6 +137,8 @@ impl ConnectionBudget {
                     return false;
                 };
                 detector.transferred(sent_bytes.swap(0, Relaxed));
+
+                // Treat every unfinished response as holding memory.
                 let holds_memory = true;
                 is_stalled |= detector.is_stalled(holds_memory, now);
                 true
@@ -164,8 +170,36 @@ struct ResponseTracker {
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
 }
 
-/// A chunk of a response. While the chunk exists, the response is still monitored for stalls, even
-/// if its body has ended.
+impl ResponseTracker {
+    fn poll_until_not_overdrawn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.pool.is_overdrawn() {
+            // The peer is not to blame for this pause. Pretend that it has read enough bytes, so
+            // that it does not count as stalled.
+            self.sent_bytes.store(memory::MIN_PROGRESS_BYTES, Relaxed);
+
+            let pause = self
+                .backpressure_sleep
+                .get_or_insert_with(|| Box::pin(sleep(OVERDRAFT_PAUSE)));
+            ready!(pause.as_mut().poll(cx));
+            self.backpressure_sleep = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Charges `chunk` to the pool until its last slice is dropped. A small chunk is not charged.
+    fn charge_chunk(&self, chunk: Bytes) -> Bytes {
+        if chunk.len() <= SMALL_BYTES {
+            return chunk;
+        }
+        self.pool.charge(chunk.len()).attach(MonitoredChunk {
+            bytes: chunk,
+            _sent_bytes: Arc::clone(&self.sent_bytes),
+        })
+    }
+}
+
+/// A chunk of a response. As long as the chunk exists, the connection keeps checking the response
+/// for stalls, even if the response body has already ended.
 struct MonitoredChunk {
     bytes: Bytes,
     _sent_bytes: Arc<SentBytesCounter>,
@@ -183,8 +217,9 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
 
     /// Returns the next frame of the response.
     ///
-    /// Without a memory tracker, the frames of `body` pass through unchanged. With a tracker, each
-    /// data frame of `body` (a "chunk") is handed to HTTP/2 in slices of at most [`SLICE_BYTES`].
+    /// `memory_tracker` charges the response to a shared memory pool. Without a tracker, the frames
+    /// of `body` pass through unchanged. With a tracker, each data frame of `body` (a *chunk*) is
+    /// handed to HTTP/2 in slices of at most [`SLICE_BYTES`].
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -198,37 +233,20 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for AccountedBody<B
         };
 
         if tracker.chunk_remainder.is_empty() {
-            // Take the next chunk. Its memory cannot be reserved in advance, because its size is
-            // known only after its messages have been decompressed. Instead, the chunk is charged
-            // to the memory pool afterwards, which may overdraw the pool. So first wait until the
-            // pool is no longer overdrawn.
-            while tracker.pool.is_overdrawn() {
-                // The peer is not to blame for this pause. Pretend that it has read enough bytes,
-                // so that it does not count as stalled.
-                tracker
-                    .sent_bytes
-                    .store(memory::MIN_PROGRESS_BYTES, Relaxed);
-                let pause = tracker
-                    .backpressure_sleep
-                    .get_or_insert_with(|| Box::pin(sleep(OVERDRAFT_PAUSE)));
-                ready!(pause.as_mut().poll(cx));
-                tracker.backpressure_sleep = None;
-            }
+            // Take the next chunk. Its size is known only after its messages have been
+            // decompressed, so its memory cannot be reserved in advance. Instead, the chunk is
+            // charged to the memory pool afterwards, which may overdraw the pool. To bound the
+            // overdraft, take no chunk while the pool is overdrawn.
+            ready!(tracker.poll_until_not_overdrawn(cx));
 
             let Some(Ok(frame)) = ready!(Pin::new(body).poll_frame(cx)) else {
                 return Poll::Ready(None);
             };
 
-            // A small chunk is not charged to the pool. A larger chunk stays charged until its last
-            // slice is dropped.
-            tracker.chunk_remainder = match frame.into_data() {
-                Ok(bytes) if bytes.len() <= SMALL_BYTES => bytes,
-                Ok(bytes) => tracker.pool.charge(bytes.len()).attach(MonitoredChunk {
-                    bytes,
-                    _sent_bytes: Arc::clone(&tracker.sent_bytes),
-                }),
+            match frame.into_data() {
+                Ok(chunk) => tracker.chunk_remainder = tracker.charge_chunk(chunk),
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
-            };
+            }
         }
 
         let slice = if tracker.chunk_remainder.len() > SLICE_BYTES {

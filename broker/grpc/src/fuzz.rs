@@ -75,7 +75,8 @@ pub fn framing(bytes: &[u8]) {
     assert_eq!(read(usize::MAX), read(1));
 }
 
-/// Checks that a message that can be decoded survives a round trip through its encoding.
+/// Decodes `bytes` as a message. If that succeeds, checks that encoding and decoding the message
+/// again does not change it.
 fn check_round_trip<M: Message + Default>(bytes: &[u8]) {
     if let Ok(decoded) = M::decode(bytes) {
         let encoded = decoded.encode_to_vec();

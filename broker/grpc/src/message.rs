@@ -589,23 +589,23 @@ macro_rules! values {
 }
 
 values! {
-    /// [`Endpoints::scheme`].
+    /// Values of [`Endpoints::scheme`].
     scheme { IPV4 = 1, IPV6 = 2, DOMAIN_NAME = 3 }
-    /// [`MessageQueue::permission`].
+    /// Values of [`MessageQueue::permission`].
     permission { NONE = 1, READ = 2, WRITE = 3, READ_WRITE = 4 }
-    /// [`SystemProperties::message_type`].
+    /// Values of [`SystemProperties::message_type`].
     message_type { NORMAL = 1, FIFO = 2, DELAY = 3, TRANSACTION = 4, LITE = 5, PRIORITY = 6 }
-    /// [`Digest::kind`].
+    /// Values of [`Digest::kind`].
     digest { CRC32 = 1, MD5 = 2 }
-    /// [`SystemProperties::body_encoding`].
+    /// Values of [`SystemProperties::body_encoding`].
     encoding { IDENTITY = 1, GZIP = 2 }
-    /// [`FilterExpression::kind`].
+    /// Values of [`FilterExpression::kind`].
     filter { TAG = 1, SQL = 2 }
-    /// [`Settings::client_type`].
+    /// Values of [`Settings::client_type`].
     client_type { PRODUCER = 1, PUSH_CONSUMER = 2, SIMPLE_CONSUMER = 3, LITE_PUSH_CONSUMER = 5, LITE_SIMPLE_CONSUMER = 6 }
-    /// [`SyncLiteSubscriptionRequest::action`].
+    /// Values of [`SyncLiteSubscriptionRequest::action`].
     lite_action { PARTIAL_ADD = 0, PARTIAL_REMOVE = 1, COMPLETE_ADD = 2, COMPLETE_REMOVE = 3 }
-    /// [`EndTransactionRequest::resolution`].
+    /// Values of [`EndTransactionRequest::resolution`].
     resolution { COMMIT = 1, ROLLBACK = 2 }
 }
 
@@ -627,7 +627,7 @@ impl Duration {
 }
 
 impl Timestamp {
-    /// Converts a time in ms since the Unix epoch.
+    /// Creates a timestamp from a time in ms since the Unix epoch.
     pub fn of_millis(millis: i64) -> Self {
         Self {
             seconds: millis.div_euclid(1_000),

@@ -80,10 +80,10 @@ pub async fn serve<S, A, F, IO>(
     let shutdown = ShutdownSignal::default();
 
     loop {
-        // At the connection limit, `make_room` below replaces an old connection with the new one.
-        // If that happened in the previous iteration, let the old connection close its socket
-        // before accepting again.
-        connections.let_replaced_close().await;
+        // At the connection limit, `make_room` below evicts an old connection in favor of the new
+        // one. If the previous iteration has evicted a connection, let that connection close its
+        // socket before the next one is accepted.
+        connections.let_evicted_close().await;
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
             accepted = listener.accept() => accepted,
@@ -98,7 +98,7 @@ pub async fn serve<S, A, F, IO>(
             }
         };
 
-        // At the connection limit, `make_room` closes a connection that has not authenticated.
+        // Only a connection that has not authenticated can be evicted.
         let slot = match connections.make_room() {
             Ok(slot) => slot,
             Err(limit) => {
@@ -114,8 +114,8 @@ pub async fn serve<S, A, F, IO>(
             limits.max_request_bytes,
         ));
 
-        // `connections` keeps this closure for later calls of `make_room`, which never close a
-        // connection that has made an authenticated call.
+        // `connections` keeps this closure, so that later calls of `make_room` can tell whether
+        // this connection may be evicted.
         let weak_budget = Arc::downgrade(&budget);
         let has_authenticated = move || {
             weak_budget
@@ -160,8 +160,9 @@ struct ShutdownSignal {
     token: CancellationToken,
 }
 
-/// Collects the newly started calls of one connection, which then run in the connection's own task.
-/// Most calls wait only briefly, and spawning a task would cost more than the call itself.
+/// Collects the newly started calls of one connection. The calls then run in the connection's own
+/// task instead of being spawned. Most calls wait only briefly, so spawning a task would cost more
+/// than the call itself.
 #[derive(Clone, Default)]
 struct InlineExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
@@ -171,11 +172,13 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineExecutor {
     }
 }
 
-/// Serves one HTTP/2 connection and its calls, until the connection closes. The connection is
-/// closed early if the peer stops reading its responses while other connections need their memory.
+/// Serves one HTTP/2 connection and its calls, until the connection closes.
 ///
-/// The calls are not spawned. Hyper puts each new call into `new_calls`, and this task polls the
-/// calls together with the connection.
+/// A connection is *stalled* if its peer has stopped reading a response while the server's memory
+/// for responses is exhausted. A stalled connection is closed early, to free its memory.
+///
+/// The calls do not get tasks of their own. Hyper puts each new call into the list `new_calls`, and
+/// this function polls the calls together with the connection.
 async fn serve_connection<
     S: MessagingService,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -197,10 +200,13 @@ async fn serve_connection<
             let response = handle_call(service, peer, &budget, request)
                 .await
                 .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
+
+            // Count a long response in the memory budget until the peer has read it.
             Ok::<_, Infallible>(response.map(|body| budget.account_for(body.may_be_long(), body)))
         }
     });
 
+    // Configure the HTTP/2 connection.
     let new_calls = InlineExecutor::default();
     let mut builder = http2::Builder::new(new_calls.clone());
     builder
@@ -221,9 +227,11 @@ async fn serve_connection<
     let mut calls = FuturesUnordered::new();
     let mut stall_check_timer = None;
     let driver = std::future::poll_fn(|cx| {
-        // On shutdown, accept no new calls, but let the running calls finish. Reading
-        // `is_triggered` is cheaper than polling the shutdown token. So the token is polled once to
-        // register the waker, and after that only when `is_triggered` is set.
+        // On shutdown, accept no new calls, but let the running calls finish.
+        //
+        // A shutdown sets the flag `is_triggered` and cancels the token. Reading the flag is
+        // cheaper than polling the token. So poll the token once to register the waker, and after
+        // that only when the flag is set.
         let should_poll_token = !has_polled_token || shutdown.is_triggered.load(Ordering::Acquire);
         has_polled_token = true;
         if should_poll_token && !is_shutting_down && shutdown_requested.as_mut().poll(cx).is_ready()
@@ -238,13 +246,13 @@ async fn serve_connection<
         let connection_poll = connection.as_mut().poll(cx);
 
         // Start the calls that the connection has just received.
-        if connection_poll.is_pending() && !new_calls.0.lock().is_empty() {
+        let has_new_calls = connection_poll.is_pending() && !new_calls.0.lock().is_empty();
+        if has_new_calls {
             calls.extend(new_calls.0.lock().drain(..));
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         }
 
-        // Close the connection if it is stalled: its peer does not read the responses, and other
-        // connections need their memory.
+        // Close the connection if it is stalled.
         if connection_poll.is_pending()
             && budget.poll_stalled(cx, &mut stall_check_timer).is_ready()
         {

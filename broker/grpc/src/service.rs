@@ -24,9 +24,8 @@ pub struct GrpcCallContext {
 }
 
 impl GrpcCallContext {
-    /// Creates the context of a call. The connection's task keeps a reference to `peer` for as long
-    /// as it runs, so [`WeakGrpcConnection`] can tell from that `Arc` whether the connection is
-    /// open.
+    /// Creates the context of a call. The connection's task holds a clone of `peer` until the task
+    /// ends. So [`WeakGrpcConnection`] can tell from that `Arc` whether the connection is open.
     pub(crate) fn new(headers: HeaderMap, peer: Arc<SocketAddr>) -> Self {
         Self { headers, peer }
     }
@@ -70,7 +69,7 @@ impl GrpcCallContext {
         SocketAddr::new(self.peer.ip().to_canonical(), self.peer.port())
     }
 
-    /// Points the weak reference `connection` at the connection on which this call arrived.
+    /// Makes `connection` refer to the connection on which this call arrived.
     pub fn note_connection(&self, connection: &mut WeakGrpcConnection) {
         if connection.0.as_ptr() != Arc::as_ptr(&self.peer) {
             connection.0 = Arc::downgrade(&self.peer);

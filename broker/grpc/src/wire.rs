@@ -19,7 +19,7 @@ use prost::Message;
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 
-/// Commands for a client.
+/// A stream of telemetry commands that the broker sends to a client.
 pub type TelemetryCommandStream =
     Pin<Box<dyn Stream<Item = Result<TelemetryCommand, GrpcError>> + Send>>;
 
@@ -335,7 +335,7 @@ impl GrpcResponseBody {
         response
     }
 
-    /// Whether this response can be long enough to be counted in the memory budget.
+    /// Whether this response may be so long that it has to be counted in the memory budget.
     pub(crate) fn may_be_long(&self) -> bool {
         match self {
             Self::Single(Some(message)) => message.len() > SMALL_BYTES,

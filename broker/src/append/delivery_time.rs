@@ -30,8 +30,9 @@ impl DeliveryTimeLimits {
     }
 }
 
-/// The delivery time is not a number or is too far in the future, or a recall refers to a message
-/// that is already due.
+/// The error for an illegal delivery time. A delivery time is illegal if it is not a number, or if
+/// it is too far in the future. This error is also returned for an attempt to recall a message that
+/// is already due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IllegalDeliveryTime;
 
@@ -66,9 +67,10 @@ pub(crate) fn delivery_slot_ms(
         _ => value,
     };
 
-    // A message that is already due is delivered at once. The exception is a recall marker, which
-    // has `TIMER_DEL_UNIQKEY` and cancels a delayed message. That message is already due too, so
-    // the recall is rejected as too late.
+    // A message that is already due is delivered at once. The exception is a *recall marker*: a
+    // message with `TIMER_DEL_UNIQKEY`, which cancels a delayed message. A marker has the same
+    // delivery time as the message that it cancels. So if the marker is already due, the recall
+    // comes too late and is rejected.
     if deliver_at <= now {
         return match find_property(properties, TIMER_DEL_UNIQKEY) {
             Some(_) => Err(IllegalDeliveryTime),

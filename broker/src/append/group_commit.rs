@@ -2,10 +2,12 @@
 //!
 //! With many connections and one request in flight on each, every read from a socket returns one
 //! message. Writing the messages separately would cost a `pwrite`, a dispatch and several locks per
-//! message. Instead, the first message of a batch spawns a task on the event loop. That task runs
-//! after the tasks of all connections that are ready by then. It writes the messages of those
-//! connections with one call, and sends the responses. A lone message is written at once, because
-//! no other task is ready.
+//! message.
+//!
+//! Instead, when the first message of a batch arrives, the broker spawns a commit task on the event
+//! loop. The commit task runs after the tasks of all connections that are already ready to run. It
+//! writes the messages of those connections with one call, and sends the responses. A lone message
+//! is written at once, because no other task is ready.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -21,11 +23,11 @@ use tokio::time::Instant;
 
 use crate::request_error::RequestError;
 
-/// The maximum number of socket reads in one batch. It ends the batch even if a connection always
-/// has more to read.
+/// The maximum number of socket reads in one batch. This limit ends the batch even if a connection
+/// always has more to read.
 const MAX_READS: usize = 64;
-/// The maximum size of the messages in one batch. It keeps a batch small enough to still be in the
-/// CPU cache when it is written.
+/// The maximum total size of the messages in one batch. This limit keeps a batch so small that its
+/// data is still in the CPU cache when the batch is written.
 const MAX_BYTES: usize = 128 * 1024;
 
 /// Responds to send requests right after a log write. If a request's message has not reached the
@@ -50,8 +52,9 @@ impl<'a> SendAckWriter<'a> {
         }
     }
 
-    /// Handles the `acks` for the sends of one connection. An ack that can be sent now is encoded
-    /// into `out`. Every other ack is queued in the broker's table of pending acks.
+    /// Handles `acks`, the responses to the send requests of one connection. An ack is *ready* once
+    /// its message is as durable as the ack's `level` requires. A ready ack is encoded into `out`.
+    /// Every other ack is queued in the broker's table of pending acks.
     pub fn write_acks(
         &mut self,
         connection: &Arc<Connection>,
@@ -63,17 +66,18 @@ impl<'a> SendAckWriter<'a> {
         let encoder = broker.pending_send_acks.encoder();
 
         for PendingSendAck { level, ack } in acks {
-            // An ack is ready once the log has reached the end of its message, at the ack's
-            // `level`. `wait` queues an ack that is not ready. But if the log has caught up in the
-            // meantime, `wait` returns the ack instead.
-            let reached_offset = level.reached(&self.watermarks, self.replicated_phy_offset);
-            let ready_ack = if reached_offset >= ack.end_phy_offset {
-                Some(broker.pending_send_acks.check_epoch(level, ack))
+            // `durable_offset` is the log position up to which messages satisfy `level`. It comes
+            // from the positions saved in `self`, which may be outdated. So `queue_unless_ready`
+            // checks again with the current position, and returns the ack if it is ready after all.
+            let durable_offset = level.durable_offset(&self.watermarks, self.replicated_phy_offset);
+            let pending_acks = &broker.pending_send_acks;
+            let ready_ack = if durable_offset >= ack.end_phy_offset {
+                // The *ack epoch* ends when the broker can no longer know whether uncommitted
+                // messages will stay in the log. Their acks then say "outcome unknown".
+                Some(pending_acks.mark_unknown_if_epoch_ended(level, ack))
             } else {
-                let reached = || broker.reached(level);
-                broker
-                    .pending_send_acks
-                    .wait(level, connection, ack, reached)
+                pending_acks
+                    .queue_unless_ready(level, connection, ack, || broker.durable_offset(level))
             };
 
             match ready_ack {
@@ -87,11 +91,11 @@ impl<'a> SendAckWriter<'a> {
         }
     }
 
-    /// Finishes a round of responses.
+    /// Finishes the responses that follow one log write.
     ///
-    /// If the store has failed since the watermarks were read, the log no longer advances, and the
-    /// responses that were just queued would wait forever. In that case, this method answers those
-    /// requests with the store's error.
+    /// The store may have failed since this writer read the log's watermarks. The log then no
+    /// longer advances, so the responses that were just queued would wait forever. In that case,
+    /// this method answers the waiting requests with the store's error.
     pub fn end(self) {
         if self.has_queued_acks
             && let Some(reason) = self.broker.store.poisoned()
@@ -118,8 +122,8 @@ struct GroupCommitBatches {
 
 #[derive(Default)]
 struct GroupCommitBatch {
-    /// The connections that the entries of `acks` belong to, in the same order. Each connection is
-    /// paired with the number of consecutive entries that belong to it.
+    /// The connections to which the entries of `acks` belong, in the order of `acks`. Each
+    /// connection is paired with the number of consecutive entries that belong to that connection.
     ack_counts_by_connection: Vec<(Arc<Connection>, usize)>,
     acks: Vec<PendingSendAck>,
     /// The tasks that wait in [`GroupCommit::write`].
@@ -138,8 +142,8 @@ impl GroupCommit {
         })
     }
 
-    /// Adds the pending responses for the requests of one socket read to the open batch. Each
-    /// response is sent once its message has been written.
+    /// Adds pending responses to the open batch. The responses belong to the requests from one
+    /// socket read. Each response is sent once the message of its request has been written.
     pub(crate) fn enqueue(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -166,7 +170,7 @@ impl GroupCommit {
         }
     }
 
-    /// Makes the next batch write the records that the caller has appended. Once this future has
+    /// Has the caller's appended records written as part of the next batch. Once this future has
     /// been polled, the records are written even if the future is cancelled.
     ///
     /// The future may complete before the records are written. Use [`DurabilityRequirement::wait`]
@@ -218,8 +222,8 @@ impl GroupCommit {
         }
     }
 
-    /// Replaces the open batch with an empty one. Then releases the lock, and commits the batch
-    /// that was replaced.
+    /// Takes the open batch, and leaves an empty batch in its place. Then releases the lock, and
+    /// commits the batch that was taken.
     fn commit_open(&self, mut batches: MutexGuard<'_, GroupCommitBatches>) {
         let next = batches.spare.pop().unwrap_or_default();
         let mut batch = std::mem::replace(&mut batches.open, next);
@@ -295,6 +299,11 @@ impl DurabilityRequirement {
     /// During the wait, the request counts as `bytes` bytes in flight. Timeouts are measured from
     /// `received_at`.
     ///
+    /// The *ack epoch* is a counter that rises whenever the outcome of the waiting sends becomes
+    /// unknown, for example because the log may have been truncated. `self` holds the epoch from
+    /// before the request's records were appended. If the epoch has risen since then, the records
+    /// may be lost, even if the log has reached `end_phy_offset`.
+    ///
     /// # Errors
     ///
     /// Fails with the code that a remoting send would get: a flush timeout, a replication timeout,
@@ -308,14 +317,15 @@ impl DurabilityRequirement {
         let Self {
             ack_level: level,
             end_phy_offset,
-            pending_ack_table_epoch: ack_epoch,
+            pending_ack_table_epoch: ack_epoch_before_append,
         } = self;
-        let reached_offset = || broker.reached(level);
+        let durable_offset = || broker.durable_offset(level);
 
-        // Return at once if the log has already reached `end_phy_offset`. This requires that the
-        // epoch is still that of the append, because a new epoch means that the log may have been
-        // truncated.
-        if reached_offset() >= end_phy_offset && broker.pending_send_acks.epoch() == ack_epoch {
+        // Return at once if the log has already reached `end_phy_offset`, and the ack epoch has not
+        // changed since the append.
+        if durable_offset() >= end_phy_offset
+            && broker.pending_send_acks.epoch() == ack_epoch_before_append
+        {
             broker
                 .node
                 .metrics
@@ -324,22 +334,22 @@ impl DurabilityRequirement {
             return Ok(());
         }
 
-        // Otherwise, queue an ack in the table of pending acks, as a remoting send does. The
-        // outcome goes to a notifier instead of a connection.
+        // Otherwise, queue an *ack* (a response that is held back until the log is durable), as a
+        // remoting send does. The outcome goes to a notifier instead of a connection.
         let notifier = Arc::new(DurabilityWaiter::default());
         let ack = SendAck::with_notifier(
             Arc::clone(&notifier),
-            (end_phy_offset, ack_epoch),
+            (end_phy_offset, ack_epoch_before_append),
             bytes,
             received_at,
         );
 
-        // If the store has failed, a queued ack would wait forever. `SendAckWriter::end` fails the
-        // ack in that case, which is the only purpose of the writer here.
+        // If the store has failed, a queued ack would wait forever. `ack_writer.end()` prevents
+        // that by failing the queued acks. `ack_writer` has no other purpose here.
         let mut ack_writer = SendAckWriter::new(broker);
         match broker
             .pending_send_acks
-            .wait_detached(level, ack, reached_offset)
+            .queue_detached_unless_ready(level, ack, durable_offset)
         {
             Some(ready_ack) => notifier.complete(ready_ack.response_code, None),
             None => ack_writer.has_queued_acks = true,

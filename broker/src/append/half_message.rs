@@ -85,8 +85,8 @@ impl<'a> HalfMessage<'a> {
         }
 
         let mut half = Self::of(record)?;
-        // A copy of a half message is stored after the original, so the original's offset cannot
-        // exceed the copy's offset.
+        // Limit the original's queue offset to this record's own offset. A copy of a half message
+        // is always stored after the original, so a higher value cannot be right.
         half.offset.original_queue_offset = half
             .offset
             .original_queue_offset
@@ -142,10 +142,10 @@ impl<'a> HalfMessage<'a> {
         }
     }
 
-    /// Returns the properties for the next copy of this message in the half queue. They contain the
-    /// offset of the original half message, so that the producer's decision about any copy finishes
-    /// the transaction. If `check_times` is given, it replaces the number of checks in the
-    /// properties.
+    /// Returns the properties for the next copy of this message in the half queue. The properties
+    /// contain the offset of the original half message. With that offset, the producer can finish
+    /// the transaction by deciding about any of the copies. If `check_times` is given, it replaces
+    /// the number of checks in the properties.
     pub(crate) fn copied_properties(&self, check_times: Option<i32>) -> Vec<u8> {
         let mut properties = self.record.properties.to_vec();
         set_property(
@@ -174,9 +174,9 @@ impl<'a> HalfMessage<'a> {
     /// Decides what to do with this half message in a round of transaction checks. A check asks the
     /// producer whether to commit the message.
     ///
-    /// A check needs a waiting period to be over. If the message has an immunity time, that time is
-    /// the waiting period. Otherwise the first check waits for the transaction timeout, and later
-    /// checks do not wait.
+    /// No check is made during a waiting period:
+    /// - If the producer has given the message an *immunity time*, all checks wait for that time.
+    /// - Otherwise only the first check waits, for the transaction timeout.
     pub(crate) fn examine(&self, round: &TransactionCheckParams) -> TransactionCheckAction {
         let record = &self.record;
         let check_count = self.check_times();
@@ -189,9 +189,10 @@ impl<'a> HalfMessage<'a> {
             return TransactionCheckAction::GiveUp;
         }
 
-        // The waiting period starts when the broker stored the original message. But this message may be
-        // a copy, because each check copies the message to the end of the half queue. A copy has a later
-        // store timestamp, so the producer's timestamp serves as an approximation.
+        // The waiting period starts when the broker stored the original message. But each check
+        // copies the message to the end of the half queue, and the copy has a new store timestamp.
+        // So for a copy, approximate the start by the time at which the producer created the
+        // message (`born_timestamp`).
         let is_original = self.check_times.is_none()
             && self.offset.queue_offset == self.offset.original_queue_offset;
         let start_ms = if is_original {
@@ -215,6 +216,7 @@ impl<'a> HalfMessage<'a> {
                 TransactionCheckAction::Wait(start_ms.saturating_add(immunity))
             }
             None if check_count == 0 && is_period_running(round.transaction_timeout_ms) => {
+                // The later messages of the half queue are newer, so they must wait too.
                 TransactionCheckAction::EndRound
             }
             _ => TransactionCheckAction::Check(check_count.saturating_add(1)),
@@ -249,10 +251,10 @@ pub(crate) enum TransactionCheckAction {
     Check(i32),
 }
 
-/// Returns the properties of an op message. If the half message was only replaced by a copy, and
-/// its transaction is still open, the properties include the number of checks. [`op_states`] uses
-/// that property to tell a replaced half message from a finished transaction. Upstream ignores the
-/// property.
+/// Returns the properties of an op message. An op message marks either a finished transaction, or a
+/// half message that was only replaced by a copy. In the second case, the properties include the
+/// number of checks. [`op_states`] uses that property to tell the two cases apart. Upstream ignores
+/// the property.
 pub(crate) fn op_properties(half_state: HalfMessageState, check_times: i32) -> Vec<u8> {
     let mut properties = Vec::new();
     push_property(&mut properties, property::TAGS, REMOVE_TAG.as_bytes());

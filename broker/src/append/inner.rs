@@ -67,7 +67,7 @@ pub(crate) fn copy_of<'a>(
 }
 
 /// Builds a message that the broker writes for itself, in queue 0 and without properties.
-pub(crate) fn of_broker<'a>(
+pub(crate) fn internal_message<'a>(
     broker: &BrokerState,
     topic: &'a Topic,
     body: &'a [u8],
@@ -149,18 +149,22 @@ struct MessagePlacement<'a> {
     keys: &'a str,
 }
 
-/// Decides where a message is stored: in the schedule topic if it has a delay level, in the timer
-/// topic if it has a delivery time in the future, and otherwise in its target queue.
+/// Decides where a message is stored:
+/// - in the schedule topic, if the message has a delay level;
+/// - in the timer topic, if the message has a delivery time in the future;
+/// - otherwise in the message's *real* topic and queue, from which consumers read it.
 fn place<'a>(
     broker: &BrokerState,
     message: &BrokerProducedMessage<'a>,
 ) -> Result<MessagePlacement<'a>, PutError> {
-    let property_positions = scan(message.properties.as_bytes());
+    let scanned_properties = scan(message.properties.as_bytes());
     let mut properties = Cow::Borrowed(message.properties.as_bytes());
     let delay_levels = broker.schedule.levels();
     let delay_level = message.delay_level.min(delay_levels.max());
+    let tags = &message.properties[scanned_properties.tags];
 
-    // A message that has to wait gets properties that name its real topic and queue.
+    // A message in the schedule or timer topic moves to its real topic and queue when it is due. So
+    // such a message gets properties that name the real topic and queue.
     let (queue, tags_code) = if delay_level > 0 {
         let properties = properties.to_mut();
         set_property(properties, "REAL_TOPIC", message.topic.name().as_bytes());
@@ -171,26 +175,26 @@ fn place<'a>(
         let schedule_topic = system_topic(broker, SCHEDULE_TOPIC)?;
         let queue = Arc::clone(queue_of(broker, &schedule_topic, delay_level - 1)?);
         (queue, TagsCode::DelayMs(delay_levels.delay_ms(delay_level)))
+    } else if let Some(slot_ms) =
+        timer_slot_of(broker, message, scanned_properties.has_delivery_time)?
+    {
+        let real_topic = message.topic.name();
+        set_timer_target(properties.to_mut(), real_topic, message.queue_id, slot_ms);
+
+        let timer_topic = system_topic(broker, TIMER_TOPIC)?;
+        let queue = Arc::clone(queue_of(broker, &timer_topic, 0)?);
+        (queue, TagsCode::Hash(tags_code(tags)))
     } else {
-        let tags_hash = TagsCode::Hash(tags_code(&message.properties[property_positions.tags]));
-        let queue = match timer_slot_of(broker, message, property_positions.has_delivery_time)? {
-            Some(slot_ms) => {
-                let real_topic = message.topic.name();
-                set_timer_target(properties.to_mut(), real_topic, message.queue_id, slot_ms);
-                let timer_topic = system_topic(broker, TIMER_TOPIC)?;
-                Arc::clone(queue_of(broker, &timer_topic, 0)?)
-            }
-            None => Arc::clone(queue_of(broker, message.topic, message.queue_id)?),
-        };
-        (queue, tags_hash)
+        let queue = Arc::clone(queue_of(broker, message.topic, message.queue_id)?);
+        (queue, TagsCode::Hash(tags_code(tags)))
     };
 
     Ok(MessagePlacement {
         queue,
         properties,
         tags_code,
-        unique_key: &message.properties[property_positions.unique_key],
-        keys: &message.properties[property_positions.keys],
+        unique_key: &message.properties[scanned_properties.unique_key],
+        keys: &message.properties[scanned_properties.keys],
     })
 }
 
@@ -226,8 +230,8 @@ pub(crate) fn append(
 ) -> Result<AppendResult, PutError> {
     match store.append_with(priority, messages) {
         Err(PutError::Busy(_)) => {
-            // The store's write buffer may be full of messages from the same socket read, which
-            // have not been written yet. Write them, and try once more.
+            // The store's write buffer may be full of unwritten messages that arrived in the same
+            // read from the socket. Write those messages, and try once more.
             store.drive();
             store.append_with(priority, messages)
         }
@@ -244,10 +248,10 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
 /// Returns a topic that the broker creates on demand, with one queue. Creating the topic blocks.
 pub(crate) fn on_demand_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
-    // Return an existing topic at once, unless its creation may not be in the state log yet. The
-    // lease topic is an exception and is always returned at once, because the callers that ask for
-    // it may be unable to block. That is safe, because a pop request waits until the lease topic is
-    // logged before it creates a lease.
+    // Return an existing topic at once, unless its creation may still be missing from the state
+    // log. The lease topic is returned at once even then, because its callers may be unable to
+    // block. That is safe: before a pop request creates a lease, it waits until the lease topic is
+    // in the state log.
     if let Some(topic) = topics.get(name)
         && (name == LEASE_TOPIC || !broker.state_log.has_unlogged_metadata())
     {

@@ -38,8 +38,9 @@ pub(crate) struct ScannedProperties {
     pub(crate) has_reserved_property: bool,
 }
 
-/// Caches the scan results of a connection's latest messages, by property layout. A producer
-/// repeats the same properties in each message, except for a few values.
+/// Caches the results of scanning the properties of a connection's latest messages. The key is the
+/// layout of the properties. Caching works because a producer repeats the same properties in each
+/// message, and changes only a few values.
 #[derive(Debug, Default)]
 pub(crate) struct PropertyScanCache([(Option<NonZeroU32>, ScannedProperties); 4]);
 
@@ -156,13 +157,14 @@ pub(crate) fn has_broker_properties(properties: &[u8]) -> bool {
         .any(|name| find_property(properties, name).is_some())
 }
 
-/// Removes the broker's own properties from a client's message. Their presence is not an error,
-/// because clients resend consumed messages with all their properties.
+/// Removes the properties in `OWNED_BY_BROKER` from a client's message. It is not an error if a
+/// message has these properties, because clients resend consumed messages with all their
+/// properties.
 ///
 /// # Errors
 ///
-/// Fails if the message is a recall marker, which would otherwise be delivered as an ordinary
-/// message.
+/// Fails if the message is a marker that recalls a timer message. Without its properties, the
+/// marker would be delivered as an ordinary message.
 pub(crate) fn strip_broker_properties(properties: &mut Vec<u8>) -> Result<(), RequestError> {
     if find_property(properties, TIMER_DEL_UNIQKEY).is_some() {
         return Err(RequestError::new(
@@ -181,8 +183,9 @@ pub(crate) fn has_waited(properties: &[u8]) -> bool {
     find_property(properties, property::REAL_TOPIC).is_some()
 }
 
-/// Whether a message has been a half message before. `TRAN_MSG` does not show this, because
-/// consumers receive the message with that property still set.
+/// Whether a message has already been stored as the half message of a transaction. The property
+/// `TRAN_MSG` does not show this, because consumers receive the message with that property still
+/// set.
 pub(crate) fn was_half_message(properties: &[u8]) -> bool {
     has_waited(properties) || find_property(properties, property::TRANSACTION_ID).is_some()
 }

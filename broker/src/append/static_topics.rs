@@ -4,7 +4,8 @@
 //! offsets.
 //!
 //! Requests are translated where they are decoded, and all lower layers know only physical queues.
-//! Brokers and tools mark their own requests with `for_physical_queue`.
+//! When a broker or a tool sends a request that already names a physical queue, it marks the
+//! request with `for_physical_queue`.
 
 use broker_core::metadata::topic::TopicTable;
 use protocol::response_code;

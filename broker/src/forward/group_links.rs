@@ -16,22 +16,24 @@ use tokio::time::Instant;
 use super::{MasterLink, check_may_forward, master_in, master_of, unavailable};
 use crate::request_error::RequestError;
 
-/// How many times the broker tries to reach a master for one send. A gRPC client retries a failed
-/// send only twice and without a pause, so the broker has to do the waiting. The broker's attempts
-/// for all three sends together take longer than an election.
+/// How many times the broker tries to reach a master for one send.
+///
+/// The broker has to wait out an election itself, because a gRPC client retries a failed send only
+/// twice and without a pause. The original send and its two retries each get this many attempts.
+/// Together, these attempts last longer than an election.
 const ATTEMPTS: u32 = 5;
 /// The pause after each attempt to reach a master.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often the broker checks that the route still names the master to which a link leads. The
-/// check is needed because a link to an unresponsive master stays open.
+/// How often the broker checks that a link still leads to the group's master, according to the
+/// topic's route. The check is needed because a link to an unresponsive master stays open.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The limit on dedicated links is `maxConnections` divided by this number. It is tied to
 /// `maxConnections` because each link also takes up a connection on the other group's master.
 const CONNECTIONS_PER_LINK: usize = 4;
 
-/// Limits the dedicated links of this process's clients, and holds the links that the remaining
-/// clients share.
+/// The pool of links to other broker groups. The pool limits how many links this process dedicates
+/// to single clients. It also holds the shared links, which clients use once that limit is reached.
 pub(crate) struct GroupLinkPool {
     permits: Arc<Semaphore>,
     shared: GroupLinks,
@@ -48,7 +50,8 @@ impl GroupLinkPool {
     }
 }
 
-/// Links by broker name, each with the time of its last comparison with the route.
+/// Links to the masters of other broker groups, by broker name. Each link is stored with the time
+/// at which it was last checked against the route.
 #[derive(Default)]
 pub(crate) struct GroupLinks {
     links: Mutex<HashMap<String, (Arc<MasterLink>, Instant)>>,
@@ -65,7 +68,8 @@ impl GroupLinks {
         }
     }
 
-    /// Returns an open link to the master of `group`, which it finds in the route of `topic`.
+    /// Returns an open link to the master of `group`. The master's address is looked up in the
+    /// route of `topic`.
     ///
     /// # Errors
     ///
@@ -103,37 +107,42 @@ impl GroupLinks {
     fn link_to(&self, broker: &BrokerState, group: &str, address: String) -> Arc<MasterLink> {
         let mut links = self.links.lock();
         let is_usable = |link: &Arc<MasterLink>| {
-            let is_connecting = || link.connection.get().is_none();
             link.address == address
                 && !link.graceful_close_signal.is_cancelled()
-                && (is_connecting() || link.connection().is_some())
+                && (link.is_connecting() || link.open_connection().is_some())
         };
         let existing_link = links
             .remove(group)
             .map(|(link, _route_checked_at)| link)
             .filter(is_usable);
 
-        let link = existing_link.unwrap_or_else(|| {
-            // The link names the term of the master that it expects. Use a term that is older than
-            // any real term. If the broker at `address` is no longer master, it then forwards the
-            // requests to the newer master.
-            const OLDEST_TERM: u64 = 0;
-            let new_link = |address| MasterLink::new(broker, group, OLDEST_TERM, address);
-
-            // `pool` is set if these links belong to one client. Such links are limited: each needs
-            // a permit from the pool. If no permit is left, use the link that all clients share.
-            let Some(pool) = &self.pool else {
-                return new_link(address);
-            };
-            let Ok(permit) = Arc::clone(&pool.permits).try_acquire_owned() else {
-                return pool.shared.link_to(broker, group, address);
-            };
-            let link = new_link(address);
-            link.permit.get_or_init(|| permit);
-            link
-        });
-
+        let link = existing_link.unwrap_or_else(|| self.new_or_shared_link(broker, group, address));
         links.insert(group.to_owned(), (Arc::clone(&link), Instant::now()));
+        link
+    }
+
+    /// Creates a link to the master of `group` at `address`. A link that is dedicated to one client
+    /// needs a permit from the pool. If no permit is left, returns the link that all clients share.
+    fn new_or_shared_link(
+        &self,
+        broker: &BrokerState,
+        group: &str,
+        address: String,
+    ) -> Arc<MasterLink> {
+        // A link tells the receiving broker in which term it is expected to be master. Use a term
+        // that is older than any real term. That way, if the broker at `address` is no longer
+        // master, that broker forwards the requests to the newer master.
+        const OLDEST_TERM: u64 = 0;
+        let new_link = |address| MasterLink::new(broker, group, OLDEST_TERM, address);
+
+        let Some(pool) = &self.pool else {
+            return new_link(address);
+        };
+        let Ok(permit) = Arc::clone(&pool.permits).try_acquire_owned() else {
+            return pool.shared.link_to(broker, group, address);
+        };
+        let link = new_link(address);
+        link.permit.get_or_init(|| permit);
         link
     }
 
@@ -150,7 +159,7 @@ impl GroupLinks {
     ) -> Option<Arc<MasterLink>> {
         let mut links = self.links.lock();
         let (link, checked_at) = links.get_mut(group)?;
-        if link.graceful_close_signal.is_cancelled() || link.connection().is_none() {
+        if link.graceful_close_signal.is_cancelled() || link.open_connection().is_none() {
             return None;
         }
 

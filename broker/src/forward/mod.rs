@@ -11,8 +11,9 @@
 //! forwarding broker then sends a `FORWARDING_BARRIER`, whose response shows that the master has
 //! read the oneway request.
 //!
-//! A forwarded request carries the term in which its receiver was master. The receiver forwards the
-//! request again only if the receiver knows a later term, so a request cannot loop.
+//! When a broker forwards a request, it adds the term in which it believes the receiver to be
+//! master. The receiver forwards the request again only if it knows the master of a later term. So
+//! a request cannot loop.
 
 mod group_links;
 
@@ -38,7 +39,7 @@ pub(crate) use self::group_links::{GroupLinkPool, GroupLinks};
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// How long the master of another group has to respond.
+/// How long this broker waits for a response from the master of another broker group.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// The ext field that marks a request as forwarded by another broker group. Such a request is not
 /// forwarded again.
@@ -46,8 +47,8 @@ pub(crate) const FORWARDED: &str = "passedOn";
 /// The bit of a header's flag that marks a request from a [`MasterLink`]. Upstream uses bits 0 and
 /// 1, and ignores the others.
 pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
-/// The ext field of a forwarded request that holds the term in which the receiving broker was
-/// master.
+/// An ext field of a forwarded request. It holds the term in which the sender believes the
+/// receiving broker to be master.
 pub(crate) const MASTER_TERM: &str = "masterTerm";
 /// The ext field that names the broker group for which a forwarded request is meant.
 const TARGET_GROUP: &str = "targetBrokerName";
@@ -60,26 +61,28 @@ const TARGET_CLUSTER: &str = "targetClusterName";
 /// that the request has waited so far, clamped between this value and [`MAX_HOLD_STEP`].
 const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
 const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
-/// If a client's requests are held within this time of each other, they share one [`max_hold`] time
-/// limit. Otherwise every request in a long queue would wait for the full limit, one after the
-/// other.
+/// If a client's request is held within this time after the previous hold, the client's current
+/// wait continues. All requests of one wait share one [`max_hold`] time limit. Otherwise every
+/// request in a long queue would wait for the full limit, one after the other.
 const HOLD_GAP: Duration = Duration::from_millis(500);
 /// A planned change of the master usually takes less than this.
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
 /// The time after which a dledger leader abandons a leadership transfer, assuming the default
 /// election timeout.
 const MAX_TRANSFER_TIME: Duration = Duration::from_millis(1_500);
-/// How long the master has to respond. This exceeds the master's own longest wait, which is 12 s
-/// for the reply to a producer's request message.
+/// How long this broker waits for the master's response to a forwarded request. The timeout is
+/// longer than the master's own longest wait: the master waits up to 12 s for the reply to a
+/// producer's request message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the master has to respond to a pull or a pop, which may ask to wait for 120 s.
+/// How long this broker waits for the master's response to a forwarded pull or pop. Such a request
+/// may ask the master to wait for messages for 120 s.
 const POLL_TIMEOUT: Duration = Duration::from_secs(130);
 /// Once this many bytes of oneway requests have been sent but not yet read by the master, further
 /// oneway requests wait. This amount fits into the master's socket buffer. If more were sent and
 /// the master read nothing for a long time, TCP would close the link.
 const MAX_UNREAD_ONEWAY_BYTES: usize = 32 << 10;
-/// Stock clients refresh their routes every 30 s, so after this time none of them has the former
-/// master's address.
+/// The time that clients need to learn of a new master. Stock clients refresh their routes every 30
+/// s, so after this time none of them has the former master's address.
 const ROUTE_REFRESH: Duration = Duration::from_secs(35);
 /// A stopping broker keeps forwarding for at most this many times `shutdownDrainMs`: 32 s by
 /// default.
@@ -109,8 +112,8 @@ pub(crate) enum ForwardPolicy {
 }
 
 impl ForwardPolicy {
-    /// Whether a request with this policy goes to the master, if it reaches a broker in `role`.
-    /// `is_elected` says whether the group elects its master.
+    /// Whether a broker in `role` forwards a request with this policy to the master. `is_elected`
+    /// says whether the broker's group elects its master.
     #[inline]
     fn applies_to(self, role: &RoleState, is_elected: bool) -> bool {
         match self {
@@ -118,6 +121,25 @@ impl ForwardPolicy {
             Self::IfUndecided => is_elected && role.role == ReplicaRole::Undecided,
             _ => is_elected,
         }
+    }
+
+    /// Whether a slave that cannot reach a master serves a request with this policy itself.
+    #[inline]
+    fn falls_back_to_slave(self) -> bool {
+        matches!(self, Self::IfReachable | Self::AfterHandover)
+    }
+}
+
+/// The error for a request that this broker can neither serve nor forward. `elects_master` says
+/// whether the broker's group elects its master.
+fn master_unreachable(elects_master: bool) -> RequestError {
+    if elects_master {
+        unavailable("this broker does not lead its group, and cannot reach a master")
+    } else {
+        RequestError::new(
+            response_code::SLAVE_NOT_AVAILABLE,
+            "this broker is a slave, and cannot reach its master",
+        )
     }
 }
 
@@ -148,8 +170,9 @@ pub(crate) trait ForwardedRequestOrigin {
 /// Decides which requests of one client are forwarded to the master, and owns the client's link.
 #[derive(Default)]
 pub(crate) struct ClientForwarder {
-    master_connection: Option<Arc<MasterLink>>,
-    /// When this client's current wait began, and when a request was last held during that wait.
+    master_link: Option<Arc<MasterLink>>,
+    /// The start of the period for which this client's requests are being held, and the last time
+    /// in that period at which a request was held.
     hold_period: Option<(Instant, Instant)>,
     last_forwarded_at: Option<Instant>,
     /// The number of responses that a former master still owed this client when the last forwarding
@@ -160,14 +183,18 @@ pub(crate) struct ClientForwarder {
 impl ClientForwarder {
     /// Whether [`Self::decide`] would return `Local` for every request. This check takes no lock.
     #[inline]
-    pub(crate) fn is_bypassed(&self, broker: &BrokerState) -> bool {
-        is_serving_master(broker) && self.master_connection.is_none()
+    pub(crate) fn serves_everything_locally(&self, broker: &BrokerState) -> bool {
+        is_serving_master(broker) && self.master_link.is_none()
     }
 
-    /// Decides whether to serve, hold, forward or refuse a request.
+    /// Decides what to do with a client's request that may need the master: serve it locally,
+    /// forward it to the master, refuse it, or *hold* it, which means to decide again after a
+    /// delay. `policy` says when this kind of request is forwarded.
     ///
-    /// `sender_term` is set if another broker has forwarded the request to this one. It is the
-    /// request's [`MASTER_TERM`] field.
+    /// `sender_term` is set if another broker has already forwarded the request to this one. It is
+    /// the request's [`MASTER_TERM`] field: the election term in which the sender took this broker
+    /// for the master. To prevent loops, such a request is forwarded again only to the master of a
+    /// later term.
     pub(crate) fn decide(
         &mut self,
         broker: &BrokerState,
@@ -181,9 +208,10 @@ impl ClientForwarder {
         let is_copying_log =
             role.role == ReplicaRole::Slave && broker.metadata_sync.is_initial_copy();
 
-        // A slave normally serves `IfUndecided` requests from its own log. During the initial copy
-        // that log is incomplete, so the client could get older data than it has already had from
-        // the master. Hold the request briefly, and then refuse it.
+        // A slave normally serves an `IfUndecided` request from its own log, because such a request
+        // is forwarded only while the broker's role is undecided. But while the slave makes its
+        // initial copy of the log, the client could get older data than the master has already
+        // given it. So hold the request briefly, and then refuse it.
         if elects_master && is_copying_log && policy == ForwardPolicy::IfUndecided {
             let max_catch_up_hold = max_hold(broker) / 4;
             return match self.hold_within(max_catch_up_hold, now) {
@@ -192,12 +220,15 @@ impl ClientForwarder {
             };
         }
 
+        // Serve the request here if its policy does not ask for forwarding, or if this broker lacks
+        // the credentials to forward on behalf of clients.
         if !policy.applies_to(&role, elects_master) || !can_act_for_clients(broker) {
             return ForwardDecision::Local;
         }
 
         // The *link* is this client's connection to the master. If the link leads to a former
-        // master, give it up before anything else is served or forwarded.
+        // master, close it before anything else is served or forwarded. The request is held while
+        // the former master still owes responses, so that the client's requests stay in order.
         let master = forwarding_target(broker, &role, sender_term);
         if let Some(delay) = self.retire_outdated_link(broker, role.term, master, now) {
             return ForwardDecision::Hold(delay);
@@ -215,55 +246,51 @@ impl ClientForwarder {
         // another one.
         let mut is_connecting = false;
         if let Some(address) = master {
-            let link = self.master_connection.get_or_insert_with(|| {
+            let link = self.master_link.get_or_insert_with(|| {
                 MasterLink::open(broker, client, role.term, address.to_owned())
             });
-            if link.connection().is_some() {
+            if link.open_connection().is_some() {
                 self.hold_period = None;
                 self.last_forwarded_at = Some(now);
                 return ForwardDecision::Forward(Arc::clone(link));
             }
-            is_connecting = link.connection.get().is_none();
+            is_connecting = link.is_connecting();
             if !is_connecting {
                 self.close();
             }
         }
 
-        // No link is open. `AfterHandover` asks to hold the request for as long as a planned change
-        // of the master takes.
+        // No link is open. With the policy `AfterHandover`, first hold the request for
+        // `HANDOVER_TIME`, which is how long a planned change of the master takes.
         if policy == ForwardPolicy::AfterHandover
             && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
         {
             return ForwardDecision::Hold(delay);
         }
 
-        // Waiting helps while the link connects. Waiting for an election helps too, unless this broker
-        // can serve the request itself. Once the wait is over, serve the request here or refuse it.
-        let slave_may_serve = matches!(
-            policy,
-            ForwardPolicy::IfReachable | ForwardPolicy::AfterHandover
-        );
-        let can_serve = slave_may_serve && role.role == ReplicaRole::Slave && !is_copying_log;
-        let should_wait = is_connecting || (elects_master && !can_serve);
-        let hold_delay = if should_wait { self.hold(broker) } else { None };
-        match hold_delay {
-            Some(delay) => ForwardDecision::Hold(delay),
-            None if can_serve => ForwardDecision::Local,
-            None if elects_master => ForwardDecision::Refuse(unavailable(
-                "this broker does not lead its group, and cannot reach a master",
-            )),
-            None => ForwardDecision::Refuse(RequestError::new(
-                response_code::SLAVE_NOT_AVAILABLE,
-                "this broker is a slave, and cannot reach its master",
-            )),
+        // Hold the request if the link is still connecting. Also hold it if an election may bring a
+        // new master, unless this broker can serve the request itself. `hold` returns `None` once
+        // the client has waited long enough.
+        let can_serve_locally =
+            policy.falls_back_to_slave() && role.role == ReplicaRole::Slave && !is_copying_log;
+        let should_wait = is_connecting || (elects_master && !can_serve_locally);
+        if should_wait && let Some(delay) = self.hold(broker) {
+            return ForwardDecision::Hold(delay);
+        }
+
+        if can_serve_locally {
+            ForwardDecision::Local
+        } else {
+            ForwardDecision::Refuse(master_unreachable(elects_master))
         }
     }
 
-    /// Closes the link unless it leads to `master` in `term`.
+    /// Closes the client's link to the master if the link is outdated, which means that it does not
+    /// lead to `master` in `term`.
     ///
-    /// To keep the client's requests in order, the link stays open for a while if the former master
-    /// still owes responses. During that time, this returns how long to hold the current request.
-    /// `None` means that the request can go on.
+    /// If the former master still owes responses, the link stays open for a while, to keep the
+    /// client's requests in order. During that time, this method returns how long to hold the
+    /// current request. `None` means that the request need not be held.
     #[inline]
     fn retire_outdated_link(
         &mut self,
@@ -272,7 +299,7 @@ impl ClientForwarder {
         master: Option<&str>,
         now: Instant,
     ) -> Option<Duration> {
-        let link = self.master_connection.clone()?;
+        let link = self.master_link.clone()?;
         if link.master_term == term && Some(&*link.address) == master {
             return None;
         }
@@ -301,7 +328,7 @@ impl ClientForwarder {
     #[inline]
     fn decide_as_master(&mut self, broker: &BrokerState, policy: ForwardPolicy) -> ForwardDecision {
         let is_handing_over =
-            !is_serving_master(broker) && !broker.clients.forwarding.is_last_master();
+            !is_serving_master(broker) && !broker.clients.forwarding.has_no_successor();
         let changes_state = matches!(
             policy,
             ForwardPolicy::Always | ForwardPolicy::AlsoWithFixedRoles
@@ -316,8 +343,8 @@ impl ClientForwarder {
         ForwardDecision::Local
     }
 
-    /// The time until the next attempt for a request that cannot be served now; `None` if the
-    /// client has waited long enough.
+    /// Holds a request that cannot be served now. Returns the time until the next attempt to serve
+    /// the request, or `None` if the client has waited long enough.
     pub(crate) fn hold(&mut self, broker: &BrokerState) -> Option<Duration> {
         self.hold_within(max_hold(broker), Instant::now())
     }
@@ -328,9 +355,13 @@ impl ClientForwarder {
         self.hold_within(ROUTE_REFRESH, Instant::now())
     }
 
-    /// Like [`Self::hold`], for an offset commit or an unlock, which is held only while the
-    /// transfer begun by [`prepare_transfer`] is in progress.
-    pub(crate) fn hold_commit(&mut self, broker: &BrokerState) -> Option<Duration> {
+    /// Like [`Self::hold`], but for an offset commit or an unlock request. Such a request is held
+    /// only during a leadership transfer, which [`prepare_transfer`] begins. At other times, this
+    /// method returns `None`.
+    pub(crate) fn commit_delay_during_transfer(
+        &mut self,
+        broker: &BrokerState,
+    ) -> Option<Duration> {
         let term = broker.node.role.current().term;
         let is_transferring = broker
             .clients
@@ -343,7 +374,8 @@ impl ClientForwarder {
         }
     }
 
-    /// Returns the time until the next attempt, or `None` once the current wait has lasted `limit`.
+    /// Returns the time until the next attempt to serve a held request. Returns `None` once the
+    /// client's requests have been held for `limit`.
     fn hold_within(&mut self, limit: Duration, now: Instant) -> Option<Duration> {
         let current = self.hold_period.filter(|(_, last)| now < *last + HOLD_GAP);
         let first = current.map_or(now, |(first, _)| first);
@@ -363,8 +395,8 @@ impl ClientForwarder {
             self.close();
         }
 
-        if let Some(link) = &self.master_connection
-            && let Some(connection) = link.connection()
+        if let Some(link) = &self.master_link
+            && let Some(connection) = link.open_connection()
             && let Some(heartbeat) = link_heartbeat(broker, client.id())
         {
             connection.oneway(link.with_target(heartbeat));
@@ -378,7 +410,7 @@ impl ClientForwarder {
         principal: &Principal,
         request: &RemotingRequestView<'_>,
     ) {
-        if let Some(link) = &self.master_connection {
+        if let Some(link) = &self.master_link {
             // Nobody needs the response, but the link must stay open until it arrives.
             let mut command = request.to_command();
             command.flag = 0;
@@ -389,7 +421,7 @@ impl ClientForwarder {
     /// Gives up the link to the master. Forwarded polls end at once, and the link closes when all
     /// its other requests have been answered.
     pub(crate) fn close(&mut self) {
-        if let Some(link) = self.master_connection.take() {
+        if let Some(link) = self.master_link.take() {
             link.graceful_close_signal.cancel();
             self.old_master_pending_responses = 0;
         }
@@ -408,7 +440,9 @@ fn max_hold(broker: &BrokerState) -> Duration {
     broker.node.settings.election_timeout.duration()
 }
 
-/// How long to wait for the next response of a former master, before requests go to its successor.
+/// How long to hold a client's new requests while the former master still owes the client
+/// responses. Each response restarts this time. When the time expires, the requests go to the new
+/// master.
 fn max_hold_for_order(broker: &BrokerState) -> Duration {
     max_hold(broker) / 2
 }
@@ -439,8 +473,8 @@ pub(crate) fn prepare_transfer(broker: &BrokerState) {
     }
 }
 
-/// Whether this broker, as an elected master, may already have been replaced without knowing it,
-/// because it is isolated or was frozen.
+/// Whether the group may have elected another master without this master knowing it. That is
+/// possible if this broker is isolated, or if its process was frozen.
 pub(crate) fn may_be_replaced(broker: &BrokerState) -> bool {
     broker.node.elects_master()
         && (broker.is_isolated() || broker.clients.forwarding.was_frozen(Instant::now()))
@@ -469,14 +503,16 @@ pub(crate) fn check_target(
     Ok(())
 }
 
-/// Returns an error if this broker must not forward a request that it has read at time `now`.
+/// Returns an error if this broker must not forward a request, because the broker is stopping or
+/// was recently frozen. `now` is the time at which the broker read the request.
 fn check_may_forward(broker: &BrokerState, now: Instant) -> Result<(), RequestError> {
     let forwarding = &broker.clients.forwarding;
     if forwarding.is_closed() {
         return Err(unavailable("this broker stops"));
     }
     if forwarding.was_frozen(now) {
-        // The client may have retried this request long ago, and sent newer ones since.
+        // The request may have waited in the socket while this broker was frozen. The client may
+        // have retried it elsewhere long ago, and sent newer requests since.
         return Err(unavailable("this broker was not running for a while"));
     }
     Ok(())
@@ -490,8 +526,9 @@ fn master_address(role: &RoleState) -> Option<&str> {
     role.master.address.as_deref()
 }
 
-/// Returns the address to which a request may be forwarded. To prevent loops, a request that was
-/// already forwarded in `sender_term` goes only to the master of a later term.
+/// Returns the master's address if a request may be forwarded there. `sender_term` is the term that
+/// the request carries if another broker has already forwarded it. To prevent loops, such a request
+/// goes only to the master of a later term.
 #[inline]
 fn forwarding_target<'a>(
     broker: &BrokerState,
@@ -527,10 +564,11 @@ fn outcome_unknown(why: impl std::fmt::Display) -> RequestError {
 /// Builds the heartbeat that registers a client at the master, so that the master can send it
 /// transaction checks and replies.
 ///
-/// Consumer groups are normally left out, because consumers send their own heartbeats to all
-/// members of the broker group. There is one exception. If this broker's address was also given out
-/// as the master's address, a consumer connects to this broker twice, and its heartbeats never
-/// reach the master. The groups of such a consumer are included.
+/// The heartbeat normally omits the client's consumer groups, because a consumer sends its own
+/// heartbeats to all members of the broker group. There is one exception. A consumer may have been
+/// given this broker's address as the master's address too. That consumer connects to this broker
+/// twice, and its own heartbeats never reach the master. So the heartbeat includes the groups of
+/// such a consumer.
 ///
 /// Returns `None` if there is nothing to register.
 fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingCommand> {
@@ -568,17 +606,19 @@ pub(crate) struct MasterLink {
     address: String,
     /// The remoting client that owns the connection.
     client: RemotingClient,
-    /// The connection to the master. The lock is unset while the connection is being opened, and
-    /// holds `None` if opening it has failed.
-    connection: OnceLock<Option<Arc<Connection>>>,
+    /// The connection to the master. The `OnceLock` is unset while the connection is being opened,
+    /// and holds `None` if the attempt to connect has failed.
+    connect_outcome: OnceLock<Option<Arc<Connection>>>,
     /// The number of requests that still await a response, not counting polls.
     in_flight_requests: AtomicUsize,
-    /// The size of the oneway requests that no barrier has confirmed yet. While this is not 0, a
-    /// task runs [`Self::confirm_oneway_requests`].
+    /// The total size of the oneway requests that the master is not yet known to have read. The
+    /// response to a `FORWARDING_BARRIER` confirms that the master has read them. While the size is
+    /// not 0, a task runs [`Self::confirm_oneway_requests`].
     unread_oneway_bytes: AtomicUsize,
     graceful_close_signal: CancellationToken,
     /// Cancelled when the client's newer requests no longer use this link. From then on, a request
-    /// on this link fails instead of being acknowledged, because it may have been overtaken.
+    /// that is still pending on this link fails instead of being acknowledged, because the newer
+    /// requests may have overtaken it.
     superseded_signal: CancellationToken,
     /// Set if this link counts against the limit of the [`GroupLinkPool`].
     permit: OnceLock<OwnedSemaphorePermit>,
@@ -597,7 +637,7 @@ impl MasterLink {
             master_term: term,
             address,
             client: broker.node.forwarding_client(),
-            connection: OnceLock::new(),
+            connect_outcome: OnceLock::new(),
             in_flight_requests: AtomicUsize::new(0),
             unread_oneway_bytes: AtomicUsize::new(0),
             graceful_close_signal: CancellationToken::new(),
@@ -608,8 +648,8 @@ impl MasterLink {
         })
     }
 
-    /// Creates a link over which the master can also reach the client. It connects in the
-    /// background.
+    /// Creates a link to the master for one client. The master can also send requests to the client
+    /// over this link. The link connects in the background.
     fn open(
         broker: &BrokerState,
         client: &impl ForwardedRequestOrigin,
@@ -631,7 +671,7 @@ impl MasterLink {
     /// Opens the connection and sends `first_request`, if any. Returns whether it has connected.
     async fn connect(&self, first_request: Option<RemotingCommand>) -> bool {
         let _connect_guard = self.connect_lock.lock().await;
-        if let Some(outcome) = self.connection.get() {
+        if let Some(outcome) = self.connect_outcome.get() {
             return outcome.is_some();
         }
         if self.descriptor_permit.is_none() {
@@ -639,7 +679,7 @@ impl MasterLink {
                 "cannot forward to the master: {}",
                 ConnectionLimit::OpenFiles
             );
-            return self.connection.get_or_init(|| None).is_some();
+            return self.connect_outcome.get_or_init(|| None).is_some();
         }
 
         let connected = self.client.connection(&self.address).await;
@@ -649,7 +689,7 @@ impl MasterLink {
         if let Some((connection, first_request)) = connection.as_ref().zip(first_request) {
             connection.oneway(self.with_target(first_request));
         }
-        self.connection.get_or_init(|| connection).is_some()
+        self.connect_outcome.get_or_init(|| connection).is_some()
     }
 
     /// Adds the names of the broker group and the cluster that the request is meant for.
@@ -661,15 +701,20 @@ impl MasterLink {
         }
     }
 
-    fn connection(&self) -> Option<&Arc<Connection>> {
-        let connection = self.connection.get()?.as_ref();
+    fn is_connecting(&self) -> bool {
+        self.connect_outcome.get().is_none()
+    }
+
+    fn open_connection(&self) -> Option<&Arc<Connection>> {
+        let connection = self.connect_outcome.get()?.as_ref();
         connection.filter(|connection| connection.is_open())
     }
 
     /// Whether the link is congested: the master must first read the requests already sent, before
     /// more may be sent.
     pub(crate) fn is_congested(&self) -> bool {
-        self.connection().is_some_and(|open| open.is_congested())
+        self.open_connection()
+            .is_some_and(|open| open.is_congested())
     }
 
     /// Counts the unanswered requests on this link, which the client's newer requests must not
@@ -687,8 +732,8 @@ impl MasterLink {
         request.with_ext(MASTER_TERM, self.master_term.to_string())
     }
 
-    /// Sends a client's oneway request. Returns false and sends nothing if the master must first
-    /// read earlier ones, or if the link has closed.
+    /// Sends a client's oneway request to the master. Returns false and sends nothing if the link
+    /// has closed, or if the master has too many earlier oneway requests left to read.
     #[must_use]
     pub(crate) fn try_send_oneway(
         self: &Arc<Self>,
@@ -699,7 +744,7 @@ impl MasterLink {
         if self.unread_oneway_bytes.load(Ordering::Acquire) >= MAX_UNREAD_ONEWAY_BYTES {
             return false;
         }
-        let Some(connection) = self.connection() else {
+        let Some(connection) = self.open_connection() else {
             return false;
         };
 
@@ -726,7 +771,7 @@ impl MasterLink {
         let _forwarding_guard = broker.clients.forwarding.begin(Instant::now());
         let mut unread_bytes = self.unread_oneway_bytes.load(Ordering::Acquire);
         while unread_bytes > 0 {
-            if let Some(connection) = self.connection() {
+            if let Some(connection) = self.open_connection() {
                 let barrier = RemotingCommand::request(request_code::FORWARDING_BARRIER);
                 let barrier = self.marked_as_forwarded(barrier);
                 if let Err(error) = connection.invoke(barrier, MAX_FORWARDING_STALL).await {
@@ -762,32 +807,8 @@ impl MasterLink {
 
         let link = Arc::clone(self);
         let broker = Arc::clone(broker);
-        let mut response = Box::pin(async move {
-            let _forwarding_guard = broker.clients.forwarding.begin(Instant::now());
-            let Some(connection) = link.connection() else {
-                return Err(unavailable("the connection to the master is closed"));
-            };
-
-            let response = if is_poll {
-                // A poll may wait a long time for messages. So it is cancelled when the master changes or
-                // the link closes, and the client's newer requests do not wait for it.
-                tokio::select! {
-                    biased;
-                    response = connection.invoke(request, POLL_TIMEOUT) => response,
-                    () = link.wait_until_outdated(&broker) => return Err(unavailable("the master changes")),
-                }
-            } else {
-                // Any other request counts as in flight. It fails if the client's newer requests stop
-                // using this link before the response arrives, because they may have overtaken it.
-                let _in_flight_guard = InFlightRequestGuard::count(&link.in_flight_requests);
-                tokio::select! {
-                    biased;
-                    () = link.superseded_signal.cancelled() => return Err(outcome_unknown("it was replaced")),
-                    response = connection.invoke(request, RESPONSE_TIMEOUT) => response,
-                }
-            };
-            response.map_err(outcome_unknown)
-        });
+        let mut response =
+            Box::pin(async move { link.invoke_on_master(&broker, request, is_poll).await });
 
         // Run the future up to its first wait, which sends the request now.
         let early_outcome = response.as_mut().now_or_never();
@@ -797,6 +818,45 @@ impl MasterLink {
                 None => response.await,
             }
         }
+    }
+
+    /// Forwards a client's `request` to the master, and waits for the response. `self` is a *link*:
+    /// the connection to the master that this broker keeps for that one client. When the master
+    /// changes, the client gets a new link.
+    ///
+    /// `is_poll` says whether the request is a long poll for messages.
+    async fn invoke_on_master(
+        &self,
+        broker: &BrokerState,
+        request: RemotingCommand,
+        is_poll: bool,
+    ) -> Result<RemotingCommand, RequestError> {
+        let _forwarding_guard = broker.clients.forwarding.begin(Instant::now());
+        let Some(connection) = self.open_connection() else {
+            return Err(unavailable("the connection to the master is closed"));
+        };
+
+        let response = if is_poll {
+            // A poll may wait a long time for messages, so it must not delay the switch to a new
+            // link. Cancel the poll when the master changes or this link closes.
+            tokio::select! {
+                biased;
+                response = connection.invoke(request, POLL_TIMEOUT) => response,
+                () = self.wait_until_outdated(broker) => return Err(unavailable("the master changes")),
+            }
+        } else {
+            // Count any other request as in flight. To keep the client's requests in order, the
+            // switch to a new link waits for the requests in flight, but only for a limited time.
+            // After that time `superseded_signal` fires. This request then fails, because newer
+            // requests may overtake it.
+            let _in_flight_guard = InFlightRequestGuard::count(&self.in_flight_requests);
+            tokio::select! {
+                biased;
+                () = self.superseded_signal.cancelled() => return Err(outcome_unknown("it was replaced")),
+                response = connection.invoke(request, RESPONSE_TIMEOUT) => response,
+            }
+        };
+        response.map_err(outcome_unknown)
     }
 
     /// Waits until this link is closed, this broker stops forwarding, or the master changes.
@@ -847,7 +907,7 @@ pub(crate) fn is_poll(code: i32) -> bool {
 /// be lost when its connection closes, and the client might wait 30 s for the response.
 ///
 /// Nothing new is forwarded after `deadline`.
-pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
+pub(crate) async fn finish_forwarding(broker: &BrokerState, deadline: Instant) {
     if !broker.node.elects_master() {
         return;
     }

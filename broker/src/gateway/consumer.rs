@@ -1,5 +1,5 @@
 //! The gRPC calls of consumers: receiving messages, acknowledging them, changing their invisible
-//! time, and giving up on them.
+//! time, and moving them to the dead-letter topic.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -79,7 +79,8 @@ fn foreign_handle() -> Status {
     invalid_handle("the receipt handle is from another broker")
 }
 
-/// The status for a lease that has ended. Another consumer may have the message by now.
+/// Returns the status for a receipt handle whose lease has ended. Another consumer may have the
+/// message by now.
 fn expired_handle() -> Status {
     invalid_handle("the receipt handle has expired, or the message is acknowledged")
 }
@@ -89,11 +90,12 @@ pub(super) fn no_message() -> Status {
 }
 
 impl GrpcGateway {
-    /// Serves a receive call.
-    ///
-    /// If `other_broker_group` is set, the messages come from the lite topics on the master of that
-    /// broker group. Otherwise they come from this broker's own group: from this broker, or from
-    /// its master if the call is forwarded.
+    /// Serves a gRPC consumer's receive call by popping messages in one of three places:
+    /// - On the master of `other_broker_group`, if that is set. It is set only for lite topics,
+    ///   which a consumer collects from all broker groups.
+    /// - On the master of this broker's own group, if the master is another broker. Calls of push
+    ///   consumers that consume in order are never forwarded there.
+    /// - On this broker, in all other cases.
     pub(super) async fn receive_at(
         &self,
         caller: &GrpcCaller,
@@ -140,20 +142,26 @@ impl GrpcGateway {
             self.consumes_lite_topics(&subject.group, &subject.topic) || session.is_lite_consumer();
         let is_ordered_group = self.is_ordered(&subject.group);
         let is_ordered = is_lite || is_ordered_group;
+        let is_ordered_push = is_ordered && is_push;
+
+        // Some push clients break the order within a batch, so their batches are limited.
         let max_batch = if is_ordered_group && is_push {
             ordered_batch_size(caller.call.language())
         } else {
             MAX_BATCH
         };
+
+        // A call names one queue, but normally pops from any queue of the topic. The reason is that
+        // a simple consumer polls its queues one after the other, so one empty queue would hold it
+        // up. Only an ordered push consumer of a normal (not lite) topic pops from the named queue,
+        // because that consumer polls all its queues at once.
+        let any_queue = -1;
+        let pops_named_queue = is_ordered_push && !is_lite;
         let options = PopOptions {
-            // An ordered push consumer polls all its queues at once, so each of its calls pops only
-            // from the queue that the call names. All other calls pop from any queue (-1). This
-            // matters for a simple consumer: it polls its queues one after the other, so an empty
-            // queue would hold it up.
-            queue_id: if is_ordered && is_push && !is_lite {
+            queue_id: if pops_named_queue {
                 queue.id
             } else {
-                -1
+                any_queue
             },
             max_count: request.batch_size.min(max_batch as i32),
             invisible_ms,
@@ -176,7 +184,8 @@ impl GrpcGateway {
             ))
             .await?;
             return Box::pin(self.receive_from_master(
-                (broker_group, &link),
+                broker_group,
+                &link,
                 &subject,
                 options,
                 poll_duration,
@@ -186,17 +195,23 @@ impl GrpcGateway {
 
         // Forward the call if this broker is not the master.
         //
-        // Calls of ordered push consumers are not forwarded, because nobody would renew their
-        // leases. Once a lease has expired, the next message of the queue would be processed
-        // concurrently with the leased message. Such a consumer finds the master when it next
-        // queries its queue assignment.
-        let may_forward = !(is_ordered && is_push);
-        if may_forward && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
+        // Do not forward the call of an ordered push consumer, because nobody would renew the
+        // leases of a forwarded call. When a lease expires, the queue's next message can overtake
+        // the leased message. Such a consumer finds the master itself when it next queries its
+        // queue assignment.
+        if !is_ordered_push
+            && let Some(link) = self.master_link(&session, ForwardPolicy::Always).await?
         {
             let poll_duration = poll_duration.saturating_sub(received_at.elapsed());
-            let master = (broker.node.name(), &link);
-            return Box::pin(self.receive_from_master(master, &subject, options, poll_duration))
-                .await;
+            let own_broker_group = broker.node.name();
+            return Box::pin(self.receive_from_master(
+                own_broker_group,
+                &link,
+                &subject,
+                options,
+                poll_duration,
+            ))
+            .await;
         }
 
         let pop_request = Arc::new(pop_request::validate(
@@ -205,16 +220,32 @@ impl GrpcGateway {
             &subject,
             options,
         )?);
+        self.receive_here(&session, &pop_request, is_push, received_at, poll_duration)
+            .await
+    }
+
+    /// Serves a receive call from this broker's own queues. If `renews_leases` is set, the session
+    /// goes on renewing the leases of the received messages.
+    #[inline]
+    async fn receive_here(
+        &self,
+        session: &Arc<GrpcSession>,
+        pop_request: &Arc<ValidatedPopRequest>,
+        renews_leases: bool,
+        received_at: Instant,
+        poll_duration: Duration,
+    ) -> Result<ReceiveMessageStream, Status> {
+        let broker = &self.broker;
         let popped = self
-            .pop_here(&session, &pop_request, received_at, poll_duration)
+            .pop_here(session, pop_request, received_at, poll_duration)
             .await?;
 
-        // Respond only once the leases are durable. If the call ends earlier, the guard releases
-        // the leases.
+        // Popping has leased the messages to the consumer. Respond only once the records of these
+        // leases are written and durable. If the call ends earlier, the guard releases the leases.
         let durability = popped.durability;
         let mut undelivered_guard = UndeliveredPopGuard {
             broker,
-            request: &pop_request,
+            request: pop_request,
             popped: Some(popped),
         };
         self.group_commit.write().await;
@@ -226,11 +257,12 @@ impl GrpcGateway {
             return Err(no_message());
         }
 
+        // Taking the messages out of the guard keeps their leases.
         let delivered = undelivered_guard.popped.take().ok_or_else(no_message)?;
-        if is_push {
-            session.track_leases(&pop_request, &delivered);
+        if renews_leases {
+            session.track_leases(pop_request, &delivered);
         }
-        Ok(ReceiveMessageStream::new(broker, &pop_request, delivered))
+        Ok(ReceiveMessageStream::new(broker, pop_request, delivered))
     }
 
     /// Pops messages from this broker. If there are no messages, waits for some until
@@ -245,8 +277,10 @@ impl GrpcGateway {
     ) -> Result<PopResult, Status> {
         let broker = &self.broker;
 
-        // Try once without waiting. If this attempt settles the call, the future of the long poll
-        // need not be allocated. In all other cases, continue with the long poll below.
+        // Try once without waiting, which often saves the allocation of the long poll. If the
+        // attempt finds no messages, give up only if the caller does not want to wait and the
+        // broker has loaded its leases. The long poll handles all remaining outcomes, such as
+        // messages that must be read from disk.
         match pop::attempt(broker, request) {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(refused.into()),
@@ -278,7 +312,8 @@ impl GrpcGateway {
     /// `broker_group`. The master waits for messages for up to `poll_duration`.
     async fn receive_from_master(
         &self,
-        (broker_group, link): (&str, &Arc<MasterLink>),
+        broker_group: &str,
+        link: &Arc<MasterLink>,
         subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
         options: PopOptions<'_>,
         poll_duration: Duration,
@@ -416,27 +451,18 @@ impl GrpcGateway {
         handles: &[ReceiptHandle],
     ) -> Result<Vec<Status>, Status> {
         let broker = &self.broker;
-        pop_request::on_master(broker)?;
+        pop_request::require_master(broker)?;
         leases::wait_until_loaded(broker).await;
 
         let mut encoder = PopLeaseRecordEncoder::default();
         let now = broker.node.clock.now_ms();
         let mut statuses = Vec::with_capacity(handles.len());
 
-        // `record_outcome` converts the outcome of one acknowledgement into a status.
-        // `acknowledge_all` below calls it once for each handle, in order. So the number of
-        // statuses so far is the index of the current handle.
+        // `acknowledge_all` calls this once for each handle, in order. So the number of statuses so
+        // far is the index of the current handle.
         let mut record_outcome = |outcome| {
             let handle = &handles[statuses.len()];
-            let expires_at = handle.batch.pop_time.saturating_add(handle.invisible_ms);
-            statuses.push(match outcome {
-                PopAckOutcome::Released => Status::ok(),
-                // The lease is gone although it has not expired yet, so the message was already
-                // acknowledged. Report success, because a client repeats an acknowledgement if it
-                // got no response.
-                PopAckOutcome::EndedBefore if now < expires_at => Status::ok(),
-                PopAckOutcome::EndedBefore | PopAckOutcome::NotHeld => expired_handle(),
-            });
+            statuses.push(ack_status(outcome, handle, now));
         };
 
         // `acknowledge_all` takes the messages of only one lite topic, so split the handles
@@ -517,7 +543,7 @@ impl GrpcGateway {
         }
 
         let handle = self.parse_handle(&request.receipt_handle)?;
-        let batch = match self
+        let new_batch_id = match self
             .link_to_lease_owner(&session, &subject.topic, &handle)
             .await?
         {
@@ -556,8 +582,9 @@ impl GrpcGateway {
             );
         }
 
+        // The new handle differs from the old one only in its batch id and its invisible time.
         let new_handle = ReceiptHandle {
-            batch,
+            batch: new_batch_id,
             invisible_ms,
             ..handle
         };
@@ -576,7 +603,7 @@ impl GrpcGateway {
         change: InvisibleTimeChange,
     ) -> Result<PopBatchId, Status> {
         let broker = &self.broker;
-        pop_request::on_master(broker)?;
+        pop_request::require_master(broker)?;
         leases::wait_until_loaded(broker).await;
 
         let mut encoder = PopLeaseRecordEncoder::default();
@@ -645,13 +672,14 @@ impl GrpcGateway {
         if *handle.broker_name != *self.broker.node.name() {
             return Err(foreign_handle());
         }
-        pop_request::on_master(&self.broker)?;
+        pop_request::require_master(&self.broker)?;
         leases::wait_until_loaded(&self.broker).await;
 
         let group = subject.group.clone();
+
         // Copy and acknowledge in one blocking task, which finishes even if the client stops
-        // waiting. The task returns the durability to wait for, or `None` if the message is no
-        // longer leased under this handle.
+        // waiting. The task returns a value whose `wait` ends once the acknowledgement is durable.
+        // The task returns `None` if the message is no longer leased under this handle.
         let move_task = run_blocking(&self.broker, move |broker| {
             let lite_topic = handle.lite_topic.as_deref();
             let message = (&handle).into();
@@ -739,10 +767,25 @@ impl GrpcGateway {
     }
 }
 
-/// The topic name that a remoting client would put in a request about the message of `handle`.
+/// Returns the topic name that a remoting client would use in a request about the message that
+/// `handle` refers to.
 fn stored_topic(subject: &ConsumeAuthorizationRequest<'_>, handle: &ReceiptHandle) -> String {
     let source = handle.queue.topic_kind;
     source.topic_for_client(&subject.group, &subject.topic)
+}
+
+/// Returns the status with which to answer the acknowledgement of `handle`.
+#[inline]
+fn ack_status(outcome: PopAckOutcome, handle: &ReceiptHandle, now_ms: i64) -> Status {
+    let expires_at_ms = handle.batch.pop_time.saturating_add(handle.invisible_ms);
+    match outcome {
+        PopAckOutcome::Released => Status::ok(),
+        // The lease no longer exists, although its expiry time has not been reached. So the message
+        // must have been acknowledged already. Report success, because a client repeats an
+        // acknowledgement if it got no response.
+        PopAckOutcome::AlreadyEnded if now_ms < expires_at_ms => Status::ok(),
+        PopAckOutcome::AlreadyEnded | PopAckOutcome::StaleHandle => expired_handle(),
+    }
 }
 
 #[cfg(test)]

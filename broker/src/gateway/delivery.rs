@@ -33,15 +33,16 @@ use crate::pop::{leases, pop_request};
 /// The size limit for a decompressed body. It equals the maximum frame size, and is four times the
 /// clients' default size limit.
 const MAX_BODY: u64 = 16 << 20;
-/// The approximate number of bytes by which a message in a response is larger than its record in
-/// the log.
+/// Roughly how many bytes a message grows when its log record is converted for a response.
 const BYTES_ADDED_TO_RECORD: usize = 128;
 
-/// The responses to ReceiveMessage: the status, the messages, and the time of the delivery.
+/// The stream of responses to a ReceiveMessage call. The stream yields the status, the messages,
+/// and the time of the delivery.
 pub(super) struct ReceiveMessageStream {
     records: Bytes,
     _memory: Option<MemoryReservation>,
-    /// A cursor for each queue that has undelivered messages. The last cursor is delivered first.
+    /// A cursor for each queue that has undelivered messages. The cursors are processed from last
+    /// to first.
     cursors: Vec<QueueCursor>,
     remaining_messages: usize,
     has_sent_status: bool,
@@ -71,7 +72,8 @@ impl ReceiveMessageStream {
     pub(super) fn new(broker: &BrokerState, job: &ValidatedPopRequest, popped: PopResult) -> Self {
         let remaining_messages = popped.batches.iter().map(|batch| batch.offsets.len()).sum();
         let cursors = popped.batches.into_iter().rev().map(|batch| QueueCursor {
-            receipt_handle_prefix: pop_request::handle(broker, job, &batch, 0).batch_prefix(),
+            receipt_handle_prefix: pop_request::receipt_handle(broker, job, &batch, 0)
+                .batch_prefix(),
             record_byte_range: batch.record_byte_range,
             reconsume_times: batch.reconsume_times.into_vec().into_iter(),
         });
@@ -123,12 +125,14 @@ impl ReceiveMessageStream {
         Some(stream)
     }
 
-    /// Adds a cursor for each queue in the master's response to a pop. Returns `Some(())` on
-    /// success, and `None` if the response is malformed.
+    /// Adds a cursor for each queue in the master's response to a forwarded pop. A *cursor* holds
+    /// the queue's undelivered records, and the common prefix of their receipt handles. Returns
+    /// `Some(())` on success, and `None` if the response is malformed.
     ///
     /// The header describes the queues in three lists, whose entries are separated by `;`:
     ///
-    /// - `start_offset_info`: `<topic kind> <queue id> <start offset>` for each queue.
+    /// - `start_offset_info`: `<topic kind> <queue id> <start offset>` for each queue. The topic
+    ///   kind is 0 for the topic itself, and 1 or 2 for a retry topic.
     /// - `msg_offset_info`: `<topic kind> <queue id> <offset>,<offset>,...`, in the same order.
     /// - `order_count_info`: `<topic kind> qo<queue id>%<offset> <reconsume times>` for each
     ///   message of an ordered pop.
@@ -180,9 +184,12 @@ impl ReceiveMessageStream {
         Some(())
     }
 
-    /// Adds one cursor for all messages in the master's response to a pop from lite topics. Unlike
-    /// other pop responses, this response is not divided by queue. Returns `Some(())` on success,
-    /// and `None` if the response is malformed.
+    /// Adds a *cursor* for the messages in the master's response to a pop from lite topics
+    /// (lightweight subtopics). A cursor holds the byte range of undelivered records, and the
+    /// common prefix of their receipt handles. One cursor covers the whole response, because this
+    /// kind of response is not divided by queue.
+    ///
+    /// Returns `Some(())` on success, and `None` if the response is malformed.
     fn add_lite_messages(
         &mut self,
         broker_name: &str,
@@ -195,9 +202,9 @@ impl ReceiveMessageStream {
             .map(|entry| entry.rsplit(' ').next()?.parse().ok())
             .collect::<Option<_>>()?;
 
-        // Only the prefix of this handle is used, which is the same for all messages. The offset
-        // and the lite topic are placeholders here. A message's real values are appended to the
-        // prefix when the message is delivered.
+        // Build a receipt handle only to get its prefix, which is the same for all messages.
+        // `queue_offset` and `lite_topic` are not part of the prefix, so they are placeholders
+        // here. Each message's own values are appended to the prefix on delivery.
         let handle = ReceiptHandle {
             batch: PopBatchId {
                 start_offset: 0,
@@ -220,8 +227,8 @@ impl ReceiveMessageStream {
         Some(())
     }
 
-    /// Calls `visit` for each undelivered message, with the message's receipt handle and the number
-    /// of times it was delivered before.
+    /// Calls `visit` for each message that this stream has not delivered yet. `visit` also receives
+    /// the message's receipt handle and its number of earlier deliveries.
     pub(super) fn for_each_delivery(
         &self,
         mut visit: impl FnMut(&MessageRecordView<'_>, &ReceiptHandle, i32),
@@ -245,7 +252,8 @@ impl ReceiveMessageStream {
     /// Creates a stream over `records` that has no cursors yet.
     fn of_records(broker: &BrokerState, topic: &str, invisible_ms: i64, records: Bytes) -> Self {
         let message = Message {
-            // The messages of a retry topic are also delivered under the popped topic's name.
+            // Every message carries the name of the topic that the client popped, even a message
+            // that came from a retry topic.
             topic: Some(Resource::named(topic)),
             system_properties: Some(SystemProperties {
                 invisible_duration: Some(messages::duration(invisible_ms)),
@@ -290,17 +298,22 @@ fn popped_position<'a>(
     let in_lite_topic = is_from_lite_topics.then(|| lite::position(record.properties));
     match in_lite_topic.flatten() {
         Some((name, offset)) => (offset, Some(name)),
-        None => (leases::offset_in(topic, record), None),
+        None => (leases::queue_offset_in(topic, record), None),
     }
 }
 
 impl Iterator for ReceiveMessageStream {
     type Item = GrpcResponseChunk;
 
-    /// Returns the next chunk of encoded responses, or `None` once no cursor is left. The first
-    /// chunk begins with the status, and the last chunk ends with the time of the delivery.
+    /// Returns the next chunk of the encoded responses to a ReceiveMessage call, or `None` after
+    /// the last chunk. The responses are, in order: the status, one response for each popped
+    /// message, and the time of the delivery.
+    ///
+    /// `self.records` holds the popped records of all queues. `self.cursors` is a stack with one
+    /// *cursor* for each queue. A cursor has the byte range of its queue's undelivered records.
     fn next(&mut self) -> Option<GrpcResponseChunk> {
-        // Estimate the size of the remaining responses. One response follows the last message.
+        // If no cursor is left, the last chunk has already been returned. Otherwise, size the chunk
+        // for the remaining responses: one for each message, and one for the time of the delivery.
         let remaining_bytes = self.records.len() - self.cursors.last()?.record_byte_range.start;
         let remaining_responses = self.remaining_messages + 1;
         let mut chunk = GrpcResponseChunk::for_remaining(
@@ -329,8 +342,11 @@ impl Iterator for ReceiveMessageStream {
 
             cursor.record_byte_range.start += record.size;
             self.remaining_messages = self.remaining_messages.saturating_sub(1);
+
+            // Find the record's offset in the queue from which it was popped. That queue may belong
+            // to a *lite topic*, which is a lightweight subtopic of the popped topic.
             let topic = match &self.namespace_and_topic {
-                Some((_, topic)) => topic,
+                Some((_, qualified_topic)) => qualified_topic,
                 None => popped_topic(&self.response),
             };
             let (offset, lite_topic) = popped_position(topic, self.is_from_lite_topics, &record);
@@ -346,6 +362,9 @@ impl Iterator for ReceiveMessageStream {
                 handle.extend([" $", name]);
             }
             system_properties.queue_offset = Some(offset);
+
+            // For an ordered queue, the cursor knows how often the message was delivered before.
+            // Otherwise the record has that count.
             let earlier_deliveries = cursor
                 .reconsume_times
                 .next()
@@ -685,8 +704,8 @@ mod tests {
         .encode(&mut bytes)
         .unwrap();
 
-        // Start with the fields of a previous message. None of them may remain after the
-        // conversion.
+        // Start with a message that still has the fields of a previous conversion. The new
+        // conversion must overwrite or clear all of them.
         let mut got = Message {
             user_properties: [("size".to_owned(), "1".to_owned())].into(),
             system_properties: Some(SystemProperties {

@@ -71,7 +71,7 @@ impl GrpcGateway {
             let decision = {
                 let mut forwarder = session.forwarder.lock();
                 let decision = forwarder.decide(&self.broker, session, policy, None);
-                let has_link = !forwarder.is_bypassed(&self.broker);
+                let has_link = !forwarder.serves_everything_locally(&self.broker);
                 session
                     .has_forwarded_to_master
                     .store(has_link, Ordering::Relaxed);
@@ -97,13 +97,13 @@ impl GrpcGateway {
         RequestError::check(link.send(&self.broker, principal, request).await?)
     }
 
-    /// Validates a message and forwards it to the master. The message is sent before this function
-    /// returns, so that the messages of a call keep their order. The returned future yields the
-    /// master's result.
+    /// Validates a message and forwards it to the master. The forwarding starts in this function,
+    /// not in the returned future, so that the messages of one gRPC call keep their order. The
+    /// future only waits for the master's result.
     ///
-    /// For an ordered topic that is spread over broker groups, `queue_counts` has the number of
-    /// queues in each broker group. These counts then decide the queue of a message with an order
-    /// key.
+    /// `queue_counts` is set only for an ordered topic that is spread over several broker groups,
+    /// and holds the number of queues in each group. If the message has an order key, that key and
+    /// these counts determine the message's queue.
     pub(super) fn send_to_master(
         &self,
         link: &Arc<MasterLink>,

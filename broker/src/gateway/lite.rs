@@ -40,9 +40,10 @@ fn offset_option_of(option: OffsetOption) -> Option<LiteOffsetOption> {
 }
 
 impl GrpcGateway {
-    /// Whether the group is configured to consume the lite topics of this topic. The client's type
-    /// is not enough to tell: after a restart of the broker, a receive call may arrive before the
-    /// settings in which the client reports its type.
+    /// Whether `group` is configured to consume the lite topics of `topic`. This cannot be derived
+    /// from the client's type, because the type may not be known yet. The client reports its type
+    /// in its settings, and after a restart of the broker a receive call may arrive before those
+    /// settings.
     pub(super) fn consumes_lite_topics(&self, group: &str, topic: &str) -> bool {
         let settings = self.broker.metadata.groups.find(group);
         settings.is_some_and(|settings| {

@@ -1,6 +1,6 @@
-//! Serves consumers of lite topics. Such consumers may treat a single broker as the whole cluster,
-//! as they would treat a proxy: most clients send their subscriptions only to the endpoint that
-//! they were given, and simple consumers receive only from the first broker of the route.
+//! Serves consumers of lite topics. Such a consumer may expect a single broker to stand for the
+//! whole cluster, as a proxy does. Most clients send their subscriptions only to the endpoint that
+//! they were given. Simple consumers receive messages only from the first broker of the route.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,15 +26,16 @@ use super::{GrpcCaller, GrpcGateway, topic_not_found};
 use crate::forward::{FORWARD_TIMEOUT, ForwardPolicy, MasterLink, forwarded_request};
 use crate::request_error::{RequestError, no_memory_for_poll};
 
-/// How long to wait for an optional broker group to apply a subscription change. A group that
-/// misses the change catches up within 30 s, when the client next sends its complete set of
-/// subscriptions.
+/// How long to wait for an optional broker group to apply a subscription change. A group is
+/// optional if the change succeeds even when that group fails to apply it. A group that misses the
+/// change catches up within 30 s, when the client next sends its complete set of subscriptions.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 /// How long a simple consumer's receive call pauses after it has found no message in any broker
 /// group. The call cannot long-poll all groups at once, because every group would then lease
 /// messages to the consumer.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
-/// The first version of Java's client that is known to subscribe at every broker.
+/// The first version of the Java client that is known to send its lite topic subscriptions to every
+/// broker.
 const JAVA_SUBSCRIBES_EVERYWHERE: [u32; 3] = [5, 2, 2];
 
 fn subscribes_everywhere(call: &GrpcCallContext) -> bool {
@@ -46,7 +47,7 @@ fn subscribes_everywhere(call: &GrpcCallContext) -> bool {
 }
 
 impl GrpcGateway {
-    /// The other broker groups that have this topic and a master.
+    /// Returns the names of the other broker groups that host `topic` and currently have a master.
     async fn other_groups(&self, topic: &str) -> BTreeSet<String> {
         let route = self.broker.routes.topic_route(topic).await;
         let groups = route.iter().flat_map(|route| &route.broker_datas);
@@ -57,15 +58,19 @@ impl GrpcGateway {
             .collect()
     }
 
-    /// Applies an authorized subscription change in all broker groups. Every group needs the
-    /// change, because a group that owned a lite topic earlier may still have unread messages of
-    /// that topic.
+    /// Applies an authorized change of a client's lite topic subscriptions in all broker groups.
     ///
-    /// The change goes first to the required groups, which must accept it. It then goes to this
-    /// broker's group, and finally to the optional groups, whose failures are ignored.
+    /// Each lite topic has an *owner*, the group that receives its new messages. The other groups
+    /// need the change too, because a former owner may still have unread messages.
     ///
-    /// For a new subscription, the required group is the owner of the lite topic. Asking the owner
-    /// first ensures that a rejected subscription evicts no client in the other groups.
+    /// The change is applied in three steps:
+    /// 1. In the *required* groups. If one of them rejects the change, this call fails.
+    /// 2. In this broker's group.
+    /// 3. In all remaining groups, which are *optional*: their failures are ignored.
+    ///
+    /// For a new subscription, the owner is required. The reason is that a subscription can evict
+    /// another client from the lite topic. If the owner rejects the subscription, no other group
+    /// has evicted a client yet.
     pub(super) async fn change_lite_subscriptions_everywhere(
         &self,
         caller: &GrpcCaller,
@@ -73,11 +78,11 @@ impl GrpcGateway {
         change: LiteSubscriptionChange,
     ) -> Result<(), Status> {
         let parent = self.broker.metadata.topics.get(&change.topic);
-        let has_parent = parent.is_some();
+        let has_parent_topic = parent.is_some();
 
         // Some clients send the change to every broker themselves. For such a client, apply the
         // change only in this group.
-        if has_parent && subscribes_everywhere(&caller.call) {
+        if has_parent_topic && subscribes_everywhere(&caller.call) {
             return self
                 .change_lite_subscriptions(caller, session, change)
                 .await;
@@ -91,7 +96,7 @@ impl GrpcGateway {
             // For new subscriptions, the owners of their lite topics are required.
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
                 // The owners are known once the queue counts of all groups have been fetched.
-                let parent = self.after_first_round(parent).await?;
+                let parent = self.with_fetched_queue_counts(parent).await?;
                 change
                     .lite_topic_set
                     .iter()
@@ -104,7 +109,7 @@ impl GrpcGateway {
             }
             Some(_) => BTreeSet::new(),
         };
-        if !has_parent && required_groups.is_empty() {
+        if !has_parent_topic && required_groups.is_empty() {
             return Err(topic_not_found(&change.topic));
         }
 
@@ -126,15 +131,17 @@ impl GrpcGateway {
                 .map(drop)
         };
 
+        // Steps 1 and 2: the required groups, and then this broker's group if it has the parent
+        // topic.
         for outcome in join_all(required_groups.iter().cloned().map(apply_in)).await {
             outcome?;
         }
-        if has_parent {
+        if has_parent_topic {
             self.change_lite_subscriptions(caller, session, change)
                 .await?;
         }
 
-        // The optional groups are updated on a best-effort basis.
+        // Step 3: the optional groups.
         let try_apply_in = |group: String| async move {
             let outcome = timeout(OPTIONAL_WAIT, apply_in(group.clone())).await;
             if let Ok(Err(RequestError { remark, .. })) = outcome {
@@ -174,8 +181,9 @@ impl GrpcGateway {
         }
     }
 
-    /// Asks this broker's group and the other broker groups for messages, one after the other.
-    /// Repeats that until a group has messages or the call's long-polling time is over.
+    /// Receives the messages of lite topics, which may be spread over several broker groups. Asks
+    /// this broker's group and the other groups, one after the other. Repeats that until a group
+    /// has messages or the call's long-polling time is over.
     async fn receive_in_turn(
         &self,
         caller: &GrpcCaller,
@@ -195,8 +203,8 @@ impl GrpcGateway {
             return self.receive_at(caller, request, None).await;
         }
 
-        // In `groups`, `None` stands for this broker's group. Each call of a session rotates the
-        // list by one more position, so that a busy group cannot starve the others.
+        // In `groups`, `None` stands for this broker's group. Each call of a session starts with a
+        // different group than the previous call, so that a busy group cannot starve the others.
         let mut groups: Vec<Option<&str>> = vec![None];
         groups.extend(other_groups.iter().map(|name| Some(name.as_str())));
         let first_index = session
@@ -237,8 +245,8 @@ impl GrpcGateway {
         }
     }
 
-    /// Returns the link to the master that has leased the message of `handle`, or `None` if that
-    /// master is this broker.
+    /// Returns the link to the master that issued the receipt handle `handle`, and therefore holds
+    /// the message's lease. Returns `None` if that master is this broker.
     pub(super) async fn link_to_lease_owner(
         &self,
         session: &Arc<GrpcSession>,

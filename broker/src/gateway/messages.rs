@@ -20,10 +20,11 @@ use protocol::{lite, response_code};
 use crate::request_error::RequestError;
 use crate::send::put::validate_lite_topic;
 
-/// Limits on the number and the total size of user properties, as in upstream.
+/// The maximum number of user properties in a message, as in upstream. The next constant limits
+/// their total size.
 const MAX_PROPERTIES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 16 * 1024;
-/// A message group must be shorter than this.
+/// The name of a message group must be shorter than this many bytes.
 const MAX_GROUP_BYTES: usize = 64;
 /// The maximum number of retry delays that are computed for a retry policy. If the delay doubles
 /// with each retry, it reaches the policy's maximum after far fewer retries.
@@ -34,13 +35,13 @@ pub(super) const BORN_HOST: &str = "__BORNHOST";
 const BORN_TIMESTAMP: &str = "BORN_TIMESTAMP";
 pub(super) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
 
-/// The reserved properties that a sender uses to request a feature. If a new message has one of
-/// them as a user property, the message is rejected. Otherwise the request for the feature would be
-/// silently ignored.
+/// The reserved properties with which a sender requests a feature. A new message is rejected if it
+/// has one of these names as a user property. Accepting the message would silently ignore the
+/// sender's request.
 ///
-/// The sharding key is not listed, so a user property with that name is dropped and the message is
-/// accepted. The reason is that Apache's proxy delivers the sharding key as a user property
-/// (`MessageConst.STRING_HASH_SET` lacks it), and an application may copy it into a new message.
+/// The sharding key is deliberately not listed. Apache's proxy delivers the sharding key as a user
+/// property (`MessageConst.STRING_HASH_SET` lacks it), and an application may copy that property
+/// into a new message. Such a message is accepted, and only the property is dropped.
 const SENDER_OPTIONS: &[&str] = &[
     property::KEYS,
     property::TAGS,
@@ -134,7 +135,7 @@ pub(super) struct ValidatedGrpcMessage {
 }
 
 impl ValidatedGrpcMessage {
-    /// Returns the id of the queue on this broker to which the message's message group maps.
+    /// Maps the message's message group to one of this broker's queues, and returns the queue id.
     /// Returns -1, which means any queue, if the message has no message group.
     pub(super) fn queue_id(&self, topic: &Topic) -> i32 {
         let group = self.message_group.as_deref();
@@ -397,10 +398,12 @@ fn push_system_properties(
 }
 
 /// Removes the user properties that have reserved names. A message has such properties if an
-/// application has consumed it and now resends it. If the removed properties include a tag or keys,
-/// these values are moved to the matching fields of `system`, unless those fields are already set.
+/// application has consumed it and now resends it. A removed tag or removed keys are moved to the
+/// matching field of `system`, unless that field is already set.
 ///
-/// Fails if a new message, one that has not been consumed, has one of the [`SENDER_OPTIONS`].
+/// Fails if the message is not a resent one and has one of the [`SENDER_OPTIONS`] as a user
+/// property. Each of these reserved names requests a feature, such as a delay, so removing the
+/// property would silently ignore the request.
 #[cold]
 fn drop_reserved(
     user_properties: &mut BTreeMap<String, String>,
@@ -471,10 +474,10 @@ pub(super) fn accepted_message_types(attribute: Option<&str>) -> &'static [i32] 
     }
 }
 
-/// Returns the delay in ms before each redelivery of a failed message, according to a group's retry
-/// policy (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`). Clients use the last delay
-/// for all further attempts. Returns `None` if the policy lists no delays, so that the delay levels
-/// apply.
+/// Returns the delay in ms before each redelivery of a failed message, according to a consumer
+/// group's retry policy (upstream `CustomizedRetryPolicy`, `ExponentialRetryPolicy`). Once the list
+/// is used up, clients repeat its last delay. Returns `None` if the policy lists no delays. The
+/// broker's delay levels apply in that case.
 pub(super) fn retry_delays_ms(policy: &serde_json::Value) -> Option<Vec<i64>> {
     const LONGEST_MS: f64 = 2.0 * 3_600_000.0;
 

@@ -1,7 +1,7 @@
-//! Serves gRPC clients (5.x) by decoding their calls into the typed requests that remoting clients
-//! use too (`docs/adr/0009-typed-requests.md`). [`producer`] and [`consumer`] implement the calls,
-//! and [`session`] holds the state of each client. [`messages`], [`delivery`] and [`route`]
-//! translate between the gRPC types and the broker's.
+//! Serves gRPC clients (5.x). Each call is decoded into the same typed request as the corresponding
+//! remoting request (`docs/adr/0009-typed-requests.md`). [`producer`] and [`consumer`] implement
+//! the calls, and [`session`] holds the state of each client. [`messages`], [`delivery`] and
+//! [`route`] translate between the gRPC types and the broker's own types.
 //!
 //! All calls of a connection run in that connection's task. Clients outside the brokers' network
 //! connect to the port of an external listener. Responses on that port contain the brokers'
@@ -84,8 +84,8 @@ struct GrpcGateway {
     ignored_namespaces: Arc<IgnoredNamespaceLog>,
 }
 
-/// Sessions by user and client id. A user cannot reach another user's session by using the same
-/// client id.
+/// The gRPC sessions, keyed by user and client id. Because the key includes the user, one user
+/// cannot reach another user's session by using the same client id.
 #[derive(Default)]
 struct GrpcSessionTable {
     by_user: HashMap<Box<str>, HashMap<Box<str>, Arc<GrpcSession>>>,
@@ -198,13 +198,15 @@ pub(crate) async fn serve(
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
 
+    // Do the periodic work of the sessions once per `TICK`, until `stop` is cancelled.
     let ticking = async {
         while tokio::time::timeout(TICK, stop.cancelled()).await.is_err() {
             gateway.tick();
         }
 
-        // The gateway is shutting down. For each lease whose holder is not in the log yet, record
-        // which client holds it, so that the next master goes on renewing the lease.
+        // The gateway is shutting down. A client holds a *lease* on each batch of messages that it
+        // is still processing, and the master keeps renewing that lease. Record in the log which
+        // client holds each lease, so that the next master can continue the renewals.
         let max_batches = usize::MAX;
         for session in gateway.sessions.read().all_sessions() {
             session.record_holder(max_batches);
@@ -250,8 +252,9 @@ fn answer<A: GrpcResponseWithStatus>(result: Result<A, Status>) -> A {
     }
 }
 
-/// The overall status of a call that has one status for each entry: the first status if all have
-/// the same code, and `MULTIPLE_RESULTS` otherwise. A call without entries is a bad request.
+/// Returns the overall status of a call that has one status for each entry. If all statuses have
+/// the same code, the result is the first status. Otherwise it is `MULTIPLE_RESULTS`. A call
+/// without entries is a bad request.
 fn combined_status<'a>(mut statuses: impl Iterator<Item = &'a Option<Status>>) -> Status {
     let Some(Some(first)) = statuses.next() else {
         return Status::new(code::BAD_REQUEST, "the request is empty");
@@ -283,8 +286,8 @@ fn group_of(resource: Option<Resource>) -> Result<String, Status> {
     }
 }
 
-/// Returns the type and the expression of a subscription's filter. The type is given by its name in
-/// the remoting protocol.
+/// Returns the type and the expression of a subscription's filter. The type is returned as the name
+/// that the remoting protocol uses for it.
 fn filter_of(filter: Option<&FilterExpression>) -> (&'static str, &str) {
     match filter {
         Some(expression) if expression.kind == filter::SQL => ("SQL92", &expression.expression),
@@ -367,11 +370,13 @@ impl GrpcGateway {
         let replaced = sessions.insert(call, Arc::clone(&session));
         drop(sessions);
 
-        // The new session may have replaced a closed session of the same client, which may still
-        // hold leases. The periodic tick no longer sees that session, so shorten its leases now. On
-        // a closed session, `renew` does exactly that.
+        // The new session may have replaced a closed session of the same client. The closed session
+        // may still hold *leases*, which hide its received messages from other consumers. The
+        // periodic tick no longer sees that session, so shorten the leases here, to have the
+        // messages redelivered soon. For a closed session, `renew_or_shorten_leases` always
+        // shortens.
         if let Some(closed_session) = replaced {
-            closed_session.renew();
+            closed_session.renew_or_shorten_leases();
         }
         Ok(session)
     }
@@ -379,8 +384,9 @@ impl GrpcGateway {
     /// The principal on whose behalf a request is forwarded to another broker.
     ///
     /// While access control is being rolled out, the other broker may already require
-    /// authentication although this broker does not. This broker then verifies the caller's
-    /// signature anyway, so that the request can be forwarded under the caller's user name.
+    /// authentication although this broker does not. For that reason, this broker verifies the
+    /// caller's signature even if it does not require one. The request can then be forwarded under
+    /// the caller's user name.
     fn signer(&self, caller: &GrpcCaller) -> Principal {
         let has_unverified_signature =
             self.authorizer.is_none() && !caller.call.access_key().is_empty();
@@ -418,9 +424,12 @@ impl GrpcGateway {
         let sessions_to_tick = self.sessions.read().all_sessions();
         sessions_to_tick.iter().for_each(|session| session.tick());
 
-        // A session may have been closed after its tick. Shorten its leases before it is dropped.
+        // A session may have been closed after its `tick` above. Shorten the message leases of each
+        // closed session before the session is dropped.
         let closed = self.sessions.write().take_closed();
-        closed.iter().for_each(|session| session.renew());
+        closed
+            .iter()
+            .for_each(|session| session.renew_or_shorten_leases());
     }
 
     fn is_ordered(&self, group: &str) -> bool {
@@ -439,7 +448,7 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         mut reported: Settings,
     ) -> Result<Settings, Status> {
-        let namespace = self.qualify(caller, &mut reported)?;
+        let namespace = self.qualify_with_namespace(caller, &mut reported)?;
         if let Some(namespace) = &namespace {
             session.set_namespace(namespace);
         }
@@ -506,15 +515,15 @@ impl GrpcGateway {
     ) -> Result<(), Status> {
         let principal = &caller.principal;
         let group = group_of(reported.group)?;
-        let membership = principal.authorize(ConsumerGroupAclRequest(group.clone()))?;
+        let group_authorization = principal.authorize(ConsumerGroupAclRequest(group.clone()))?;
 
         // Authorize all topics before any of them is registered.
         let reported_subscriptions = &reported.subscriptions;
-        let mut authorizations = Vec::new();
+        let mut topic_authorizations = Vec::new();
         for entry in reported_subscriptions {
             let group = Some(Resource::named(&group));
             let topic = entry.topic.clone();
-            authorizations.push(self.authorize_consumer(
+            topic_authorizations.push(self.authorize_consumer(
                 caller,
                 request_code::HEART_BEAT,
                 group,
@@ -523,11 +532,11 @@ impl GrpcGateway {
         }
 
         let mut topic_filters = Vec::new();
-        for (authorization, entry) in authorizations.iter().zip(reported_subscriptions) {
+        for (authorization, entry) in topic_authorizations.iter().zip(reported_subscriptions) {
             topic_filters.push((authorization, filter_of(entry.expression.as_ref())));
         }
         let client_type = reply.client_type.unwrap_or_default();
-        session.join_group(&membership, client_type, &topic_filters)?;
+        session.join_group(&group_authorization, client_type, &topic_filters)?;
         session.heartbeat(principal).await?;
 
         // Tell the consumer how to consume in this group.
@@ -628,31 +637,30 @@ impl grpc::MessagingService for GrpcGateway {
         mut request: QueryRouteRequest,
     ) -> QueryRouteResponse {
         let routing = async {
-            let namespace = self.qualify(&caller, &mut request)?;
+            let namespace = self.qualify_with_namespace(&caller, &mut request)?;
 
             // The Java client tries the addresses of a queue in order. So it gets the addresses of
             // all members of a broker group, with the master first. Other clients rotate through
             // the addresses or use only one, so they get only the master's address.
-            let lists_members = caller.call.language() == "JAVA";
+            let lists_all_member_addresses = caller.call.language() == "JAVA";
             let topic = self.user_topic(request.topic)?;
             let mut message_queues = route::queues(
                 &self.broker,
                 &self.endpoint_resolver,
                 &topic,
-                lists_members,
+                lists_all_member_addresses,
                 request.endpoints,
             )
             .await?;
 
-            // A simple consumer long-polls one queue after the other, so it would wait at every
-            // queue of a broker that has no messages. To avoid that, it gets one entry for each
-            // broker.
+            // A simple consumer long-polls one queue after the other. If a broker has no messages,
+            // the consumer would wait at each of that broker's queues in turn. To avoid that, give
+            // the consumer one entry per broker, which stands for any queue of the broker.
             if caller
                 .session
                 .is_some_and(|session| session.is_simple_consumer())
             {
-                let lists_single_queues = false;
-                message_queues = route::assigned(message_queues, lists_single_queues);
+                message_queues = route::one_entry_per_broker(route::readable(message_queues));
             }
 
             for queue in &mut message_queues {
@@ -673,29 +681,32 @@ impl grpc::MessagingService for GrpcGateway {
         mut request: QueryAssignmentRequest,
     ) -> QueryAssignmentResponse {
         let assigning = async {
-            let namespace = self.qualify(&caller, &mut request)?;
+            let namespace = self.qualify_with_namespace(&caller, &mut request)?;
             let group = group_of(request.group)?;
             let topic = self.user_topic(request.topic)?;
 
-            // List only the master of each broker group, because only a master renews leases. Push
-            // consumers repeat this call every 5 s, so they soon learn the new master after a
-            // failover.
-            let lists_members = false;
+            // List only the master of each broker group, because only a master can extend the time
+            // for which a popped message stays invisible (its lease). Push consumers repeat this
+            // call every 5 s, so they soon learn the new master after a failover.
+            let lists_all_member_addresses = false;
             let queues = route::queues(
                 &self.broker,
                 &self.endpoint_resolver,
                 &topic,
-                lists_members,
+                lists_all_member_addresses,
                 request.endpoints,
             )
             .await?;
 
-            // An ordered consumer group gets one entry for each queue, unless it consumes the lite
-            // topics of `topic`. Any other consumer group gets one entry for each broker, and pops
-            // from any queue of that broker.
-            let assigns_single_queues =
+            // An ordered consumer group gets one entry for each queue, unless it consumes the *lite
+            // topics* (lightweight subtopics) of `topic`. In all other cases, the group gets one
+            // entry for each broker, and pops from any queue of that broker.
+            let mut assigned = route::readable(queues);
+            let gets_each_queue =
                 self.is_ordered(&group) && !self.consumes_lite_topics(&group, &topic);
-            let assigned = route::assigned(queues, assigns_single_queues);
+            if !gets_each_queue {
+                assigned = route::one_entry_per_broker(assigned);
+            }
 
             if assigned.is_empty() {
                 return Err(Status::new(code::FORBIDDEN, "no queue can be read"));
@@ -704,7 +715,7 @@ impl grpc::MessagingService for GrpcGateway {
             let assignment = |mut queue: MessageQueue| {
                 namespace::strip(namespace.as_ref(), &mut queue.topic);
                 Assignment {
-                    message_queue: Some(route::named_for(caller.call.language(), queue)),
+                    message_queue: Some(route::with_broker_name_for(caller.call.language(), queue)),
                 }
             };
             Ok(QueryAssignmentResponse {
@@ -721,7 +732,7 @@ impl grpc::MessagingService for GrpcGateway {
         mut request: HeartbeatRequest,
     ) -> HeartbeatResponse {
         let registering = async {
-            self.qualify(&caller, &mut request)?;
+            self.qualify_with_namespace(&caller, &mut request)?;
             let session = self.session(&caller)?;
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
                 let group = caller
@@ -743,9 +754,9 @@ impl grpc::MessagingService for GrpcGateway {
         if let Some(session) = caller.session {
             session.close();
             session.end_lite_subscriptions();
-            // For a closed session, this shortens the leases, so that other consumers soon get the
-            // unprocessed messages.
-            session.renew();
+            // The session is closed now, so this call shortens its leases. Other consumers then
+            // soon get the messages that this client has not processed.
+            session.renew_or_shorten_leases();
         }
         answer(Ok(NotifyClientTerminationResponse::default()))
     }
@@ -789,7 +800,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: ReceiveMessageRequest,
     ) -> Result<GrpcResponseChunkStream, Status> {
-        let namespace = self.qualify(&caller, &mut request)?;
+        let namespace = self.qualify_with_namespace(&caller, &mut request)?;
 
         let traced = self
             .tracer(&caller)
@@ -808,7 +819,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: AckMessageRequest,
     ) -> AckMessageResponse {
-        if let Err(refused) = self.qualify(&caller, &mut request) {
+        if let Err(refused) = self.qualify_with_namespace(&caller, &mut request) {
             let status = Some(refused);
             let entries = Vec::new();
             return AckMessageResponse { status, entries };
@@ -830,7 +841,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: ChangeInvisibleDurationRequest,
     ) -> ChangeInvisibleDurationResponse {
-        answer(match self.qualify(&caller, &mut request) {
+        answer(match self.qualify_with_namespace(&caller, &mut request) {
             Ok(_) => self.change_invisible_time(&caller, request).await,
             Err(refused) => Err(refused),
         })
@@ -841,7 +852,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: ForwardMessageToDeadLetterQueueRequest,
     ) -> ForwardMessageToDeadLetterQueueResponse {
-        answer(match self.qualify(&caller, &mut request) {
+        answer(match self.qualify_with_namespace(&caller, &mut request) {
             Ok(_) => self.move_to_dlq(&caller, request).await,
             Err(refused) => Err(refused),
         })
@@ -852,7 +863,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: EndTransactionRequest,
     ) -> EndTransactionResponse {
-        answer(match self.qualify(&caller, &mut request) {
+        answer(match self.qualify_with_namespace(&caller, &mut request) {
             Ok(_) => self.end(&caller, request).await,
             Err(refused) => Err(refused),
         })
@@ -863,7 +874,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: RecallMessageRequest,
     ) -> RecallMessageResponse {
-        answer(match self.qualify(&caller, &mut request) {
+        answer(match self.qualify_with_namespace(&caller, &mut request) {
             Ok(_) => self.recall(&caller, request).await,
             Err(refused) => Err(refused),
         })
@@ -874,7 +885,7 @@ impl grpc::MessagingService for GrpcGateway {
         caller: GrpcCaller,
         mut request: SyncLiteSubscriptionRequest,
     ) -> SyncLiteSubscriptionResponse {
-        answer(match self.qualify(&caller, &mut request) {
+        answer(match self.qualify_with_namespace(&caller, &mut request) {
             Ok(_) => self.sync_lite(&caller, request).await,
             Err(refused) => Err(refused),
         })

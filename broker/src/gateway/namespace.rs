@@ -1,5 +1,6 @@
-//! Maps the topic and group names of a gRPC client that has a namespace to qualified names, and
-//! back. The rules are in [`protocol::namespace`].
+//! If a gRPC client has a namespace, the broker prefixes the client's topic and group names with
+//! that namespace. This module adds the prefix in requests and removes it in responses. The rules
+//! are in [`protocol::namespace`].
 
 use grpc::code;
 use grpc::message::*;
@@ -89,14 +90,14 @@ impl GrpcGateway {
     /// Prefixes the topic and group names in a request with the client's namespace. Returns that
     /// namespace, or `None` if the request is served without one.
     #[inline]
-    pub(super) fn qualify(
+    pub(super) fn qualify_with_namespace(
         &self,
         caller: &GrpcCaller,
         request: &mut impl NamesResources,
     ) -> Result<Option<Namespace>, Status> {
-        // If the broker ignores namespaces, the check only serves to log a warning. The client's
-        // first calls already trigger that warning, so skip the check once the client has a
-        // session.
+        // If the broker ignores namespaces, `qualify_resources` has no effect except to log a
+        // warning. The client's first calls already trigger that warning, so skip
+        // `qualify_resources` once the client has a session.
         if !self.separates_namespaces && caller.session.is_some() {
             return Ok(None);
         }
@@ -104,7 +105,8 @@ impl GrpcGateway {
     }
 
     /// Prefixes the name of each resource with the client's namespace. Returns that namespace, or
-    /// `None` if the request is served without one. This is the slow path of [`Self::qualify`].
+    /// `None` if the request is served without one. This is the slow path of
+    /// [`Self::qualify_with_namespace`].
     #[cold]
     fn qualify_resources(
         &self,
@@ -145,7 +147,8 @@ impl GrpcGateway {
         for (kind, resource) in resources {
             resource.name = match kind {
                 ResourceKind::Topic => {
-                    // The group would only help to recognize a POP retry topic.
+                    // `qualify_topic` uses the consumer group only to recognize the name of a pop
+                    // retry topic. No group is given here.
                     let consumer_group = None;
                     namespace.qualify_topic(&resource.name, consumer_group)
                 }
@@ -158,14 +161,15 @@ impl GrpcGateway {
         Ok(Some(namespace))
     }
 
-    /// Like [`Self::qualify`], but also qualifies the names of the light queues in the messages.
+    /// Like [`Self::qualify_with_namespace`], but also qualifies the names of the light queues in
+    /// the messages.
     #[inline]
     pub(super) fn qualify_send(
         &self,
         caller: &GrpcCaller,
         request: &mut SendMessageRequest,
     ) -> Result<(), Status> {
-        match self.qualify(caller, request)? {
+        match self.qualify_with_namespace(caller, request)? {
             Some(namespace) => qualify_light_queues(&namespace, &mut request.messages),
             None => Ok(()),
         }

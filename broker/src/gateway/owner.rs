@@ -1,6 +1,6 @@
-//! Routes each message group and each lite topic to the broker group that owns it. Clients cannot
-//! be relied on for this: they choose a broker at random, or by hashes that differ between
-//! languages.
+//! Routes each message group and each lite topic to the broker group that owns it. The broker
+//! cannot leave this routing to the clients. Clients choose a broker at random, or by hash
+//! functions that differ between programming languages.
 //!
 //! The owning broker group receives the message in a remoting send request with an explicit queue
 //! id. The owner never routes the message again, so forwarding cannot loop.
@@ -55,7 +55,7 @@ impl GrpcGateway {
     /// The topic of these messages, if one of them may belong to another broker group. That is the
     /// case if a message has an order key and the topic has a queue layout for ordered messages.
     #[inline]
-    pub(super) fn placed_topic(&self, messages: &[Message]) -> Option<Arc<Topic>> {
+    pub(super) fn order_routed_topic(&self, messages: &[Message]) -> Option<Arc<Topic>> {
         let keyed_message = messages
             .iter()
             .find(|message| order_key(message).is_some())?;
@@ -84,7 +84,7 @@ impl GrpcGateway {
             caller
                 .principal
                 .authorize(PublishAclRequest(topic.name()))?;
-            self.after_first_round(topic).await
+            self.with_fetched_queue_counts(topic).await
         };
         let topic = match authorize_and_wait.await {
             Ok(topic) => topic,
@@ -166,10 +166,13 @@ impl GrpcGateway {
     /// Waits until the topic's queue counts have been fetched from the other broker groups, and
     /// returns the updated topic.
     ///
-    /// [`crate::placement`] fetches the counts in rounds. The first call for a topic requests a
-    /// round, and all calls for that topic wait for this round. As long as the counts are still
-    /// unknown, each call requests another round.
-    pub(super) async fn after_first_round(&self, topic: Arc<Topic>) -> Result<Arc<Topic>, Status> {
+    /// [`crate::placement`] fetches the counts in rounds. The first call of this function for a
+    /// topic requests a round, and all calls for that topic wait for this round. As long as the
+    /// counts are still unknown, each later call requests another round.
+    pub(super) async fn with_fetched_queue_counts(
+        &self,
+        topic: Arc<Topic>,
+    ) -> Result<Arc<Topic>, Status> {
         let topics = &self.broker.metadata.topics;
         let rounds = &topics.order_layout_sync_tracker;
         if let Some(layout) = &topic.order_queue_layout {

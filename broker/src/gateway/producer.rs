@@ -23,6 +23,7 @@ use protocol::placement::OrderTopicQueueCounts;
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
 use smallvec::SmallVec;
+use store::AppendResult;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
@@ -44,9 +45,9 @@ use crate::send::quotas::{
 use crate::send::recall::{RecallRequest, recall};
 use crate::transaction::end_transaction::{EndTransactionRequest, end_from_disk, end_in_memory};
 
-/// How long a rejection is held back while the master hands over its role. Clients retry
-/// immediately, and only twice. Without the delay, they would run out of attempts before there is a
-/// new master.
+/// How long the rejection of a send is held back while the master hands over its role. Clients
+/// retry a rejected send immediately, and only twice. Without the delay, they would run out of
+/// attempts before there is a new master.
 const HANDOVER_WAIT: Duration = Duration::from_millis(500);
 
 thread_local! {
@@ -60,8 +61,8 @@ thread_local! {
 struct PendingSend {
     response_entry_index: usize,
     durability: DurabilityRequirement,
-    /// The response code: `SUCCESS`, or an error code if the send fails although the message is
-    /// stored, for example because no slave has the message.
+    /// The response code of the send. It is `SUCCESS`, or an error code for a send that fails
+    /// although its message is stored. That happens, for example, if no slave has the message.
     response_code: i32,
     bytes: usize,
     /// The message's topic, if the name servers may not know that topic yet.
@@ -108,15 +109,22 @@ impl From<GrpcSendError> for Status {
 
 /// The state of a call that may have to wait for a quota.
 struct GrpcSendThrottle {
-    /// The guard of [`GrpcSession::throttle_queue`]. While it is held, the client's later sends to
-    /// the same topic wait. It is released when this send has been appended or forwarded.
-    turn: Option<OwnedMutexGuard<()>>,
+    /// The guard of [`GrpcSession::throttle_queue`]. While the guard is held, the client's later
+    /// sends to the same topic wait. The guard is released when this send has been appended or
+    /// forwarded.
+    queue_guard: Option<OwnedMutexGuard<()>>,
     deadline: Instant,
     /// Whether the quota has already been charged for this call.
     is_charged: bool,
 }
 
 impl GrpcSendThrottle {
+    /// Lets the client's next send to the same topic proceed.
+    #[inline]
+    fn unblock_next_send(&mut self) {
+        drop(self.queue_guard.take());
+    }
+
     /// Returns the throttle mode to use when appending the first message of the call.
     fn mode(&self) -> SendThrottleMode {
         if self.is_charged {
@@ -128,7 +136,8 @@ impl GrpcSendThrottle {
     }
 }
 
-/// Counts the bytes of a call towards a limit of its session, until the guard is dropped.
+/// A guard that counts the bytes of a call towards a limit of the client's session. The bytes stop
+/// counting when the guard is dropped.
 struct InFlightBytesGuard<'a> {
     total: &'a AtomicUsize,
     bytes: usize,
@@ -148,8 +157,9 @@ impl Drop for InFlightBytesGuard<'_> {
 }
 
 impl GrpcGateway {
-    /// Stores the messages of a request, each in this broker group or in the group that owns the
-    /// message's queue. Returns one result entry for each message.
+    /// Stores the messages of a request, and returns one result entry for each message. Each
+    /// message is stored either in this broker group, or in the other group that owns the message's
+    /// queue.
     pub(super) async fn send(
         &self,
         caller: &GrpcCaller,
@@ -160,7 +170,7 @@ impl GrpcGateway {
         if messages.len() != 1 {
             check_batch(&messages)?;
         }
-        match self.placed_topic(&messages) {
+        match self.order_routed_topic(&messages) {
             None => {
                 self.send_to_own_group(caller, session, None, messages)
                     .await
@@ -191,11 +201,13 @@ impl GrpcGateway {
             ))
             .await;
         }
-        let stored = self.store(caller, session, queues, messages, None).await;
+        let stored = self
+            .append_or_forward(caller, session, queues, messages, None)
+            .await;
         stored.map_err(Status::from)
     }
 
-    /// Stores the messages like [`Self::store`], but first waits until the send quota admits them.
+    /// Like [`Self::append_or_forward`], but first waits until the send quota admits the messages.
     /// A call that is cancelled while it waits stores nothing.
     ///
     /// `throttle_queue` is the lock that keeps the client's sends to this topic in order.
@@ -204,11 +216,12 @@ impl GrpcGateway {
         throttle_queue: &Arc<tokio::sync::Mutex<()>>,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,
-        queues: Option<&OrderTopicQueueCounts>,
+        order_queues: Option<&OrderTopicQueueCounts>,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
-        // Wait for at most two thirds of the client's timeout. If the client cancelled a call that
-        // the quota has already been charged for, that part of the quota would be wasted.
+        // Wait for at most two thirds of the client's timeout, so that the client does not cancel
+        // the call. The quota is charged before the wait, so a cancelled call would waste its part
+        // of the quota.
         let max_wait = caller.call.timeout().map(|timeout| timeout / 3 * 2);
         let deadline = Instant::now() + max_wait.unwrap_or(MAX_DELAY).min(MAX_DELAY);
         let refuse = || {
@@ -223,39 +236,39 @@ impl GrpcGateway {
 
         // Wait for the client's earlier sends to the topic. Memory for the messages is reserved
         // only if the call has to wait.
-        let mut memory = None;
-        let turn = if let Ok(turn) = Arc::clone(throttle_queue).try_lock_owned() {
-            turn
+        let mut waiting_memory = None;
+        let queue_guard = if let Ok(queue_guard) = Arc::clone(throttle_queue).try_lock_owned() {
+            queue_guard
         } else {
-            memory = Some(reserve_memory()?);
-            let turn =
+            waiting_memory = Some(reserve_memory()?);
+            let queue_guard =
                 tokio::time::timeout_at(deadline, Arc::clone(throttle_queue).lock_owned()).await;
-            turn.map_err(|_| refuse())?
+            queue_guard.map_err(|_| refuse())?
         };
 
         let mut throttle = GrpcSendThrottle {
-            turn: Some(turn),
+            queue_guard: Some(queue_guard),
             deadline,
             is_charged: false,
         };
 
-        // `Deferred` means that `store` has charged the quota but appended nothing. Sleep for the
-        // delay, and then call `store` again, without charging the quota a second time.
+        // `Deferred` means that the quota was charged but nothing was appended. Sleep for the delay,
+        // and then try again, without charging the quota a second time.
         loop {
-            let store_result = self.store(
+            let result = self.append_or_forward(
                 caller,
                 session,
-                queues,
+                order_queues,
                 messages.clone(),
                 Some(&mut throttle),
             );
-            let delay = match store_result.await {
+            let delay = match result.await {
                 Err(GrpcSendError::Deferred(delay)) => delay,
-                store_result => return store_result.map_err(Status::from),
+                result => return result.map_err(Status::from),
             };
 
-            if memory.is_none() {
-                memory = Some(reserve_memory()?);
+            if waiting_memory.is_none() {
+                waiting_memory = Some(reserve_memory()?);
             }
             throttle.is_charged = true;
             tokio::time::sleep(delay).await;
@@ -285,12 +298,16 @@ impl GrpcGateway {
         Some((bytes_guard, memory))
     }
 
-    /// Returns one response entry for each message.
+    /// Appends the messages, or forwards them to this group's master, and waits until they are
+    /// durable. Returns one response entry for each message.
     ///
-    /// `order_queues` is set if the messages were routed to this broker group by their order key.
-    /// It has the queue counts that this routing used. `throttle` is set if the call may have to
-    /// wait for a quota.
-    async fn store(
+    /// An *ordered* message is one with an order key. It belongs to one broker group, and that
+    /// group is chosen from the topic's queue counts in all groups. `order_queues` has the counts
+    /// by which the messages were routed to this group. It is `None` if the messages were not
+    /// routed that way.
+    ///
+    /// `throttle` is set if the call may have to wait for a quota.
+    async fn append_or_forward(
         &self,
         caller: &GrpcCaller,
         session: &Arc<GrpcSession>,
@@ -301,36 +318,44 @@ impl GrpcGateway {
         let broker = &self.broker;
         let received_at = Instant::now();
 
-        // Get the link to the master, which is `None` if this broker is the master. Any other
-        // broker may have to wait until there is a master, so it first reserves memory for the
-        // messages.
+        // A broker that is not the master may have to wait until there is one. It reserves memory
+        // for the messages that it holds during the wait.
         let may_wait_for_master = !is_serving_master(broker);
         let _memory = may_wait_for_master
             .then(|| self.reserve_for_wait(&messages))
             .transpose()?;
+
+        // Wait for a master if necessary. `link` is `None` if this broker is the master.
         let link = self.master_link(session, ForwardPolicy::Always).await?;
 
-        // If the call has waited, the routing of its ordered messages may be stale. In that case
-        // fail the call, so that the client's retry is routed again.
-        let is_throttled = throttle.is_some();
-        let may_have_waited = may_wait_for_master || is_throttled;
-        let is_layout_stale = |topic: Arc<Topic>| {
-            let was_routed_without_layout = order_queues.is_none();
-            was_routed_without_layout || (is_throttled && topic.order_queues() != order_queues)
-        };
-        if may_have_waited && self.placed_topic(&messages).is_some_and(is_layout_stale) {
-            let text = "this broker has only just learned which groups have this topic";
-            return Err(Status::new(code::HA_NOT_AVAILABLE, text).into());
+        // While the call waited, this broker may have learned new queue counts, so ordered messages
+        // may now belong to another group. In that case fail the call, so that the client's retry
+        // is routed again.
+        let may_wait_for_quota = throttle.is_some();
+        let may_have_waited = may_wait_for_master || may_wait_for_quota;
+        if may_have_waited && let Some(topic) = self.order_routed_topic(&messages) {
+            let was_routed_without_counts = order_queues.is_none();
+            let is_routing_stale = was_routed_without_counts
+                || (may_wait_for_quota && topic.order_queues() != order_queues);
+            if is_routing_stale {
+                let text = "this broker has only just learned which groups have this topic";
+                return Err(Status::new(code::HA_NOT_AVAILABLE, text).into());
+            }
         }
 
         if let Some(link) = link {
-            // A forwarded call waits for no quota on this broker. Release the throttle's lock
-            // (`turn`), so that the client's next send can proceed.
-            drop(throttle.map(|throttle| throttle.turn.take()));
+            // A forwarded call waits for no quota on this broker, so the client's next send may
+            // proceed.
+            if let Some(throttle) = throttle {
+                throttle.unblock_next_send();
+            }
             let sending = self.send_all_to_master(&link, session, caller, order_queues, messages);
             return Ok(Box::pin(sending).await);
         }
 
+        // This broker is the master, so it appends the messages itself. `first_throttle_mode` says
+        // how the quota applies to the first message. Without a `throttle`, the call has not waited
+        // for the quota so far.
         let first_throttle_mode = throttle.as_deref().map_or(
             SendThrottleMode::Deferred { waited_ms: 0 },
             GrpcSendThrottle::mode,
@@ -344,8 +369,12 @@ impl GrpcGateway {
             first_throttle_mode,
             &mut batch,
         )?;
-        // The messages now have their place in the log, so the client's next send can proceed.
-        drop(throttle.map(|throttle| throttle.turn.take()));
+
+        // The messages now have their place in the log, so the client's next send cannot overtake
+        // them.
+        if let Some(throttle) = throttle {
+            throttle.unblock_next_send();
+        }
 
         // Write the log, and wait for each message to become durable. The response entry of each
         // appended message already reports success, and is replaced only if the wait fails.
@@ -353,7 +382,9 @@ impl GrpcGateway {
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         self.group_commit.write().await;
         for mut send in batch.pending {
-            // If the send has created its topic, the topic must be durable too.
+            // `unregistered_topic` is set if the name servers may not know the topic yet, for
+            // example because this send has created it. The topic's record in the log must then
+            // become durable too, so extend the wait to the end of that record.
             if let Some(topic) = &send.unregistered_topic {
                 match Box::pin(wait_for_new_topic(broker, topic)).await {
                     Some(topic_record_end) => {
@@ -365,6 +396,8 @@ impl GrpcGateway {
                 }
             }
 
+            // Even after a successful wait, `response_code` may report a problem, such as an
+            // unavailable slave.
             let error = match send.durability.wait(broker, send.bytes, received_at).await {
                 Ok(()) if send.response_code == response_code::SUCCESS => continue,
                 Ok(()) => {
@@ -381,15 +414,17 @@ impl GrpcGateway {
         // broker. Delay the response until this broker is no longer the master, so that the
         // client's immediate retry can be forwarded to the new master.
         if batch.is_handing_over && broker.node.elects_master() {
-            let mut roles = broker.node.role.subscribe();
-            let demoted = roles.wait_for(|role| role.role != ReplicaRole::Master);
-            let _ = Box::pin(tokio::time::timeout(HANDOVER_WAIT, demoted)).await;
+            Box::pin(wait_for_handover(broker)).await;
         }
         Ok(batch.entries)
     }
 
     /// Appends each message, and adds its outcome to `batch`. A rejected message fails only its own
-    /// response entry. Returns an error if the call has to wait for a quota.
+    /// response entry.
+    ///
+    /// The call may have to wait for a send quota. The first appended message decides this for the
+    /// whole call, and `first_throttle_mode` says how the quota applies to that message. If a wait
+    /// is needed, this function returns `Deferred`, and no message has been appended.
     #[inline]
     fn append_all(
         &self,
@@ -411,8 +446,8 @@ impl GrpcGateway {
         for message in messages {
             let index = batch.entries.len();
 
-            // Only the first message that is appended may have to wait for the quota. The other
-            // messages follow without a delay.
+            // `batch.pending` lists the messages that were appended so far. Once the quota has
+            // admitted one message, the other messages follow without a delay.
             let mode = if batch.pending.is_empty() {
                 first_throttle_mode
             } else {
@@ -433,6 +468,8 @@ impl GrpcGateway {
                 }
                 Err(deferred @ GrpcSendError::Deferred(_)) => return Err(deferred),
                 Err(GrpcSendError::Refused(status)) => {
+                    // Note whether the message was rejected because this master is handing over its
+                    // role. The caller then delays its response.
                     batch.is_handing_over |= is_due_to_handover(broker, &status);
                     batch.entries.push(failed(status));
                 }
@@ -483,11 +520,12 @@ impl GrpcGateway {
                 ));
             }
 
-            // Wait for the oldest response. If there is none, all messages are done.
-            entries.push(match pending_responses.pop_front() {
-                Some(Ok(response)) => response.await.unwrap_or_else(failed),
-                Some(Err(status)) => failed(status),
-                None => return entries,
+            let Some(oldest_response) = pending_responses.pop_front() else {
+                return entries;
+            };
+            entries.push(match oldest_response {
+                Ok(response) => response.await.unwrap_or_else(failed),
+                Err(status) => failed(status),
             });
         }
     }
@@ -604,7 +642,7 @@ fn is_due_to_handover(broker: &BrokerState, rejection: &Status) -> bool {
     rejection.code == code::HA_NOT_AVAILABLE
         && broker.store.writable().is_ok()
         && broker.replicas.has_enough_in_sync()
-        && !broker.clients.forwarding.is_last_master()
+        && !broker.clients.forwarding.has_no_successor()
 }
 
 /// The remoting request that forwards the end of a transaction to the master.
@@ -628,8 +666,9 @@ fn encoded_len(messages: &[Message]) -> usize {
     messages.iter().map(Message::encoded_len).sum()
 }
 
-/// Returns how many bytes of these messages are not yet charged to the memory budget. The bytes of
-/// a large request were already charged when the request was read.
+/// Returns how many bytes of these messages are not yet charged to the memory budget. If the
+/// request is large, its `encoded_bytes` are excluded, because they were charged when the request
+/// was read.
 fn uncounted_bytes(messages: &[Message], encoded_bytes: usize) -> usize {
     let is_counted = encoded_bytes > SMALL_BYTES;
     size_of_val(messages) + if is_counted { 0 } else { encoded_bytes }
@@ -700,12 +739,48 @@ pub(super) fn check_message(
     Ok(validated)
 }
 
+/// Waits up to [`HANDOVER_WAIT`] until this broker is no longer the master.
+async fn wait_for_handover(broker: &BrokerState) {
+    let mut roles = broker.node.role.subscribe();
+    let demoted = roles.wait_for(|role| role.role != ReplicaRole::Master);
+    let _ = tokio::time::timeout(HANDOVER_WAIT, demoted).await;
+}
+
+/// Builds the response entry for a message that was appended.
+#[inline]
+fn success_entry(
+    message_id: String,
+    message_type: i32,
+    appended: &AppendResult,
+    handle: Option<ProducerHandle>,
+) -> SendResultEntry {
+    // The transaction id contains the position of the half message. The client sends the id back when
+    // it ends the transaction.
+    let is_half_message = message_type == message_type::TRANSACTION;
+    let transaction = is_half_message.then(|| TransactionId {
+        phy_offset: appended.phy_offset.cast_signed(),
+        queue_offset: appended.queue_offset,
+        message_id: message_id.as_str().into(),
+    });
+    SendResultEntry {
+        status: Some(Status::ok()),
+        transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
+        message_id,
+        offset: appended.queue_offset,
+        recall_handle: match handle {
+            Some(ProducerHandle::Recall(handle)) => handle.into(),
+            _ => String::new(),
+        },
+    }
+}
+
 /// Validates and appends one message. Returns the message's response entry, which already reports
 /// success. Also returns a [`PendingSend`], which says what must become durable before the entry is
 /// sent.
 ///
-/// `entry_index` is the message's index in the request. `order_queues` has the queue counts by
-/// which an ordered message was routed to this broker group.
+/// `entry_index` is the message's index in the request. An ordered message is routed to a broker
+/// group and a queue by the topic's queue counts in all groups. `order_queues` has these counts, if
+/// the request was routed that way.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,
@@ -759,30 +834,20 @@ fn append(
             session.register(principal)?;
         }
 
+        // The epoch changes whenever appended messages may have been lost. Read it before the
+        // append, so that the wait for durability notices any such loss.
         let ack_epoch = broker.pending_send_acks.epoch();
         let stored = appender
             .put(buffers, &request)
             .map_err(|rejection| record_rejection(broker, &topic_name, rejection))?;
         drop(request);
 
-        // The transaction id contains the position of the half message. The client sends the id
-        // back when it ends the transaction.
-        let is_half_message = validated.message_type == message_type::TRANSACTION;
-        let transaction = is_half_message.then(|| TransactionId {
-            phy_offset: stored.appended.phy_offset.cast_signed(),
-            queue_offset: stored.appended.queue_offset,
-            message_id: validated.message_id.as_str().into(),
-        });
-        let entry = SendResultEntry {
-            status: Some(Status::ok()),
-            transaction_id: transaction.map_or_else(String::new, |id| id.to_string()),
-            message_id: validated.message_id,
-            offset: stored.appended.queue_offset,
-            recall_handle: match stored.handle {
-                Some(ProducerHandle::Recall(handle)) => handle.into(),
-                _ => String::new(),
-            },
-        };
+        let entry = success_entry(
+            validated.message_id,
+            validated.message_type,
+            &stored.appended,
+            stored.handle,
+        );
 
         let pending = PendingSend {
             response_entry_index: entry_index,
@@ -800,8 +865,8 @@ fn append(
     })
 }
 
-/// Converts the reason why a message was not appended into a gRPC status. Also counts a failed
-/// send, unless the message was only deferred.
+/// Converts the reason why a message was not appended into an error for the gRPC client. Also
+/// counts the send as failed in the metrics, unless the message was only deferred.
 #[inline]
 fn record_rejection(
     broker: &BrokerState,

@@ -1,5 +1,6 @@
-//! The retry policies that push consumers get. The published clients differ in which policies they
-//! can read, and in what they do with the rest of a batch while a message waits for its retry.
+//! The retry policies that the broker sends to push consumers. The published clients differ in two
+//! ways. Not every client can read every policy. And while one message waits for its retry, clients
+//! treat the rest of its batch differently.
 
 use broker_core::pop::queue::MAX_BATCH;
 use grpc::message::{CustomizedBackoff, Duration, ExponentialBackoff, RetryPolicy};
@@ -11,7 +12,8 @@ pub(super) const MAX_INVISIBLE_MS: i64 = 12 * 3_600_000;
 /// The last version of the Node.js client that is known to misread the seconds of a delay as
 /// milliseconds.
 const NODE_READS_SECONDS_AS_MILLIS: [u32; 3] = [1, 0, 8];
-/// The highest multiplier, in tenths, of an exponential policy that approximates a list of delays.
+/// The highest multiplier that is tried when a list of retry delays is approximated with an
+/// exponential policy. The unit is tenths, so 1,000 means a multiplier of 100.
 const MAX_MULTIPLIER_TENTHS: u16 = 1_000;
 
 /// Whether this `x-mq-language` identifies the Node.js client.
@@ -78,8 +80,9 @@ fn seconds(seconds: i64) -> Duration {
 /// Approximates a list of retry delays with an exponential policy. Returns the initial delay, the
 /// maximum delay and the multiplier.
 ///
-/// The multiplier is the smallest one for which all retries together take at least as long as they
-/// do with the list. So a message survives an equally long outage under both policies.
+/// The function chooses the smallest multiplier that makes the total of all retry delays at least
+/// as long as with the list. So if a message has enough retries to outlast an outage with the list,
+/// it also has enough with the exponential policy.
 fn exponential_fit(delays_ms: &[i64], max_retries: i32) -> (i64, i64, f32) {
     let retries = usize::try_from(max_retries).map_or(1, |n| n.clamp(1, MAX_RETRY_DELAYS));
     let repeated_last = delays_ms.last().into_iter().cycle();
@@ -100,9 +103,9 @@ fn exponential_fit(delays_ms: &[i64], max_retries: i32) -> (i64, i64, f32) {
     (initial, max, multiplier)
 }
 
-/// The maximum number of messages that a push consumer of an ordered group gets at once. This
-/// depends on the client's language: the Go client continues with the rest of its batch while a
-/// failed message waits for its retry, which would break the order.
+/// The maximum number of messages that a push consumer of an ordered group gets at once. The number
+/// depends on the client's language. While a failed message waits for its retry, the Go client
+/// continues with the rest of its batch, which would break the order.
 pub(super) fn ordered_batch_size(language: &str) -> usize {
     if language == "GO" { 1 } else { MAX_BATCH }
 }

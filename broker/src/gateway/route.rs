@@ -23,44 +23,37 @@ pub(super) struct EndpointResolver {
     /// If the name servers do not know a broker's gRPC port, it is assumed to be the broker's
     /// remoting port plus this offset.
     pub(super) grpc_port_offset: i32,
-    /// The name of the external listener, if clients connect through one. Such clients cannot reach
-    /// the internal addresses, so they get the addresses that the name servers know for this
-    /// listener.
+    /// The name of the external listener, if clients connect through one. These clients cannot
+    /// reach the brokers' internal addresses. Instead, they get each broker's address on this
+    /// listener, as known to the name servers.
     pub(super) listener: Option<String>,
 }
 
 /// The queues of a topic on all masters, in a stable order.
 ///
-/// If `lists_members` is set and this broker's group elects its master, the queues of that group
-/// have the addresses of all its members.
+/// Normally each queue has only the address of its master. But if this broker's group elects its
+/// master, clients may call any member, because the members forward calls to the master. If
+/// `lists_all_member_addresses` is set, the queues of such a group therefore have the addresses of
+/// all members.
 ///
 /// `requested_endpoints` are the endpoints that the client says it has used to reach this broker.
 pub(super) async fn queues(
     broker: &BrokerState,
     resolver: &EndpointResolver,
     topic: &str,
-    lists_members: bool,
+    lists_all_member_addresses: bool,
     requested_endpoints: Option<Endpoints>,
 ) -> Result<Vec<MessageQueue>, Status> {
     // Prefer the route from the name servers. Without one, list only this broker.
     let local_topic = broker.metadata.topics.get(topic);
     let registered_route = broker.routes.grpc_route(topic).await;
     let (route, grpc_ports) = match (registered_route, &local_topic) {
-        (Some(route), _) => route,
+        (Some(route_and_ports), _) => route_and_ports,
         (None, Some(local_topic)) => (Arc::new(own_route(broker, local_topic)), Arc::default()),
         (None, None) => return Err(super::topic_not_found(topic)),
     };
 
-    // This broker knows the topic's message type only if it has the topic. If the type is unknown
-    // or type checks are off, advertise all types ("MIXED"). The broker that receives a message
-    // still applies its own check.
-    let type_attribute = match &local_topic {
-        Some(local_topic) if broker.node.config().enable_topic_message_type_check => {
-            let attributes = &local_topic.config.attributes;
-            attributes.get("message.type").map(String::as_str)
-        }
-        _ => Some("MIXED"),
-    };
+    let type_attribute = advertised_type_attribute(broker, local_topic.as_deref());
 
     // A client on an external listener needs the external addresses of the brokers.
     let external_listener = match &resolver.listener {
@@ -70,23 +63,23 @@ pub(super) async fn queues(
     let config = broker.node.config();
     let own_address = broker.node.address();
 
-    // With `useEndpointPortFromRequest`, this broker is listed under the endpoint that the client
-    // has used. That requires a request with a single address and a route with a single broker
-    // group. Otherwise it is unknown which address leads to which broker.
+    // With `useEndpointPortFromRequest`, the response *echoes* the request: it lists this broker
+    // under the endpoint that the client has used. That requires a request with a single address
+    // and a route with a single broker group. Otherwise it is unknown which address leads to which
+    // broker.
     let echoed_endpoints = requested_endpoints.filter(|requested_endpoints| {
         config.use_endpoint_port_from_request
             && requested_endpoints.addresses.len() == 1
             && route.broker_datas.len() == 1
     });
 
-    // Maps a broker's remoting address to the gRPC endpoints at which this client can reach it.
-    let resolve = |address: &str| {
-        let grpc_port = if address != own_address {
-            grpc_ports.get(address).copied()
-        } else if echoed_endpoints.is_some() {
-            return echoed_endpoints.clone();
-        } else {
+    // These closures map a broker's remoting address to the gRPC endpoints at which this client can
+    // reach that broker. `endpoints_for_client` prefers the echoed endpoints to the registered ones.
+    let registered_endpoints = |address: &str| {
+        let grpc_port = if address == own_address {
             Some(config.grpc_server_port)
+        } else {
+            grpc_ports.get(address).copied()
         };
         let internal_address = grpc_address(address, grpc_port, resolver.grpc_port_offset)?;
         match &external_listener {
@@ -96,12 +89,23 @@ pub(super) async fn queues(
             None => endpoints(&internal_address),
         }
     };
+    let endpoints_for_client = |address: &str| match &echoed_endpoints {
+        Some(echoed) if address == own_address => Some(echoed.clone()),
+        _ => registered_endpoints(address),
+    };
 
-    // In a group that elects its master, the other members forward calls to the master.
+    // `forwarding_group` names the group whose queues get the addresses of all members, if any.
     let elects_master = broker.node.elects_master();
-    let forwarding_group = (lists_members && elects_master).then(|| broker.node.name());
+    let forwarding_group =
+        (lists_all_member_addresses && elects_master).then(|| broker.node.name());
     let message_types = messages::accepted_message_types(type_attribute);
-    let queues = queues_of_route(&route, topic, forwarding_group, resolve, message_types);
+    let queues = queues_of_route(
+        &route,
+        topic,
+        forwarding_group,
+        endpoints_for_client,
+        message_types,
+    );
     if queues.is_empty() && external_listener.is_some() {
         return Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
@@ -109,6 +113,25 @@ pub(super) async fn queues(
         ));
     }
     Ok(queues)
+}
+
+/// Returns the value of the attribute `message.type` to advertise for a topic.
+///
+/// This broker knows a topic's message type only if the topic exists on this broker. If the type is
+/// unknown or type checks are off, all types are advertised. The broker that receives a message
+/// still checks the message's type itself.
+fn advertised_type_attribute<'a>(
+    broker: &BrokerState,
+    local_topic: Option<&'a Topic>,
+) -> Option<&'a str> {
+    match local_topic {
+        Some(topic) if broker.node.config().enable_topic_message_type_check => topic
+            .config
+            .attributes
+            .get("message.type")
+            .map(String::as_str),
+        _ => Some("MIXED"),
+    }
 }
 
 /// A route that lists only this broker. It is used when no name server provides a route.
@@ -148,10 +171,13 @@ fn queues_of_route(
 
     let mut queues = Vec::new();
     for queue_data in queue_datas {
-        let lists_members = forwarding_group == Some(queue_data.broker_name.as_str());
-        let Some(endpoints) =
-            group_endpoints(route, &queue_data.broker_name, lists_members, &resolve)
-        else {
+        let lists_all_member_addresses = forwarding_group == Some(queue_data.broker_name.as_str());
+        let Some(endpoints) = group_endpoints(
+            route,
+            &queue_data.broker_name,
+            lists_all_member_addresses,
+            &resolve,
+        ) else {
             continue;
         };
 
@@ -188,12 +214,13 @@ fn queues_of_route(
     queues
 }
 
-/// Returns the endpoint of a broker group's master. If `lists_members` is set, the endpoints of the
-/// group's other members follow. Returns `None` if clients can reach none of these brokers.
+/// Returns the endpoint of a broker group's master. If `lists_all_member_addresses` is set, the
+/// endpoints of the group's other members follow. Returns `None` if clients can reach none of these
+/// brokers.
 fn group_endpoints(
     route: &TopicRouteData,
     broker_name: &str,
-    lists_members: bool,
+    lists_all_member_addresses: bool,
     resolve: impl Fn(&str) -> Option<Endpoints>,
 ) -> Option<Endpoints> {
     let group = route
@@ -203,7 +230,7 @@ fn group_endpoints(
     let mut reachable = group
         .broker_addrs
         .iter()
-        .filter(|(id, _)| **id == 0 || lists_members)
+        .filter(|(id, _)| **id == 0 || lists_all_member_addresses)
         .filter_map(|(_, address)| resolve(address));
     let mut endpoints = reachable.next()?;
 
@@ -242,29 +269,27 @@ fn endpoints(address: &str) -> Option<Endpoints> {
     })
 }
 
-/// The readable queues that the members of a consumer group pop from. If `lists_single_queues` is
-/// set, each queue has its own entry. Otherwise each broker has one entry with the id -1 (any
-/// queue).
-pub(super) fn assigned(queues: Vec<MessageQueue>, lists_single_queues: bool) -> Vec<MessageQueue> {
-    let is_readable = |queue: &MessageQueue| {
-        [permission::READ, permission::READ_WRITE].contains(&queue.permission)
-    };
-    let mut assigned: Vec<MessageQueue> = queues.into_iter().filter(is_readable).collect();
-    if !lists_single_queues {
-        assigned.dedup_by(|a, b| a.broker == b.broker);
-        for queue in &mut assigned {
-            queue.id = -1;
-        }
+/// Keeps the queues that consumers may read.
+pub(super) fn readable(mut queues: Vec<MessageQueue>) -> Vec<MessageQueue> {
+    queues.retain(|queue| [permission::READ, permission::READ_WRITE].contains(&queue.permission));
+    queues
+}
+
+/// Replaces the queues of each broker by one entry with the id -1, which means any queue.
+pub(super) fn one_entry_per_broker(mut queues: Vec<MessageQueue>) -> Vec<MessageQueue> {
+    queues.dedup_by(|a, b| a.broker == b.broker);
+    for queue in &mut queues {
+        queue.id = -1;
     }
-    assigned
+    queues
 }
 
 /// Adapts the broker name of an assigned queue to the client's language.
 ///
-/// The Node.js client keeps the first address of a queue until the queue id or broker name changes,
-/// and so would never follow a new master. For this client, the address is therefore appended to
-/// the broker name.
-pub(super) fn named_for(language: &str, mut queue: MessageQueue) -> MessageQueue {
+/// The Node.js client keeps using the first address that it got for a queue, until the queue id or
+/// the broker name changes. It would therefore never switch to a new master. For this client, the
+/// address is appended to the broker name, so that the name changes whenever the address does.
+pub(super) fn with_broker_name_for(language: &str, mut queue: MessageQueue) -> MessageQueue {
     if is_node(language)
         && let Some(broker) = &mut queue.broker
         && let Some(address) = broker.endpoints.as_ref().and_then(|e| e.addresses.first())
@@ -324,9 +349,12 @@ mod tests {
             "host:8091 1 3",
         ];
         assert_eq!(all, expected);
-        let shared: Vec<String> = assigned(queues.clone(), false).iter().map(place).collect();
+        let shared: Vec<String> = one_entry_per_broker(readable(queues.clone()))
+            .iter()
+            .map(place)
+            .collect();
         assert_eq!(shared, ["10.0.0.1:8081 -1 2", "host:8091 -1 4"]);
-        assert_eq!(assigned(queues, true).len(), 3);
+        assert_eq!(readable(queues).len(), 3);
 
         let hosts = |group: &str| {
             let mut queues = queues_of_route(&route, "T", Some(group), reached, &[1]).into_iter();

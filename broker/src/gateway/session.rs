@@ -52,14 +52,15 @@ const DISCONNECTED_LEASE_MS: i64 = 1_000;
 /// After a push consumer pops a batch, the broker waits this long before it logs that consumer as
 /// the holder of the batch's leases. The actual wait is between one and two times this delay.
 ///
-/// The delay lets the pop's response be sent before the holder is logged. If the broker logged the
-/// holder first and then failed, the next master would renew the leases for hours for a client that
-/// never got the messages. Also, most messages are acknowledged within the delay, so their holder
-/// is never logged.
+/// The delay gives the broker time to respond to the pop before it logs the holder. Otherwise the
+/// broker could log the holder and then fail without responding. The next master would then renew
+/// the leases for hours, although the client never got the messages. The delay also saves writes:
+/// most messages are acknowledged within the delay, so their holder is never logged.
 const HOLDER_RECORD_DELAY: Duration = Duration::from_millis(50);
 /// Interval of [`GrpcSession::tick`].
 pub(super) const TICK: Duration = Duration::from_secs(5);
-/// A session is closed after this many ticks without a call, like an idle remoting connection.
+/// A session is closed if its client makes no call for this many ticks. An idle remoting connection
+/// is closed in the same way.
 const MAX_IDLE_TICKS: u32 = 24;
 /// A session is closed after this many ticks with neither a telemetry stream nor a connection. A
 /// live client reconnects within this time.
@@ -72,7 +73,8 @@ const SMALL_CHECK_BYTES: usize = 1024;
 /// Sends commands to a client's telemetry stream.
 pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
 
-/// A topic that a client may consume, with the type and the text of its filter.
+/// A topic that a client is authorized to consume, together with the type and the expression of the
+/// client's filter for that topic.
 pub(super) type AuthorizedSubscription<'a> = (
     &'a Authorized<ConsumeAuthorizationRequest<'a>>,
     (&'a str, &'a str),
@@ -210,17 +212,18 @@ pub(super) struct GrpcSession {
     pub(super) in_flight_bytes: AtomicUsize,
     /// Bytes of the client's send requests that wait for a quota.
     pub(super) throttled_bytes: AtomicUsize,
-    /// The locks of [`Self::throttle_queue`], by topic. An entry is alive while a send request uses
-    /// it.
+    /// For each topic, the lock that [`Self::throttle_queue`] returns. A lock exists only as long
+    /// as a send request uses it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) forwarder: Mutex<ClientForwarder>,
     /// Whether [`Self::forwarder`] may have a link to the master. While this is false, a broker
     /// that is itself the master does not need to lock the forwarder.
     pub(super) has_forwarded_to_master: AtomicBool,
-    /// Keeps the client's lite subscription changes in order. The Node.js client sends the next
-    /// change without waiting for the first.
+    /// A lock that keeps the client's changes of lite subscriptions in order. It is needed because
+    /// the Node.js client sends a change without waiting for the response to the previous one.
     pub(super) lite_subscription_lock: tokio::sync::Mutex<()>,
-    /// Connections for the messages that belong to other broker groups.
+    /// Connections to the masters of other broker groups, for the messages that belong to those
+    /// groups.
     pub(super) other_master_connections: GroupLinks,
     /// Counts the receive calls that poll all broker groups, so that the groups take turns at being
     /// polled first.
@@ -265,7 +268,8 @@ impl GrpcClientSession for GrpcSession {
             ..TelemetryCommand::default()
         };
         if let Some(commands) = &mut self.liveness.lock().telemetry_sender {
-            // If the client is gone or busy, it is notified again after its next full sync.
+            // The notification is dropped if the client is gone or busy. In that case, the client
+            // is notified again after its next full sync of lite subscriptions.
             let _ = commands.try_send(Ok(command));
         }
     }
@@ -345,13 +349,14 @@ impl GrpcSession {
         call.note_connection(&mut liveness.connection);
     }
 
-    /// Closes the session if the client has gone, and renews or ends its leases.
+    /// Runs the session's periodic work. Closes the session if the client has gone. Then renews the
+    /// client's leases, or makes them expire soon.
     pub(super) fn tick(&self) {
         let has_gone = self.liveness.lock().tick();
         if has_gone {
             self.close();
         }
-        self.renew();
+        self.renew_or_shorten_leases();
     }
 
     /// Sends all further commands to this telemetry stream.
@@ -365,8 +370,9 @@ impl GrpcSession {
         current.take_if(|current| current.same_receiver(commands));
     }
 
-    /// Charges a transaction check to the memory budget until the client reads it. The client may
-    /// take long to do so, so only spare memory is used. Returns `None` if there is not enough.
+    /// Reserves memory for a transaction check. The memory stays reserved until the client reads
+    /// the check. That may take long, so only spare memory is used. Returns `None` if there is not
+    /// enough spare memory.
     fn reserve_for_check(
         &self,
         mut command: TelemetryCommand,
@@ -377,8 +383,9 @@ impl GrpcSession {
         let pool = &self.broker.node.memory.responses;
         let bytes = record_bytes.max(body.len());
         if bytes > SMALL_CHECK_BYTES {
-            // Require at most a quarter of the pool to be spare, and then charge the full size.
-            // Otherwise a very large message would never be checked.
+            // A very large message might never fit into the spare memory, and would then never be
+            // checked. So ask for at most a quarter of the pool, and then grow the reservation to
+            // the full size.
             let mut memory = pool.try_reserve_spare(bytes.min(pool.limit() / 4))?;
             memory.resize(bytes);
             *body = memory.attach(std::mem::take(body));
@@ -386,8 +393,8 @@ impl GrpcSession {
         Some(command)
     }
 
-    /// The fair lock that keeps the client's sends to this topic in order while they wait for a
-    /// quota. `None` if no quota applies and no send is waiting.
+    /// Returns the fair lock that keeps the client's sends to this topic in order while they wait
+    /// for a quota. Returns `None` if no quota applies and no send is waiting.
     pub(super) fn throttle_queue(
         &self,
         principal: &Principal,
@@ -415,9 +422,9 @@ impl GrpcSession {
         Some(queue)
     }
 
-    /// Records that the client sends to `topic`, provided that the client has the permission and
-    /// that the limits on topics and registration memory allow it. Returns whether the topic was
-    /// added.
+    /// Adds `topic` to the topics that the client sends to, and returns whether the topic was
+    /// added. The topic is not added if the client lacks the permission, or if the limit on topics
+    /// or on registration memory is reached.
     pub(super) fn add_publication(&self, principal: &Principal, topic: &str) -> bool {
         let topics = &mut self.pub_sub_settings.lock().publishing_topics;
         if topics.contains(topic) || topics.len() >= MAX_TOPICS {
@@ -477,7 +484,9 @@ impl GrpcSession {
         Ok(())
     }
 
-    /// Sets the client's consumer group in `settings`, and adds the subscriptions in `added`.
+    /// Records in `settings` that the session's client consumes for `group`, and adds the
+    /// subscriptions in `added`. Each subscription is a topic with its filter. The memory for the
+    /// subscriptions is reserved first.
     ///
     /// Once the session has [`MAX_TOPICS`] topics, further topics are ignored. If the session is
     /// closed, nothing changes. Fails without a change if the broker's memory budget for client
@@ -555,7 +564,8 @@ impl GrpcSession {
     ) -> Result<(), RequestError> {
         self.register(principal)?;
         if !self.broker.is_metadata_published() {
-            // If publishing fails, the next heartbeat creates the retry topic again.
+            // Ignore a failure to publish the metadata, because the next heartbeat then creates the
+            // retry topic again.
             let _ = self
                 .broker
                 .publish_metadata(MetadataAckLevel::Appended)
@@ -564,7 +574,8 @@ impl GrpcSession {
         Ok(())
     }
 
-    /// Registers the client, as remoting clients do every 30 s.
+    /// Registers the client in its producer and consumer groups. A remoting client does the same
+    /// with the heartbeat that it sends every 30 s.
     pub(super) fn register(self: &Arc<Self>, principal: &Principal) -> Result<(), RequestError> {
         let settings = self.pub_sub_settings.lock();
         let heartbeat = principal.authorize(settings.heartbeat(&self.client_id))?;
@@ -624,8 +635,10 @@ impl GrpcSession {
         });
     }
 
-    /// Records in the log that this client is the *holder* of batches that it has just received. A
-    /// holder's leases are renewed automatically, even by another master.
+    /// Records in the log that this client is the *holder* of the batches that it has just popped.
+    /// A popped batch has a *lease*, which hides the batch from other consumers for some time. The
+    /// broker renews the leases of a holder automatically. Because the holder is in the log, a new
+    /// master can go on renewing them after a failover.
     ///
     /// Handles the oldest `count` batches that are not recorded yet, and skips those that are
     /// already acknowledged. Returns how many batches remain to be recorded, or 0 if the session is
@@ -636,6 +649,8 @@ impl GrpcSession {
             return 0;
         }
 
+        // The holder is recorded as part of a batch's first renewal. So the batches that await that
+        // renewal are the unrecorded ones.
         let mut encoder = PopLeaseRecordEncoder::default();
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());
@@ -658,30 +673,34 @@ impl GrpcSession {
         let remaining = unrecorded.len();
         drop(unrecorded);
 
+        // Write the encoded lease changes to the log.
         self.store(&mut encoder);
         remaining
     }
 
-    /// Renews the leases of the messages that the client is still processing. If the session is
-    /// closed, shortens the leases instead, so that the messages are soon redelivered.
-    pub(super) fn renew(&self) {
+    /// Renews the leases of the popped messages that the session's client is still processing. If
+    /// the session is closed, shortens the leases instead, so that the messages are soon
+    /// redelivered.
+    pub(super) fn renew_or_shorten_leases(&self) {
         let broker = &*self.broker;
         let now = broker.node.clock.now_ms();
         let is_open = self.is_open();
         let mut encoder = PopLeaseRecordEncoder::default();
 
-        // Adopt the batches for which the log names this client as the holder, for example after a
-        // failover.
+        // The log records the *holder* of each popped batch, which is the client for which the
+        // batch's lease is renewed. The log may name this client as the holder of batches that this
+        // session does not track, for example if another master delivered them before a failover.
+        // Adopt these batches.
         let mut adopted = broker.pop_leases.claim(self.auto_renew_consumer_id);
-        // A closed session also adopts the batches that were never renewed, so that their leases are
-        // shortened too.
+        // A closed session also adopts its own batches that were never renewed, so that their
+        // leases are shortened too.
         if !is_open {
             adopted.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }
         let mut batches = self.auto_renewed_batches.lock();
         if !adopted.is_empty() {
-            // If this broker was the master before, the session already has some of the adopted
-            // batches, so remove the duplicates.
+            // This broker may have lost and regained the master's role during the session. The
+            // session then already has some of the adopted batches, so remove the duplicates.
             batches.append(&mut adopted);
             batches.sort_unstable();
             batches.dedup_by(|a, b| {
@@ -689,47 +708,68 @@ impl GrpcSession {
             });
         }
 
-        // Renew the leases that are due, or shorten all leases if the session is closed. A batch
-        // stays in `batches` only if it will need another renewal.
-        batches.retain_mut(|held| {
-            let is_due = held.invisible_until_ms <= now + RENEW_BEFORE_MS;
-            if is_open && !is_due {
-                return true;
+        if is_open {
+            batches.retain_mut(|held| self.renew_if_due(held, now, &mut encoder));
+        } else {
+            for held in batches.drain(..) {
+                self.shorten_lease(&held, &mut encoder);
             }
-
-            // The client has had the batch for too long, so let its lease expire.
-            if is_open && now - held.batch.pop_time > RENEWED_FOR_MS {
-                return false;
-            }
-
-            let lease_ms = if is_open {
-                LEASE_MS
-            } else {
-                DISCONNECTED_LEASE_MS
-            };
-            held.invisible_until_ms = now + lease_ms;
-            let location = (held.queue, held.batch);
-            let holder = is_open.then_some(self.auto_renew_consumer_id);
-            let is_renewed = leases::renew(
-                broker,
-                &held.group,
-                &held.topic,
-                location,
-                lease_ms,
-                holder,
-                &mut encoder,
-            );
-            is_renewed && is_open
-        });
+        }
         drop(batches);
 
+        // Write the encoded lease changes to the log.
         self.store(&mut encoder);
+    }
+
+    /// Renews the lease of a batch if it is about to expire. Returns whether the batch will need
+    /// another renewal.
+    fn renew_if_due(
+        &self,
+        held: &mut AutoRenewedPopBatch,
+        now: i64,
+        encoder: &mut PopLeaseRecordEncoder,
+    ) -> bool {
+        let is_due = held.invisible_until_ms <= now + RENEW_BEFORE_MS;
+        if !is_due {
+            return true;
+        }
+
+        // If the client has had the batch for too long, let its lease expire.
+        if now - held.batch.pop_time > RENEWED_FOR_MS {
+            return false;
+        }
+
+        held.invisible_until_ms = now + LEASE_MS;
+        let holder = Some(self.auto_renew_consumer_id);
+        leases::renew(
+            &self.broker,
+            &held.group,
+            &held.topic,
+            (held.queue, held.batch),
+            LEASE_MS,
+            holder,
+            encoder,
+        )
+    }
+
+    /// Makes the lease of a batch expire soon, and ends its automatic renewal.
+    fn shorten_lease(&self, held: &AutoRenewedPopBatch, encoder: &mut PopLeaseRecordEncoder) {
+        let no_holder = None;
+        leases::renew(
+            &self.broker,
+            &held.group,
+            &held.topic,
+            (held.queue, held.batch),
+            DISCONNECTED_LEASE_MS,
+            no_holder,
+            encoder,
+        );
     }
 
     /// Writes the encoded lease changes to the log.
     fn store(&self, encoder: &mut PopLeaseRecordEncoder) {
         let broker = &*self.broker;
-        match leases::store(broker, encoder) {
+        match leases::append_changes(broker, encoder) {
             Ok(Some(_)) => broker.store.drive(),
             Ok(None) => {}
             Err(error) => {

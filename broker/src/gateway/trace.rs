@@ -33,12 +33,12 @@ use crate::request_error::RequestError;
 
 /// How long records are buffered, so that those of one client can share a trace message.
 const LINGER: Duration = Duration::from_millis(100);
-/// The size limit of the buffer of trace records. Up to the same amount may additionally be on its
-/// way to the log.
+/// The size limit of the buffer of trace records. Records that were taken from the buffer and are
+/// being written to the log do not count. They may take up the same amount of memory again.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// Once the body of a trace message reaches this size, no more records are added to the message.
-/// The message's keys also occur in its body, so this limit ensures that the keys fit into the
-/// message's properties.
+/// The limit ensures that the message's keys fit into its properties: every key also occurs in the
+/// body, so limiting the body limits the keys.
 const FULL_MESSAGE_BYTES: usize = 16 << 10;
 /// The maximum number of messages that are traced for one call.
 const MAX_RECORDS_PER_CALL: usize = 1_024;
@@ -135,8 +135,9 @@ impl MessageTracer {
         })
     }
 
-    /// The tracer for one client's calls. `None` if a remoting client would leave no trace either,
-    /// because `traceOn` is off or the user may not send to the trace topic.
+    /// Returns the tracer for one client's calls. Returns `None` if `traceOn` is off, or if the
+    /// user may not send to the trace topic. In these cases, a remoting client would leave no trace
+    /// either.
     pub(super) fn for_client<'a>(&'a self, client: &'a Principal) -> Option<ClientTracer<'a>> {
         let is_traced = self.broker.node.config().trace_on
             && client.may(request_code::SEND_MESSAGE_V2, publish_resource(&self.topic));
@@ -325,8 +326,8 @@ impl ClientTracer<'_> {
             .collect()
     }
 
-    /// Completes the records of a send request with its results, and buffers them. `entries` is
-    /// empty if the whole call failed.
+    /// Adds the results in `entries` to the trace records of a send request, and buffers the
+    /// records. `entries` is empty if the whole call failed.
     pub(super) fn sent(&self, records: Vec<TraceRecord>, entries: &[SendResultEntry]) {
         for (index, mut record) in records.into_iter().enumerate() {
             record.success = entries.get(index).is_some_and(|entry| is_ok(&entry.status));

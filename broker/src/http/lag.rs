@@ -141,8 +141,8 @@ struct OldestMessage {
 }
 
 impl OldestMessage {
-    /// Takes the first message in the range `offset..end` of a queue, and keeps it if it is older
-    /// than the oldest message so far.
+    /// Compares the first message in the range `offset..end` of a queue with the oldest message so
+    /// far, and remembers the older of the two.
     fn keep_older(
         &mut self,
         broker: &BrokerState,
@@ -167,7 +167,8 @@ impl OldestMessage {
         self.location = self.location.into_iter().chain(candidate).min();
     }
 
-    /// The age of the message; 0 if there is none, and `None` after a failed read.
+    /// The age of the oldest message. Returns 0 if there is no message, and `None` if a read has
+    /// failed.
     fn age_ms(self, broker: &BrokerState, topic: &str) -> Option<i64> {
         if self.is_unknown {
             return None;
@@ -183,7 +184,8 @@ impl OldestMessage {
     }
 }
 
-/// The messages whose ages are reported for a backlog.
+/// The oldest unacknowledged and the oldest undelivered message of a backlog. The metrics report
+/// the ages of these two messages.
 #[derive(Default)]
 struct BacklogHeads {
     unacknowledged: OldestMessage,
@@ -208,16 +210,44 @@ fn measure(
     let committed_offsets = broker.metadata.offsets.offsets(group, stored_topic);
     let topic_leases = broker.pop_leases.find(group, topic);
 
-    // A pulling group may have no committed offset in some queues. Such queues count from their
-    // minimum offset if the group has an offset in any queue of the topic, or if it assigns its
-    // queues itself. The group's statistics use the same rule.
-    let counts_uncommitted_queues = topic_leases.is_none()
+    // A group either pops or pulls. Popped messages are leased to the group, so a group without
+    // leases pulls.
+    //
+    // A pulling group may have no committed offset in some queues. Such a queue counts from its
+    // minimum offset if the group evidently reads the topic: the group has an offset in another
+    // queue, or assigns its queues itself. Otherwise the queue is skipped. The group's statistics
+    // use the same rule.
+    let is_pulling = topic_leases.is_none();
+    let counts_uncommitted_queues = is_pulling
         && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
 
     // All messages of a retry topic are meant for the group, so they are not filtered.
     let filter = match topic_kind {
         PopSourceTopicKind::Topic => scanner.filter(group, topic),
         _ => SubscriptionFilter::All,
+    };
+
+    // The group's progress in a queue comes from its leases if it pops, or else from its offsets.
+    let pop_progress_in = |queue_id: i32| {
+        let lease_queues = topic_leases.as_ref()?.lock()?;
+        let queue = PopQueueId {
+            topic_kind,
+            id: queue_id,
+        };
+        lease_queues.queues.get(&queue).map(QueueProgress::of_pops)
+    };
+    let pull_progress_in = |queue_id: i32, queue_end: i64| {
+        let stored_offset = committed_offsets
+            .as_ref()
+            .and_then(|offsets| offsets.get(&queue_id).copied());
+        let committed = match stored_offset {
+            Some(offset) => offset,
+            None if counts_uncommitted_queues => broker.store.min_offset(stored_topic, queue_id),
+            None => return None,
+        };
+        let offsets = &broker.metadata.offsets;
+        let pulled = offsets.query_pull_offset(group, stored_topic, queue_id);
+        Some(QueueProgress::of_pulls(committed, pulled, queue_end))
     };
 
     let mut committed_sum = 0_i64;
@@ -227,39 +257,14 @@ fn measure(
     for queue_id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let (_, queue_end) = broker.store.offset_range(stored_topic, queue_id).ok()?;
 
-        // Find the group's progress in this queue: from its leases if it pops, or else from its
-        // offsets.
-        let pop_progress = topic_leases.as_ref().and_then(|topic_leases| {
-            let lease_queues = topic_leases.lock()?;
-            let queue = PopQueueId {
-                topic_kind,
-                id: queue_id,
-            };
-            lease_queues.queues.get(&queue).map(QueueProgress::of_pops)
-        });
-        let committed = committed_offsets
-            .as_ref()
-            .and_then(|offsets| offsets.get(&queue_id).copied())
-            .or_else(|| {
-                counts_uncommitted_queues.then(|| broker.store.min_offset(stored_topic, queue_id))
-            });
-
-        let QueueProgress {
+        let Some(QueueProgress {
             unacked_offset,
             unread_offset,
             leased_count,
-        } = match (pop_progress, committed) {
-            (Some(progress), _) => progress,
-            (None, Some(committed)) => {
-                let pulled =
-                    broker
-                        .metadata
-                        .offsets
-                        .query_pull_offset(group, stored_topic, queue_id);
-                QueueProgress::of_pulls(committed, pulled, queue_end)
-            }
+        }) = pop_progress_in(queue_id).or_else(|| pull_progress_in(queue_id, queue_end))
+        else {
             // The group has not begun to consume this queue. Upstream counts nothing either.
-            (None, None) => continue,
+            continue;
         };
 
         // Messages from `unacked_offset` to `unread_offset` have been delivered. Later messages are
@@ -273,8 +278,10 @@ fn measure(
             .ok()?;
         committed_sum = committed_sum.saturating_add(unacked_offset);
 
-        // For a pulling group, all delivered messages are in flight. Popped messages can be
-        // acknowledged out of order, so only those that are still leased are in flight.
+        // Count the messages that are *in flight*: delivered, but not yet acknowledged. For a
+        // pulling group, `leased_count` is `None`, and all of `delivered` is in flight. Popped
+        // messages can be acknowledged out of order, so only those that are still leased are in
+        // flight.
         in_flight_count += leased_count.unwrap_or(delivered.message_count);
         ready_count += unread.message_count;
 

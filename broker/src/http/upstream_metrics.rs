@@ -1,6 +1,6 @@
 //! Metrics with the names and labels of RocketMQ 5.x (upstream `BrokerMetricsManager`,
-//! `DefaultStoreMetricsManager`), as its Prometheus exporter prints them: with the unit at the end
-//! of the name.
+//! `DefaultStoreMetricsManager`). A unit, such as `bytes`, is appended to the name, as in the
+//! output of upstream's Prometheus exporter.
 //!
 //! They are derived from counters that the broker keeps anyway, so they add no work to the send
 //! path. docs/monitoring.md lists the differences from upstream.
@@ -33,7 +33,10 @@ pub(super) fn add(page: &mut MetricsPage, broker: &BrokerState) {
     add_producer_connections(page, broker);
     add_consumer_connections(page, broker, &mut limit);
     add_storage(page, broker);
-    quotas::add(page, &limit.cut("quotas", quotas::series(broker)));
+    quotas::add(
+        page,
+        &limit.truncate_series("quotas", quotas::series(broker)),
+    );
 
     // A slave has the same consumer groups and messages as its master. Only the master, or a slave
     // that acts for it, reports these metrics. Otherwise a sum over all brokers would count
@@ -66,9 +69,9 @@ impl MetricCardinalityLimit {
         }
     }
 
-    /// Truncates `rows` to the limit, and records how many were omitted under the label `kind`. The
-    /// first rows are kept, so that each scrape has the same series.
-    fn cut<T>(&mut self, kind: &str, mut rows: Vec<T>) -> Vec<T> {
+    /// Truncates `rows` to the limit, and records the number of omitted rows under the label
+    /// `kind`. The first rows are kept, so that each scrape has the same series.
+    fn truncate_series<T>(&mut self, kind: &str, mut rows: Vec<T>) -> Vec<T> {
         let left_out = rows.len().saturating_sub(self.max_series);
         self.omitted_series_counts
             .push((vec![("kind", kind.to_owned())], left_out));
@@ -111,7 +114,7 @@ fn add_broker(page: &mut MetricsPage, broker: &BrokerState) {
 }
 
 /// The value of the `is_system` label.
-fn is_system(broker: &BrokerState, topic: &str, group: &str) -> String {
+fn is_system_label(broker: &BrokerState, topic: &str, group: &str) -> String {
     (broker.metadata.topics.is_system_topic(topic) || is_system_group(group)).to_string()
 }
 
@@ -136,11 +139,11 @@ fn add_inbound_traffic(
         vec![
             ("topic", topic.to_owned()),
             ("message_type", message_type),
-            ("is_system", is_system(broker, topic, no_group)),
+            ("is_system", is_system_label(broker, topic, no_group)),
         ]
     };
 
-    let message_counts = limit.cut("topics", stats.sums(TOPIC_PUT_NUMS));
+    let message_counts = limit.truncate_series("topics", stats.sums(TOPIC_PUT_NUMS));
     let byte_rows = message_counts
         .iter()
         .map(|(topic, _)| (labels(topic), stats.sum(TOPIC_PUT_SIZE, topic)))
@@ -180,11 +183,11 @@ fn add_outbound_traffic(
             ("topic", topic.to_owned()),
             ("consumer_group", group.to_owned()),
             ("is_retry", is_retry.to_string()),
-            ("is_system", is_system(broker, topic, group)),
+            ("is_system", is_system_label(broker, topic, group)),
         ]
     };
 
-    let message_counts = limit.cut("groups of topics", stats.sums(GROUP_GET_NUMS));
+    let message_counts = limit.truncate_series("groups of topics", stats.sums(GROUP_GET_NUMS));
     let byte_rows = message_counts
         .iter()
         .map(|(key, _)| (labels(key), stats.sum(GROUP_GET_SIZE, key)))
@@ -276,13 +279,13 @@ fn add_consumer_connections(
     page.gauges(
         "rocketmq_consumer_connections",
         "consumer connections",
-        limit.cut("consumers", count_by_labels(labels_of_connections)),
+        limit.truncate_series("consumers", count_by_labels(labels_of_connections)),
     );
 }
 
 /// Adds the backlog of each consumer group in each topic that it reads. May read from disk.
 fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
-    let group_topic_pairs = limit.cut("backlogs", lag::pairs(broker));
+    let group_topic_pairs = limit.truncate_series("backlogs", lag::pairs(broker));
     let backlogs = lag::backlogs(broker, group_topic_pairs);
 
     // Builds the rows of one metric. A backlog for which `value` returns `None` is left out.
@@ -294,7 +297,7 @@ fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut Metric
                 ("is_retry", backlog.is_retry_topic.to_string()),
                 (
                     "is_system",
-                    is_system(broker, &backlog.topic, &backlog.group),
+                    is_system_label(broker, &backlog.topic, &backlog.group),
                 ),
             ];
             Some((labels, value(backlog)?))
@@ -342,9 +345,9 @@ fn add_dead_letters(
     broker: &BrokerState,
     limit: &mut MetricCardinalityLimit,
 ) {
-    // Groups without dead letters are reported as 0. Otherwise their first dead letter would not
-    // show up as an increase.
-    let groups = limit.cut("groups", broker.metadata.groups.names());
+    // Report 0 for a group without dead letters. Otherwise the series would begin at 1, and the
+    // group's first dead letter would not show up as an increase.
+    let groups = limit.truncate_series("groups", broker.metadata.groups.names());
     let rows = groups.into_iter().map(|group| {
         let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
         let count = broker.node.stats.sum(TOPIC_PUT_NUMS, &topic);
@@ -436,14 +439,11 @@ fn add_delayed_messages(
     page.gauges(
         "rocketmq_timing_messages",
         "timer messages that are waiting for their delivery time",
-        limit.cut("topics with timers", timer_rows.collect()),
+        limit.truncate_series("topics with timers", timer_rows.collect()),
     );
 
-    // Count the waiting messages of each delay level. A level's lag is the time by which its next
-    // message is overdue.
-    //
-    // `max_lag_seconds` becomes the largest lag of the timers and of all levels. If a level's next
-    // message cannot be read, the largest lag is unknown (`None`) and is not reported.
+    // `max_lag_seconds` becomes the largest lag of the timers and of all levels. It is unknown
+    // (`None`), and is not reported, if the lag of any level is unknown.
     let mut max_lag_seconds = Some(timer_lag_seconds);
     let mut level_rows = Vec::new();
     let now = broker.node.clock.now_ms();
@@ -451,12 +451,17 @@ fn add_delayed_messages(
         let level = backlog.level;
         level_rows.push((vec![("level", level.to_string())], backlog.message_count));
 
-        let queue_id = queue_of_level(level);
-        let offset = backlog.next_queue_offset;
-        match broker.store.store_time_at(SCHEDULE_TOPIC, queue_id, offset) {
+        // A level's lag is the time by which its next message is overdue.
+        let next_store_time = broker.store.store_time_at(
+            SCHEDULE_TOPIC,
+            queue_of_level(level),
+            backlog.next_queue_offset,
+        );
+        match next_store_time {
             Ok(Some(store_time_ms)) => {
                 let due_ms = store_time_ms + broker.schedule.levels().delay_ms(level);
-                max_lag_seconds = max_lag_seconds.map(|lag| lag.max((now - due_ms) / 1000));
+                let level_lag_seconds = (now - due_ms) / 1000;
+                max_lag_seconds = max_lag_seconds.map(|lag| lag.max(level_lag_seconds));
             }
             Ok(None) => {} // The level has no next message.
             Err(_) => max_lag_seconds = None,

@@ -28,18 +28,19 @@ use super::leases::record_at;
 use super::retries::redelivery_target;
 use crate::append::inner::append_inner;
 
-/// The consumer group that tracks the progress in the revive topic. Its offset is that of the last
-/// processed record, not of the next one.
+/// The consumer group that tracks the progress in the revive topic. The group's committed offset
+/// points at the last processed record, not at the next one.
 const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
 /// The longest time, in ms, from the expiry of a batch until its acknowledgements enter the revive
-/// topic. The value allows for timers having a precision of only one second.
+/// topic. The value includes a margin, because timer messages have a precision of only one second.
 const ACK_GRACE_MS: i64 = 5_000;
-/// The number of unindexed timer messages from which the timers count as lagging. A backlog of this
-/// size indicates that the broker has just started.
+/// If at least this many timer messages are not indexed yet, timer delivery counts as lagging. A
+/// backlog of this size indicates that the broker has just started.
 const MAX_UNINDEXED_TIMERS: i64 = 1_000;
 /// Number of records that are read together.
 const RECORDS_PER_READ: usize = 1_024;
-/// The timeout of each wait for the log to flush the messages that were copied to retry topics.
+/// How long to wait, per attempt, for the log to flush the messages that were copied to retry
+/// topics.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts while the store is busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -64,7 +65,7 @@ impl PopCheckpointKey {
     fn original_topic(&self) -> &str {
         [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
             .iter()
-            .find_map(|source| source.original(&self.group, &self.topic))
+            .find_map(|source| source.original_topic(&self.group, &self.topic))
             .unwrap_or(&self.topic)
     }
 }
@@ -121,9 +122,9 @@ struct UnackedPopCheckpoints {
     /// The checkpoints by their offset in the revive topic.
     by_revive_offset: BTreeMap<i64, PopCheckpoint>,
     acked_offsets: HashMap<PopCheckpointKey, Vec<i64>>,
-    /// The latest time at which any batch seen so far expires. Records arrive in the revive topic
-    /// in the order of their expiry times.
-    latest_revive_time_ms: i64,
+    /// The latest expiry time among the batches that have been read so far. Records arrive in the
+    /// revive topic in the order of their expiry times.
+    latest_expiry_ms: i64,
 }
 
 impl UnackedPopCheckpoints {
@@ -136,8 +137,7 @@ impl UnackedPopCheckpoints {
                 let Ok(checkpoint) = json::from_slice::<PopCheckpoint>(body) else {
                     return false;
                 };
-                self.latest_revive_time_ms =
-                    self.latest_revive_time_ms.max(checkpoint.expires_at_ms());
+                self.latest_expiry_ms = self.latest_expiry_ms.max(checkpoint.expires_at_ms());
                 self.by_revive_offset.insert(offset, checkpoint);
             }
             b"ack" | b"bAck" => {
@@ -194,22 +194,7 @@ pub(super) fn redeliver_expired(broker: &Arc<BrokerState>, signal: &ServiceWakeu
         return;
     };
 
-    // A checkpoint is settled once all its acknowledgements have entered the revive topic.
-    // Acknowledgements travel there as timer messages. So if timer delivery is current, every
-    // checkpoint that expired more than `ACK_GRACE_MS` ago is settled. If timer delivery lags, the
-    // clock proves nothing.
-    let now = broker.node.clock.now_ms();
-    let (lag_seconds, unindexed_count) = broker.timers.delivery_lag();
-    let is_timer_index_open = broker.timers.undelivered().is_some();
-
-    // A few unindexed timer messages are just new arrivals, and do not count as lag.
-    let are_timers_current =
-        is_timer_index_open && lag_seconds == 0 && unindexed_count < MAX_UNINDEXED_TIMERS;
-    let settled_by_clock = if are_timers_current {
-        now - ACK_GRACE_MS
-    } else {
-        i64::MIN
-    };
+    let clock_cutoff_ms = settled_before_by_clock_ms(broker);
 
     for queue_id in 0..revive_topic.config.read_queue_nums {
         if signal.is_stopped() {
@@ -219,7 +204,7 @@ pub(super) fn redeliver_expired(broker: &Arc<BrokerState>, signal: &ServiceWakeu
             broker,
             &revive_topic_name,
             queue_id,
-            settled_by_clock,
+            clock_cutoff_ms,
             signal,
         ) {
             tracing::warn!(%error, "cannot yet redeliver messages that were popped from another broker; will try again");
@@ -227,19 +212,44 @@ pub(super) fn redeliver_expired(broker: &Arc<BrokerState>, signal: &ServiceWakeu
     }
 }
 
-/// Reads one queue of the revive topic, redelivers the unacknowledged messages of each settled
-/// checkpoint, and commits how far the queue was processed.
+/// Returns a cutoff time that is derived from the clock. Every checkpoint that expired before the
+/// cutoff is *settled*: all its acknowledgements have entered the revive topic.
 ///
-/// A checkpoint records a popped batch of messages. It is settled once all acknowledgements for
-/// that batch have been read.
+/// Acknowledgements reach the revive topic as timer messages. If timer delivery lags, they may
+/// arrive late, so no cutoff can be derived from the clock. The result is then `i64::MIN`.
+fn settled_before_by_clock_ms(broker: &BrokerState) -> i64 {
+    let now = broker.node.clock.now_ms();
+    let (lag_seconds, unindexed_count) = broker.timers.delivery_lag();
+    let is_timer_index_open = broker.timers.undelivered().is_some();
+
+    // A few unindexed timer messages are just new arrivals, and do not count as lag.
+    let are_timers_current =
+        is_timer_index_open && lag_seconds == 0 && unindexed_count < MAX_UNINDEXED_TIMERS;
+    if are_timers_current {
+        now - ACK_GRACE_MS
+    } else {
+        i64::MIN
+    }
+}
+
+/// Redelivers the messages that were popped from Apache's broker, which used this store before, and
+/// that were not acknowledged in time.
 ///
-/// `settled_by_clock` is a time in ms. For checkpoints that expired before this time, all
-/// acknowledgements are known to be in the revive topic already.
+/// Apache's broker writes two kinds of records to the revive topic `topic`: a *checkpoint* for each
+/// popped batch, and the acknowledgements. A checkpoint *expires* when its batch's invisible time
+/// ends. It is *pending* while acknowledgements for its batch may still be unread, and *settled*
+/// afterwards.
+///
+/// This function reads one queue of the revive topic, redelivers the unacknowledged messages of
+/// each settled checkpoint, and commits how far the queue was processed.
+///
+/// If a checkpoint expired before `clock_cutoff_ms`, all its acknowledgements are known to be in
+/// the revive topic already.
 fn redeliver_from_queue(
     broker: &Arc<BrokerState>,
     topic: &str,
     queue_id: i32,
-    settled_by_clock: i64,
+    clock_cutoff_ms: i64,
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
     let store = &broker.store;
@@ -259,21 +269,8 @@ fn redeliver_from_queue(
         }
 
         for (offset, (position, ..)) in (next_offset..).zip(&units) {
-            let bytes = match u64::try_from(*position) {
-                Ok(phy_offset) => store.record_at_known(phy_offset)?,
-                Err(_) => None,
-            };
-            let record = bytes
-                .as_deref()
-                .and_then(|bytes| MessageRecordView::parse(bytes).ok());
-            let is_readable = match record {
-                Some(record) => {
-                    let tag = record.property(property::TAGS).unwrap_or_default();
-                    // `add` returns false if it cannot parse the body.
-                    pending_checkpoints.add(offset, tag, record.body)
-                }
-                None => false,
-            };
+            let is_readable =
+                read_revive_record(broker, offset, *position, &mut pending_checkpoints)?;
             if !is_readable {
                 tracing::warn!(
                     topic,
@@ -285,17 +282,18 @@ fn redeliver_from_queue(
         }
         next_offset += i64::try_from(units.len()).unwrap_or(i64::MAX);
 
-        // Checkpoints that expired before `cutoff` are settled. Records arrive in the order of
-        // their expiry, so a checkpoint is settled if it expired well before the latest checkpoint
-        // read. `settled_by_clock` applies only at the end of the queue, because until then the
-        // unread records may include acknowledgements.
-        let settled_by_records = pending_checkpoints.latest_revive_time_ms - ACK_GRACE_MS;
-        let cutoff = if next_offset < max_offset {
-            settled_by_records
-        } else {
-            settled_by_clock.max(settled_by_records)
-        };
-        copy_to_retry_topics(broker, &pending_checkpoints.take_expired(cutoff), signal)?;
+        // Checkpoints enter the queue in the order of their expiry. A checkpoint's acknowledgements
+        // enter the queue at most `ACK_GRACE_MS` after its expiry. So a checkpoint is settled if it
+        // expired more than `ACK_GRACE_MS` before the latest checkpoint that has been read.
+        let mut settled_before_ms = pending_checkpoints.latest_expiry_ms - ACK_GRACE_MS;
+
+        // At the end of the queue, no acknowledgement is unread. So the checkpoints that expired
+        // before `clock_cutoff_ms` are settled too.
+        if next_offset >= max_offset {
+            settled_before_ms = settled_before_ms.max(clock_cutoff_ms);
+        }
+        let settled = pending_checkpoints.take_expired(settled_before_ms);
+        copy_to_retry_topics(broker, &settled, signal)?;
 
         // The next call must resume at the first pending checkpoint. The committed offset is that
         // of the last processed record, so it is one less than the offset at which to resume.
@@ -309,24 +307,47 @@ fn redeliver_from_queue(
     Ok(())
 }
 
+/// Reads the record at `offset` of a revive queue, and adds it to `checkpoints`. `position` is the
+/// record's log position. Returns false if the record is missing or cannot be parsed.
+fn read_revive_record(
+    broker: &BrokerState,
+    offset: i64,
+    position: i64,
+    checkpoints: &mut UnackedPopCheckpoints,
+) -> Result<bool, PutError> {
+    let Ok(phy_offset) = u64::try_from(position) else {
+        return Ok(false);
+    };
+    let Some(bytes) = broker.store.record_at_known_position(phy_offset)? else {
+        return Ok(false);
+    };
+    let Ok(record) = MessageRecordView::parse(&bytes) else {
+        return Ok(false);
+    };
+    let tag = record.property(property::TAGS).unwrap_or_default();
+    Ok(checkpoints.add(offset, tag, record.body))
+}
+
 /// Copies the unacknowledged messages of expired checkpoints to their retry topics, and waits until
-/// the copies are flushed. `expired` holds each checkpoint's key, with the queue offsets of its
+/// the copies are flushed. A *checkpoint* is the record that Apache's broker has written for a
+/// popped batch. `expired` holds each checkpoint's key, with the queue offsets of the batch's
 /// unacknowledged messages.
 ///
 /// If this function fails, the next attempt copies all messages again, which creates duplicates. So
-/// it avoids failing: it waits while the store is busy, and skips messages that can never be
-/// stored.
+/// the function avoids failing: `copy_message` waits while the store is busy, and skips a message
+/// that can never be stored.
 fn copy_to_retry_topics(
     broker: &Arc<BrokerState>,
     expired: &[(PopCheckpointKey, Vec<i64>)],
     signal: &ServiceWakeupSignal,
 ) -> Result<(), PutError> {
-    // If this epoch changes, messages that were appended before the change may be lost.
+    // The *epoch* is a counter that changes whenever appended messages may have been lost. Read the
+    // epoch before appending the copies, so that the wait at the end notices if they are lost.
     let epoch = broker.pending_send_acks.epoch();
 
-    // Check that all messages can be read before any copy is appended. Otherwise a read error would
-    // come after some copies were appended, and the next attempt would duplicate those copies. The
-    // records are not kept, because together they may not fit into memory.
+    // Read every message once before appending any copy. Otherwise a read error could come after
+    // some copies were appended, and the next attempt would duplicate those copies. Discard the
+    // messages after this check, because together they may not fit into memory.
     for (key, offsets) in expired {
         if broker.metadata.groups.find(&key.group).is_some() {
             for offset in offsets {
@@ -462,7 +483,7 @@ pub(crate) fn fuzz(lines: &[u8]) {
         let tag = parts.next().unwrap_or_default();
         pending.add(offset, tag, parts.next().unwrap_or_default());
     }
-    for time in [pending.latest_revive_time_ms - ACK_GRACE_MS, i64::MAX] {
+    for time in [pending.latest_expiry_ms - ACK_GRACE_MS, i64::MAX] {
         for (_, messages) in pending.take_expired(time) {
             assert!(messages.len() <= MAX_BATCH);
         }

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use crate::authorization::{AccessControlledRequest, AclResources, consume_resources};
 
-/// Describes a request for the access check. In the request, a consumer group pops messages of a
-/// topic, or changes the leases of such messages.
+/// A consumer's request, in the form that access control checks. The request either pops messages
+/// of a topic for a consumer group, or changes the leases of such messages.
 pub(crate) struct ConsumeAuthorizationRequest<'a> {
     /// The request's code.
     pub(crate) request_code: i32,

@@ -1,8 +1,8 @@
-//! Acknowledges popped messages and changes how long they are on lease (upstream
+//! Acknowledges popped messages, and changes the duration of their leases (upstream
 //! `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`).
 //!
-//! A change takes effect in memory at once. The caller collects the changes of several requests,
-//! and stores them in one record before it responds.
+//! A change to a lease takes effect in memory at once. The caller collects the changes of several
+//! requests, and stores them in one log record before it responds.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::request_error::RequestError;
 /// How long a request waits until the leases have been read from the log.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message that a consumer has popped, within its group and topic.
+/// Identifies a popped message. The id is unique only within one consumer group and topic.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PoppedMessageId {
     pub(crate) queue: PopQueueId,
@@ -61,12 +61,12 @@ pub(super) struct PoppedMessageRef<'a> {
     pub(super) offset: i64,
 }
 
-/// Returns the topic under which the lease table keeps a message's lease, and the message's id in
-/// that table.
+/// Returns where the lease table keeps a message's lease: the topic, and the message's id within
+/// that topic.
 ///
-/// For a message of a lite topic, the returned topic is the name of the lite topic's queue. The
-/// batch of such a message has to be looked up, because the consumer is not told where the batch
-/// starts.
+/// For a message of a lite topic, the returned topic is the name of the lite topic's queue. The id
+/// of such a message needs a lookup in the lease table: the id includes the message's pop batch,
+/// but the consumer is not told where that batch starts.
 fn locate<'a>(
     broker: &BrokerState,
     request: &'a ConsumeAuthorizationRequest<'_>,
@@ -114,14 +114,15 @@ impl InvisibleTimeChange {
 pub(crate) enum PopAckOutcome {
     /// The message was on lease with the given handle, and the lease has now ended.
     Released,
-    /// The message's lease had already ended, and no consumer holds it.
-    EndedBefore,
+    /// The message's lease had already ended, and no consumer holds the message now.
+    AlreadyEnded,
     /// The handle is stale: another consumer may hold the message.
-    NotHeld,
+    StaleHandle,
 }
 
-/// Ends the leases of consumed messages. `lite_topic` is set if they were popped from a lite topic.
-/// Calls `on_outcome` for each message, in order.
+/// Acknowledges popped messages by ending their *leases*, which hide the messages from other
+/// consumers. `lite_topic` is set if the messages were popped from a lite topic (a lightweight
+/// subtopic). Calls `on_outcome` for each message, in order.
 pub(crate) fn acknowledge_all(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -141,8 +142,9 @@ pub(crate) fn acknowledge_all(
         );
     }
 
-    // The receipt handle of a lite topic's message does not identify the message's batch. So look
-    // up the batch of each message, and release the messages one by one.
+    // Ending a lease requires the batch in which the message was popped. For a lite topic, the
+    // receipt handle does not identify that batch. So look up the batch of each message, and
+    // release the messages one by one.
     for message in messages {
         let (lite_queue_name, message) = locate(broker, request, lite_topic, *message);
         release(
@@ -175,8 +177,11 @@ pub(super) fn acknowledge(
     );
 }
 
-/// Ends the leases of messages of one group and topic, and calls `on_outcome` for each message, in
-/// order. Adjacent messages of the same batch share one change in the log and one offset commit.
+/// Ends the leases of acknowledged messages of one group and topic. A *lease* hides a popped
+/// message from other consumers. Calls `on_outcome` for each message, in order.
+///
+/// `encoder` collects the lease changes for the log. Adjacent messages of the same batch share one
+/// such change, and one offset commit.
 fn release(
     broker: &BrokerState,
     (group, topic): (&str, &str),
@@ -197,37 +202,12 @@ fn release(
             .as_mut()
             .and_then(|lease_queues| lease_queues.queues.get_mut(&queue))
         else {
-            // The queue has no leases. For an ordinary topic, this means that the receipt handle is
-            // stale. A lite topic, however, leaves the lease table after its last acknowledgement.
-            // So its committed offset has to tell whether the message was acknowledged before.
-            let offsets = &broker.metadata.offsets;
-            let committed = if is_lite {
-                offsets.query(group, topic, 0)
-            } else {
-                None
-            };
-            for message in same_batch {
-                on_outcome(match committed {
-                    Some(committed) if message.offset < committed => PopAckOutcome::EndedBefore,
-                    _ => PopAckOutcome::NotHeld,
-                });
-            }
+            report_unleased(broker, (group, topic), same_batch, &mut on_outcome);
             continue;
         };
 
-        // `leases.release` does not modify `leases`. It returns a change whose bit mask identifies
-        // the message within its batch. Combine these masks, and apply them as one change.
-        let mut released_bits = 0;
-        for message in same_batch {
-            on_outcome(match leases.release(batch, message.offset) {
-                Some(PopLeaseChange::Released { messages, .. }) => {
-                    released_bits |= messages;
-                    PopAckOutcome::Released
-                }
-                _ if leases.has_lease_ended(message.offset) => PopAckOutcome::EndedBefore,
-                _ => PopAckOutcome::NotHeld,
-            });
-        }
+        // `released_bits` has a bit for each message in `same_batch` that is still on lease.
+        let released_bits = bits_to_release(leases, batch, same_batch, &mut on_outcome);
         if released_bits == 0 {
             continue;
         }
@@ -239,18 +219,22 @@ fn release(
         let was_ordered = leases.is_ordered();
         leases.apply(&change);
         encoder.push(group, topic, queue, &change);
-        commit(broker, group, topic, queue, leases);
+        commit_acked_offset(broker, group, topic, queue, leases);
 
-        // An ordered queue is blocked while any of its messages is on lease. Once the queue is
-        // unblocked, waiting consumers must be woken, unless it belongs to a drained lite topic.
+        // An ordered queue is blocked while any of its messages is on lease. So wake the waiting
+        // consumers if the queue has no unexpired lease left. Do not wake them for a lite topic
+        // that has nothing left to pop (is *drained*).
         let is_drained = is_lite
             && leases.batch_count() == 0
             && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
+        let is_worth_waking = was_ordered && !is_drained;
         must_wake_consumers |=
-            was_ordered && !is_drained && !leases.has_unexpired_lease(broker.node.clock.now_ms());
+            is_worth_waking && !leases.has_unexpired_lease(broker.node.clock.now_ms());
     }
 
     drop(lease_queues);
+
+    // The leases of a lite topic are kept in the table only while they are in use.
     if is_lite && let Some(topic_leases) = &topic_leases {
         broker.pop_leases.remove_if_idle(topic_leases);
     }
@@ -259,7 +243,55 @@ fn release(
     }
 }
 
-/// Changes the invisible time of a message at a consumer's request; see [`extend`].
+/// Handles the acknowledgement of `messages` whose queue has no leases. Calls `on_outcome` for each
+/// message.
+///
+/// For an ordinary topic, the outcome is always a stale receipt handle. A lite topic, however, is
+/// removed from the lease table once all its messages are acknowledged. So for a lite topic, the
+/// committed offset decides whether a message was already acknowledged.
+fn report_unleased(
+    broker: &BrokerState,
+    (group, topic): (&str, &str),
+    messages: &[PoppedMessageId],
+    on_outcome: &mut impl FnMut(PopAckOutcome),
+) {
+    let committed = if topic.starts_with(lite::QUEUE_PREFIX) {
+        broker.metadata.offsets.query(group, topic, 0)
+    } else {
+        None
+    };
+    for message in messages {
+        on_outcome(match committed {
+            Some(committed) if message.offset < committed => PopAckOutcome::AlreadyEnded,
+            _ => PopAckOutcome::StaleHandle,
+        });
+    }
+}
+
+/// Finds which of `messages` are on lease in `batch`, and returns them as a bit mask. Calls
+/// `on_outcome` for each of `messages`. The caller must release the messages in the mask.
+#[inline]
+fn bits_to_release(
+    leases: &QueuePopLeases,
+    batch: PopBatchId,
+    messages: &[PoppedMessageId],
+    on_outcome: &mut impl FnMut(PopAckOutcome),
+) -> u32 {
+    let mut released_bits = 0;
+    for message in messages {
+        on_outcome(match leases.prepare_release(batch, message.offset) {
+            Some(PopLeaseChange::Released { messages: bit, .. }) => {
+                released_bits |= bit;
+                PopAckOutcome::Released
+            }
+            _ if leases.has_lease_ended(message.offset) => PopAckOutcome::AlreadyEnded,
+            _ => PopAckOutcome::StaleHandle,
+        });
+    }
+    released_bits
+}
+
+/// Changes the invisible time of a message at a consumer's request; see [`set_expiry`].
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -276,12 +308,12 @@ pub(crate) fn change_invisible_time(
         batch: message.batch,
         offset: message.offset,
     };
-    extend(broker, &leased, time, encoder)
+    set_expiry(broker, &leased, time, encoder)
 }
 
-/// Makes a message's lease expire after `time`, counted from now. Returns the message's new batch,
-/// or `None` if the message is not on lease with this handle.
-pub(super) fn extend(
+/// Makes a message's lease expire after `time`, counted from now. Returns the pop batch to which
+/// the message now belongs. Returns `None` if the message is not on lease with this receipt handle.
+pub(super) fn set_expiry(
     broker: &BrokerState,
     leased: &PoppedMessageRef<'_>,
     time: InvisibleTimeChange,
@@ -308,8 +340,12 @@ pub(super) fn extend(
     Some(new_batch)
 }
 
-/// Returns a message's position in the log. Returns `None` if the message is not on lease with this
-/// handle, or is no longer stored. May read from disk.
+/// Returns the log position of a popped message, if the consumer still holds the message's *lease*
+/// (the claim that hides a popped message from other consumers). `message` comes from the
+/// consumer's receipt handle.
+///
+/// Returns `None` if that handle has no lease, or if the message is no longer stored. May read from
+/// disk.
 pub(crate) fn position_if_held(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -323,22 +359,31 @@ pub(crate) fn position_if_held(
         offset,
     } = message;
 
-    // `release` only computes a change and does not apply it, so it can be used to test the handle.
+    // The lease is held if it could be released. `prepare_release` tests that without releasing
+    // anything.
     let topic_leases = broker.pop_leases.find(&request.group, &topic);
     let is_held = topic_leases
-        .and_then(|leases| leases.lock()?.queues.get(&queue)?.release(batch, offset))
+        .and_then(|leases| {
+            leases
+                .lock()?
+                .queues
+                .get(&queue)?
+                .prepare_release(batch, offset)
+        })
         .is_some();
     if !is_held {
         return Ok(None);
     }
 
+    // The message may have been popped from the group's retry topic instead of `topic` itself.
     let stored_topic = queue.topic_kind.topic(&request.group, &topic);
     let bytes = record_at(broker, &stored_topic, queue.id, offset)?;
     Ok(bytes.and_then(|bytes| Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)))
 }
 
-/// Renews the leases of a batch's unacknowledged messages for `invisible_ms` from now. Their
-/// receipt handles stay valid.
+/// Renews the leases of a popped batch's unacknowledged messages, so that the messages stay hidden
+/// from other consumers for `invisible_ms` from now. Their receipt handles stay valid. `encoder`
+/// collects the change for the log.
 ///
 /// `holder` is the consumer for which the broker will keep renewing the leases, if there is one.
 /// Returns false if no message of the batch is still on lease.
@@ -373,9 +418,9 @@ pub(crate) fn renew(
     true
 }
 
-/// Restarts a queue after an offset reset: ends its leases, continues at the offset `next`, and
-/// records the restart in the log. Does nothing if the queue has no leases and is already at
-/// `next`.
+/// Restarts popping from a queue after an offset reset. Ends the queue's leases, makes the next pop
+/// begin at the offset `next`, and records the restart in the log. Does nothing if the queue has no
+/// leases and is already at `next`.
 pub(super) fn restart(
     broker: &BrokerState,
     group: &str,
@@ -400,7 +445,7 @@ pub(super) fn log_restart(
     leases.apply(&change);
     let mut encoder = PopLeaseRecordEncoder::default();
     encoder.push(group, topic, id, &change);
-    if let Err(error) = store(broker, &mut encoder) {
+    if let Err(error) = append_changes(broker, &mut encoder) {
         tracing::warn!(group, topic, %error, "cannot store an offset reset; it is lost if the broker stops now");
     }
 }
@@ -415,8 +460,8 @@ pub(crate) async fn wait_until_loaded(broker: &BrokerState) {
 
 /// Like [`wait_until_loaded`], but blocks, and fails after the timeout. Returns at once on a slave.
 ///
-/// Call this before offsets are reset or deleted. If offsets were changed while the leases are
-/// still loading, the change would not end those leases, and the load would then restore them.
+/// Call this before offsets are reset or deleted. Such a change has to end the affected leases, but
+/// it cannot end leases that are not loaded yet. The load would then restore those leases.
 pub(crate) fn block_until_loaded(broker: &BrokerState) -> Result<(), RequestError> {
     let is_ready = || broker.pop_leases.is_loaded() || !broker.node.is_master();
     if !is_ready() {
@@ -456,20 +501,20 @@ pub(crate) fn clear_group(broker: &BrokerState, deleted_group: &str) -> Result<(
         .remove_queues(|group, _, _| group == deleted_group);
 
     let mut encoder = PopLeaseRecordEncoder::default();
-    // Log the deletion whenever the lease topic has any record, even if the lease table had no
-    // queue of this group. Idle queues are not in the table, but a new master may still read their
-    // old lease records.
+    // Log the deletion even if the in-memory lease table had no queue of this group. The table
+    // omits idle queues, but their old lease records may still be in the log, where a new master
+    // would read them. The deletion is unnecessary only if the lease topic has never had a record.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
     if queue.is_some_and(|queue| queue.end_offset() > 0) {
         encoder.push_group_cleared(deleted_group);
     }
-    store(broker, &mut encoder)?;
+    append_changes(broker, &mut encoder)?;
     broker.store.drive();
     Ok(())
 }
 
-/// Commits the offset of the first message that is not acknowledged.
-pub(super) fn commit(
+/// Advances the group's committed offset in a queue to the first unacknowledged message.
+pub(super) fn commit_acked_offset(
     broker: &BrokerState,
     group: &str,
     topic: &str,
@@ -481,9 +526,9 @@ pub(super) fn commit(
     offsets.advance(group, &stored_topic, id.id, leases.committable_offset());
 }
 
-/// Appends the collected changes. The caller must write the log. Returns `None` if there are no
-/// changes.
-pub(crate) fn store(
+/// Appends the lease changes in `encoder` to the log. The caller must then make the store write the
+/// log. Returns `None` if there are no changes.
+pub(crate) fn append_changes(
     broker: &BrokerState,
     encoder: &mut PopLeaseRecordEncoder,
 ) -> Result<Option<AppendResult>, PutError> {
@@ -494,15 +539,15 @@ pub(crate) fn store(
     append_leases(broker, &topic, &encoder.take()).map(Some)
 }
 
-/// Like [`store()`], for changes that consumers have requested. Returns the durability that the
-/// responses must wait for. It is the same as for a send request, except that these responses never
-/// wait for an unavailable slave.
+/// Like [`append_changes`], for changes that consumers have requested. Returns the durability that
+/// the changes must reach before the broker responds. The requirement is the same as for a send
+/// request, except that these responses never wait for an unavailable slave.
 pub(crate) fn store_for_response(
     broker: &BrokerState,
     encoder: &mut PopLeaseRecordEncoder,
 ) -> Result<DurabilityRequirement, RequestError> {
     let mut durability = DurabilityRequirement::nothing(broker);
-    if let Some(appended) = store(broker, encoder).map_err(|error| refusal(&error))? {
+    if let Some(appended) = append_changes(broker, encoder).map_err(|error| refusal(&error))? {
         (durability.ack_level, _) =
             broker.ack_level(&broker.node.config(), false, appended.end_phy_offset);
         durability.end_phy_offset = appended.end_phy_offset;
@@ -510,7 +555,7 @@ pub(crate) fn store_for_response(
     Ok(durability)
 }
 
-/// The response if leases cannot be stored.
+/// Returns the error with which a request is refused if its lease changes cannot be stored.
 pub(crate) fn refusal(error: &PutError) -> RequestError {
     let code = match error {
         PutError::Busy(_) => response_code::SYSTEM_BUSY,
@@ -530,13 +575,14 @@ pub(super) fn record_at(
     let bytes = broker.store.first_record_from(topic, queue_id, offset)?;
     // If the message at `offset` has been deleted, the store returns a later one.
     Ok(bytes.filter(|bytes| {
-        MessageRecordView::parse(bytes).is_ok_and(|record| offset_in(topic, &record) == offset)
+        MessageRecordView::parse(bytes)
+            .is_ok_and(|record| queue_offset_in(topic, &record) == offset)
     }))
 }
 
-/// The offset of a record in a queue of this topic, which may be a light queue. For a retried
-/// message, it is the offset in the retry topic.
-pub(crate) fn offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
+/// Returns the queue offset that `record` has in `topic`. `topic` may be a light queue. For a
+/// retried message, returns the offset in the retry topic.
+pub(crate) fn queue_offset_in(topic: &str, record: &MessageRecordView<'_>) -> i64 {
     // If a message was dispatched to a light queue, its offset in that queue is stored in a
     // property. The field `queue_offset` refers to the topic to which the message was sent.
     let was_dispatched = store::is_light_queue(topic)

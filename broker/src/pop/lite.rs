@@ -1,7 +1,7 @@
 //! Delivers the messages of lite topics (upstream `PopLiteMessageProcessor`). Each lite topic is an
 //! ordered queue with the usual pop leases. The leases stay in memory only while the lite topic has
-//! messages in flight. A pop examines only the lite topics in its client's ready list
-//! ([`broker_core::lite`]).
+//! messages in flight. Each client has a *ready list* of lite topics that may have messages for it
+//! ([`broker_core::lite`]). A pop examines only the lite topics in that list.
 
 use broker_core::BrokerState;
 use broker_core::lite::LiteClientKey;
@@ -53,12 +53,13 @@ impl Drop for LitePopWakeGuard<'_> {
     }
 }
 
-/// Pops one batch from each lite topic in the client's *ready list*, which holds the lite topics
-/// that may have messages for the client. Reads from disk only if `may_block` is set.
+/// Makes one *attempt* to pop messages from lite topics. The returned outcome may ask the caller
+/// for another attempt. Reads from disk only if `may_block` is set.
 ///
-/// The ready list is served in rounds. Examining a lite topic removes it from the list, so a lite
-/// topic that cannot be served now has to be put back:
-/// - If the next attempt can serve the lite topic, it goes back into the current round.
+/// The client has a *ready list* of the lite topics that may have messages for it. The attempt
+/// takes lite topics off that list, and pops one batch from each. A lite topic that cannot be
+/// served now has to be put back. The list is served in rounds, so there are two ways to do that:
+/// - If the next attempt can serve the lite topic, the lite topic goes back into the current round.
 /// - Otherwise it goes into the next round, so that the other lite topics come first.
 pub(super) fn attempt(
     broker: &BrokerState,
@@ -69,22 +70,10 @@ pub(super) fn attempt(
 ) -> PopAttemptOutcome {
     let subscriptions = &broker.lite_subscriptions;
     let client_key = client.key(request);
-    let attempt_id = request.order_attempt_id.as_deref().unwrap_or_default();
+    let order_attempt_id = request.order_attempt_id.as_deref().unwrap_or_default();
 
-    // A wildcard group subscribes to all lite topics. At the first pop of such a group, a scan for
-    // lite topics with a backlog fills the ready list. The scan reads from disk.
-    let needs_scan = subscriptions.begin_pop(
-        client_key,
-        client.user.as_deref(),
-        client.subscribes_all_lite_topics,
-        attempt_id,
-        request.connection_id,
-    );
-    match needs_scan {
-        Ok(false) => {}
-        Ok(true) if may_block => mark_backlogs_ready(broker, client_key),
-        Ok(true) => return PopAttemptOutcome::NeedsDisk(QUEUE),
-        Err(exceeded) => return PopAttemptOutcome::Refused(exceeded.into()),
+    if let Err(outcome) = begin_pop(broker, (request, client), order_attempt_id, may_block) {
+        return outcome;
     }
 
     let mut builder = PopResultBuilder::new(broker, request, memory);
@@ -92,8 +81,8 @@ pub(super) fn attempt(
     let mut served_topics = Vec::new();
     let mut topics_over_offset_limit = Vec::new();
 
-    // The outcome to return if the loop pops no messages. It starts as `TryAgain`, which is right
-    // if the loop reaches `MAX_EXAMINED` while more lite topics are ready.
+    // The outcome to return if the loop pops no messages. The initial value covers the case that
+    // the loop stops at `MAX_EXAMINED`: more lite topics may then be ready, so try again.
     let mut outcome_if_empty = PopAttemptOutcome::TryAgain;
 
     let defer_to_next_round = |lite_topic: &str| {
@@ -113,17 +102,19 @@ pub(super) fn attempt(
             outcome_if_empty = PopAttemptOutcome::NoMessages;
             break;
         };
-        // Skip a lite topic that this attempt has already served, because a second pop with the
-        // same attempt id would redeliver the same batch. The lite topic becomes ready again when
-        // the batch's lease ends.
+        // Skip a lite topic that this call has already served. A second `pop_queue` would use the
+        // same `order_attempt_id`, so it would count as a retry by the client and deliver the same
+        // batch again. Skipping loses nothing, because the lite topic becomes ready again when the
+        // lease on that batch ends.
         if served_topics.contains(&lite_topic) {
             continue;
         }
 
-        // Set a lite topic aside if the group needs a new consumer offset for it, but the limit on
-        // consumer offsets is reached.
+        // The group may need a new consumer offset for this lite topic, but the number of consumer
+        // offsets is limited. If that limit is reached, set the lite topic aside until after the
+        // loop.
         let queue = lite::queue_name(client_key.parent_topic, &lite_topic);
-        if let Err(error) = check_room(broker, client_key.group, &queue) {
+        if let Err(error) = check_offset_limit(broker, client_key.group, &queue) {
             topics_over_offset_limit.push((lite_topic, error));
             continue;
         }
@@ -136,18 +127,21 @@ pub(super) fn attempt(
             }
             // No message is available, so the lite topic stays out of the ready list.
             Ok(None) => builder.records.truncate(records_start),
-            Err(outcome) => {
+            // The refusal may persist, for example if a dead letter cannot be stored on a full
+            // disk. So let the other lite topics go first.
+            Err(refusal @ PopAttemptOutcome::Refused(_)) => {
                 builder.records.truncate(records_start);
-                if matches!(outcome, PopAttemptOutcome::Refused(_)) {
-                    // The refusal may persist, for example if a dead letter cannot be stored on a
-                    // full disk. So let the other lite topics go first.
-                    defer_to_next_round(&lite_topic);
-                } else {
-                    // The next attempt can serve this lite topic, if necessary by reading from disk
-                    // or with more memory. So put the lite topic back into the current round.
-                    subscriptions.put_back(client_key, lite_topic);
-                }
-                outcome_if_empty = outcome;
+                defer_to_next_round(&lite_topic);
+                outcome_if_empty = refusal;
+                break;
+            }
+            // Any other error asks for another attempt, for example one that reads from disk or has
+            // more memory. That attempt can serve this lite topic, so put the lite topic back into
+            // the current round.
+            Err(retry_outcome) => {
+                builder.records.truncate(records_start);
+                subscriptions.put_back(client_key, lite_topic);
+                outcome_if_empty = retry_outcome;
                 break;
             }
         }
@@ -169,13 +163,47 @@ pub(super) fn attempt(
     if served_topics.is_empty() {
         return outcome_if_empty;
     }
-    subscriptions.note_delivery(client_key, attempt_id, served_topics);
+    subscriptions.note_delivery(client_key, order_attempt_id, served_topics);
     builder.deliver(durability)
 }
 
-/// Checks `maxLmqConsumerOffsets` before a group begins to consume a lite topic. The limit applies
-/// only if the group would need a new offset.
-pub(super) fn check_room(
+/// Registers the client's pop. If the pop cannot proceed, the returned error is the outcome of this
+/// pop attempt.
+///
+/// A wildcard group subscribes to all lite topics. At the first pop of such a group, the broker
+/// scans for lite topics that have a backlog, and adds them to the ready list. The scan reads from
+/// disk.
+#[inline]
+fn begin_pop(
+    broker: &BrokerState,
+    (request, client): (&ValidatedPopRequest, &LitePopClient),
+    attempt_id: &str,
+    may_block: bool,
+) -> Result<(), PopAttemptOutcome> {
+    let client_key = client.key(request);
+    let needs_scan = broker
+        .lite_subscriptions
+        .begin_pop(
+            client_key,
+            client.user.as_deref(),
+            client.subscribes_all_lite_topics,
+            attempt_id,
+            request.connection_id,
+        )
+        .map_err(|exceeded| PopAttemptOutcome::Refused(exceeded.into()))?;
+
+    if needs_scan {
+        if !may_block {
+            return Err(PopAttemptOutcome::NeedsDisk(QUEUE));
+        }
+        mark_backlogs_ready(broker, client_key);
+    }
+    Ok(())
+}
+
+/// Checks the limit `maxLmqConsumerOffsets` before a group begins to consume a lite topic. The
+/// limit applies only if the broker would have to store a new consumer offset for the group.
+pub(super) fn check_offset_limit(
     broker: &BrokerState,
     group: &str,
     queue: &str,
@@ -213,8 +241,9 @@ fn mark_backlogs_ready(
     }
 }
 
-/// Pops one batch from `queue`, the queue of a lite topic, into `builder`. Returns the log position
-/// after the batch's lease record, or `None` if no message is available.
+/// Pops one batch from `queue`, the queue of a lite topic, into `builder`. The batch gets a
+/// *lease*, which hides it from other consumers and is stored as a record in the log. Returns the
+/// log position after that record, or `None` if no message is available.
 ///
 /// After an error, the caller must put the lite topic back on the client's ready list.
 fn pop_queue(
@@ -226,9 +255,9 @@ fn pop_queue(
     let broker = builder.broker;
     let group = &*builder.request.group;
 
-    // Return before the lease table gets an entry for this queue if there is nothing to deliver
-    // (the group has caught up) and nothing to redeliver (the group has no leases). A lite topic
-    // has only queue 0.
+    // Return early if there is nothing to deliver (the group has caught up) and nothing to
+    // redeliver (the group has no leases). Returning here avoids creating an entry in the lease
+    // table. The `0` is the queue id, because a lite topic has only one queue.
     let committed_offset = broker.metadata.offsets.query(group, queue, 0);
     let is_caught_up = committed_offset.unwrap_or(0) >= broker.store.max_offset(queue, 0);
     if is_caught_up && broker.pop_leases.find(group, queue).is_none() {
@@ -239,7 +268,10 @@ fn pop_queue(
     // committed since the last pop.
     let topic_leases = broker.pop_leases.open(group, queue);
     let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::TryAgain)?;
-    let (reset_offset, committed_offset) = broker.metadata.offsets.position(group, queue, 0);
+    let (reset_offset, committed_offset) = broker
+        .metadata
+        .offsets
+        .take_reset_and_query(group, queue, 0);
     let committed_offset = committed_offset.unwrap_or(0);
     let entry = lease_queues.queues.entry(QUEUE);
     let leases = entry.or_insert_with(|| QueuePopLeases::new(committed_offset));
@@ -262,9 +294,10 @@ fn pop_queue(
     };
     let leased = pop.run(lease_queues);
 
-    // If no message was leased, the lease table's entry for this queue may be empty. Remove it
-    // then.
-    if !matches!(leased, Ok(Some(_))) {
+    // `open` above may have created an entry in the lease table. If no message was leased, that
+    // entry may be empty, and is then removed.
+    let has_leased_messages = matches!(leased, Ok(Some(_)));
+    if !has_leased_messages {
         broker.pop_leases.remove_if_idle(&topic_leases);
     }
     leased

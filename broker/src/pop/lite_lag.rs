@@ -1,8 +1,8 @@
 //! The lag of a lite consumer group (upstream `LiteConsumerLagCalculator`).
 //!
-//! The lag includes a lite topic if the group has an offset in it or subscribes to it. For a
-//! wildcard group, it includes all lite topics. Nothing is cached: each call iterates over the lite
-//! topics of the parent.
+//! The lag covers each lite topic in which the group has an offset, or to which the group
+//! subscribes. For a wildcard group, the lag covers all lite topics. Nothing is cached: each call
+//! iterates over the lite topics of the parent topic.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,8 +12,9 @@ use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteGroupAttributes, parse_queue_name};
 use store::{LightQueueOffsetSummary, ReadError};
 
-/// The oldest message is searched in two rankings of lite topics, by lag and by idle time. This is
-/// the minimum length of each ranking.
+/// To find the oldest unacknowledged message, the broker ranks lite topics by lag and by idle time,
+/// and examines only the top of each ranking. This is the minimum number of lite topics that it
+/// takes from each ranking.
 const MIN_RANKED: usize = 8;
 
 /// The unacknowledged messages of a group in its lite topics.
@@ -22,21 +23,21 @@ pub(crate) struct LiteConsumerGroupLag {
     pub(crate) parent_topic: String,
     /// The number of unacknowledged messages in all lite topics.
     pub(crate) unacked_message_count: i64,
-    /// The number of unacknowledged messages that are on lease.
+    /// The number of unacknowledged messages that are currently leased to a consumer.
     pub(crate) in_flight_message_count: i64,
     /// The lite topics with the most unacknowledged messages, in descending order.
     pub(crate) top_lite_topics_by_count: Vec<LiteLagInfo>,
-    /// The lite topics with the oldest unacknowledged messages, oldest first. Reading a message of
-    /// every lite topic would take too long, so the candidates are only those with the largest lag
-    /// and those that have been idle longest.
+    /// The lite topics with the oldest unacknowledged messages, oldest first. Reading a message
+    /// from every lite topic would take too long. So this list considers only the lite topics that
+    /// have the largest lag or have been idle longest.
     pub(crate) top_lite_topics_by_age: Vec<LiteLagInfo>,
     /// Set if the store time of a message could not be read. The counts are still correct.
     pub(crate) failed_read: Option<ReadError>,
 }
 
 impl LiteConsumerGroupLag {
-    /// Computes the lag of a consumer group in its lite topics. Returns `None` if the group is not
-    /// bound to a parent topic.
+    /// Computes the lag of a consumer group in its *lite topics*, which are lightweight subtopics
+    /// of one parent topic. Returns `None` if the group is not bound to a parent topic.
     ///
     /// The result ranks the lite topics in two ways: by the number of unacknowledged messages, and
     /// by the age of the oldest such message. Each ranking has at least `ranking_len` rows, if that
@@ -50,8 +51,11 @@ impl LiteConsumerGroupLag {
         };
 
         // Sum up the lag, and choose the candidates for the rankings without reading any message.
-        // `most_lagging` keeps the lite topics with the largest lag. `longest_idle` keeps the lite
-        // topics whose last message is oldest.
+        // Each heap keeps at most `ranking_len` candidates:
+        // - `most_lagging` keeps the lite topics with the most unacknowledged messages.
+        // - `longest_idle` keeps the lite topics whose last message is oldest. These candidates for
+        //   the ranking by age are only a guess, because the age of the oldest unacknowledged
+        //   message is known only after a read.
         let ranking_len = ranking_len.max(MIN_RANKED);
         let mut most_lagging = BinaryHeap::new();
         let mut longest_idle = BinaryHeap::new();
@@ -60,12 +64,16 @@ impl LiteConsumerGroupLag {
             .light_queue_pages(attributes.parent_topic)
             .flatten()
         {
-            let first_unacked = first_unacknowledged(broker, group, &attributes, &queue_name, info);
             let Some(first_offset) =
-                first_unacked.filter(|first_offset| *first_offset < info.max_offset)
+                first_unacknowledged(broker, group, &attributes, &queue_name, info)
             else {
+                // The group does not consume this lite topic.
                 continue;
             };
+            let has_lag = first_offset < info.max_offset;
+            if !has_lag {
+                continue;
+            }
 
             let lag_count = info.max_offset - first_offset;
             lag.unacked_message_count += lag_count;
@@ -85,32 +93,16 @@ impl LiteConsumerGroupLag {
             );
         }
 
-        // `to_row` turns a candidate into a row of a ranking. It reads the store time of the
-        // candidate's first unacknowledged message.
-        let mut to_row = |(queue_name, first_offset, lag_count): (String, i64, i64)| {
-            let store_time = broker
-                .store
-                .store_time_at(&queue_name, 0, first_offset)
-                .unwrap_or_else(|error| {
-                    lag.failed_read = Some(error);
-                    None
-                });
-            LiteLagInfo {
-                lite_topic: parse_queue_name(&queue_name)
-                    .map_or("", |(_, name)| name)
-                    .into(),
-                lag_count,
-                earliest_unconsumed_timestamp: store_time.unwrap_or(-1),
-            }
-        };
+        // Build a row for each candidate. `read_row` reads the store time of the candidate's oldest
+        // unacknowledged message.
         let by_count: Vec<_> = most_lagging
             .into_sorted_vec()
             .into_iter()
-            .map(|(_, candidate)| to_row(candidate))
+            .map(|(_, candidate)| lag.read_row(broker, candidate))
             .collect();
         let mut by_age: Vec<_> = longest_idle
             .into_iter()
-            .map(|(_, candidate)| to_row(candidate))
+            .map(|(_, candidate)| lag.read_row(broker, candidate))
             .collect();
 
         // Rank by age the candidates from both heaps. Leave out rows whose store time is unknown,
@@ -126,8 +118,31 @@ impl LiteConsumerGroupLag {
         Some(lag)
     }
 
+    /// Builds the ranking entry for one lite topic. To do so, reads the store time of the topic's
+    /// first unacknowledged message. A read error is recorded in [`Self::failed_read`].
+    fn read_row(
+        &mut self,
+        broker: &BrokerState,
+        (queue_name, first_offset, lag_count): (String, i64, i64),
+    ) -> LiteLagInfo {
+        let store_time = match broker.store.store_time_at(&queue_name, 0, first_offset) {
+            Ok(store_time) => store_time,
+            Err(error) => {
+                self.failed_read = Some(error);
+                None
+            }
+        };
+        LiteLagInfo {
+            lite_topic: parse_queue_name(&queue_name)
+                .map_or("", |(_, name)| name)
+                .into(),
+            lag_count,
+            earliest_unconsumed_timestamp: store_time.unwrap_or(-1),
+        }
+    }
+
     /// Fails if the time of a message could not be read.
-    pub(crate) fn require_times(mut self) -> Result<Self, ReadError> {
+    pub(crate) fn fail_if_times_unreadable(mut self) -> Result<Self, ReadError> {
         self.failed_read.take().map_or(Ok(self), Err)
     }
 
@@ -157,7 +172,7 @@ pub(crate) fn bound_parent(broker: &BrokerState, group: &str) -> Option<String> 
 
 /// The total number of messages in unclaimed lite topics of `parent`. A lite topic is unclaimed if
 /// no group consumes it.
-pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
+pub(crate) fn unclaimed_in_lite_topics(broker: &BrokerState, parent: &str) -> i64 {
     let table = &broker.metadata.groups;
     let groups = Vec::from_iter(table.names().iter().filter_map(|name| table.find(name)));
     let bound_groups: Vec<_> = groups
@@ -181,8 +196,8 @@ pub(crate) fn unclaimed_messages(broker: &BrokerState, parent: &str) -> i64 {
         .sum()
 }
 
-/// The offset of the first stored message that a group has not acknowledged in the queue of a lite
-/// topic; `None` if the group does not consume that lite topic.
+/// Returns the offset of the first stored message in a lite topic that the group has not
+/// acknowledged. Returns `None` if the group does not consume that lite topic.
 pub(crate) fn first_unacknowledged(
     broker: &BrokerState,
     group: &str,

@@ -38,10 +38,12 @@ impl From<LiteQuotaExceeded> for RequestError {
 }
 
 /// Applies a client's change of its subscriptions to lite topics, and blocks until the change is
-/// stored as durably as a message.
+/// stored as durably as a message. A *partial* change adds or removes the listed lite topics.
+/// `CompleteAdd` replaces the client's whole list.
 ///
-/// From now on, the client's eviction notices go to the connection `connection_id`. An id of 0
-/// leaves their destination unchanged.
+/// When one client takes a lite topic over from another, the other client is *evicted*, and gets a
+/// notice. From now on, such notices for the requesting client go to the connection
+/// `connection_id`. If `connection_id` is 0, they go to the same connection as before.
 pub(crate) fn change_subscriptions(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -63,60 +65,65 @@ pub(crate) fn change_subscriptions(
         client_key.group,
         client_key.parent_topic,
     ))?;
-    pop_request::on_master(broker)?;
+    pop_request::require_master(broker)?;
 
-    // `attributes` is an error if the group is not bound to the parent topic. That error matters
-    // only when subscriptions are added. Removing subscriptions is still allowed.
+    // A group must be bound to the parent topic of its lite topics. Otherwise `attributes` is an
+    // error. That error is returned only when subscriptions are added, so that removing them is
+    // still allowed.
     let group_config = broker.metadata.groups.find(client_key.group);
     let attributes = pop_request::lite_attributes(group_config.as_deref(), &request);
 
     // A wildcard group gets all lite topics, so the names that its client lists are ignored.
-    let no_names = BTreeSet::new();
+    let no_lite_topics = BTreeSet::new();
     let is_adding = matches!(action, PartialAdd | CompleteAdd);
     let is_wildcard = attributes.as_ref().is_ok_and(|group| group.is_wildcard);
-    let names = if is_adding && is_wildcard {
-        &no_names
+    let lite_topics = if is_adding && is_wildcard {
+        &no_lite_topics
     } else {
         &change.lite_topic_set
     };
 
-    // Only an addition is subject to rules such as quotas.
+    // An unknown client has nothing to remove.
     let subscriptions = &broker.lite_subscriptions;
+    let is_client_known = || {
+        subscriptions
+            .client(&change.topic, &change.group, &change.client_id)
+            .is_some()
+    };
+    if !is_adding && !is_client_known() {
+        return Ok(());
+    }
+
+    // Only an addition is subject to rules such as quotas.
     let rules = if is_adding {
-        let attributes = check_addition(broker, &config, &request, change, &attributes, names)?;
+        let attributes =
+            check_addition(broker, &config, &request, change, &attributes, lite_topics)?;
         LiteSubscriptionRules {
             is_exclusive: attributes.is_exclusive,
             client_quota: attributes.max_lite_topics_per_client,
             broker_quota: usize::try_from(config.max_lite_subscription_count).unwrap_or(0),
             user: principal.user(),
         }
-    } else if subscriptions
-        .client(
-            client_key.parent_topic,
-            client_key.group,
-            client_key.client_id,
-        )
-        .is_some()
-    {
-        LiteSubscriptionRules::default()
     } else {
-        // An unknown client has nothing to remove.
-        return Ok(());
+        LiteSubscriptionRules::default()
     };
 
-    // A partial change may reset offsets, and a reset ends the leases of its lite topic. Wait until
-    // all leases are loaded, so that the reset misses none.
+    // A partial change may reset the offset in a lite topic. A reset must also end the group's
+    // *leases* there, which are its holds on popped, unacknowledged messages. So wait until all
+    // leases have been loaded from the log.
     if matches!(action, PartialAdd | PartialRemove) {
         leases::block_until_loaded(broker)?;
     }
 
-    // Whether a lite topic belongs to this broker group.
+    // Whether a lite topic belongs to this broker group. If the parent topic is spread over several
+    // broker groups, each lite topic has one of them as its owner. A lite topic without a known
+    // owner counts as belonging here.
     let parent_topic = broker.metadata.topics.get(client_key.parent_topic);
     let is_owned_here = |name: &str| {
         let owner = parent_topic
             .as_ref()
             .and_then(|topic| topic.order_queues()?.owner(name));
-        owner.is_none_or(|(group, _)| group == broker.node.name())
+        owner.is_none_or(|(broker_group, _)| broker_group == broker.node.name())
     };
 
     // Apply the change. This pauses delivery to the client until `resume` is called below, so that
@@ -124,7 +131,7 @@ pub(crate) fn change_subscriptions(
     let outcome = subscriptions.change(
         client_key,
         action,
-        names,
+        lite_topics,
         rules,
         is_owned_here,
         connection_id,
@@ -139,23 +146,27 @@ pub(crate) fn change_subscriptions(
     }
 
     // Wait until the change is durable. A request that changed nothing waits too, because it may be
-    // the retry of a change that never became durable. The exception is `CompleteAdd`, which
-    // clients repeat periodically: it need not wait if it changed nothing and all earlier
-    // subscription changes are in the state log.
-    let must_persist = outcome.is_changed
-        || action != CompleteAdd
-        || broker.state_log.has_unlogged_subscriptions();
-    if must_persist {
-        // An empty state change appends the pending changes to the state log, and waits until they
-        // are durable.
-        broker.change_state(|| Ok::<(), RequestError>(()))?;
+    // the retry of a change that never became durable.
+    //
+    // The exception is a `CompleteAdd` that changed nothing, because clients send one periodically.
+    // Such a request waits only if the log still lacks some earlier subscription change.
+    let is_periodic_repeat = action == CompleteAdd && !outcome.is_changed;
+    if !is_periodic_repeat || broker.state_log.has_unlogged_subscriptions() {
+        persist_pending_changes(broker)?;
     }
     reset_result
 }
 
+/// Appends the pending changes to the state log, and blocks until they are durable.
+fn persist_pending_changes(broker: &Arc<BrokerState>) -> Result<(), RequestError> {
+    let no_further_change = || Ok::<(), RequestError>(());
+    broker.change_state(no_further_change)?;
+    Ok(())
+}
+
 /// Checks that the client may subscribe to the lite topics `names`, and returns the attributes of
-/// its group. An error in `attributes` is reported only if the checks of the topic and the client
-/// pass.
+/// the client's consumer group. The topic and the client are checked first. If `attributes` is an
+/// error, that error is returned only after those checks have passed.
 fn check_addition<'a>(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,
@@ -181,9 +192,11 @@ fn check_addition<'a>(
     Ok(attributes)
 }
 
-/// Performs the offset resets that a subscription change requests, or that the group's attributes
-/// require for such a change. Attempts every reset, even after a failure, and returns the first
-/// error.
+/// Resets the group's consumer offsets in lite topics after a client's subscriptions have changed.
+/// A reset is due if the request `change` asks for it, or if the group's `attributes` do. `outcome`
+/// says what the change has done.
+///
+/// Attempts every reset, even after a failure, and returns the first error.
 fn reset_offsets(
     broker: &BrokerState,
     client_key: LiteClientKey<'_>,
@@ -196,8 +209,9 @@ fn reset_offsets(
     let mut result = Ok(());
     match change.action {
         PartialAdd => {
-            // An eviction means that this client has taken a lite topic over from another client.
-            // If the group asks for it, that topic is consumed from its beginning.
+            // This client may have taken a lite topic over from another client. `evictions` lists
+            // these takeovers. If the group asks for it, each such lite topic is consumed again
+            // from its beginning.
             if attributes.is_some_and(|group| group.resets_offset_on_takeover) {
                 for eviction in &outcome.evictions {
                     result = result.and(seek(broker, client_key, &eviction.lite_topic, FROM_FIRST));
@@ -221,8 +235,9 @@ fn reset_offsets(
     result
 }
 
-/// Resets the group's offset in `lite_topic` as `option` says, and ends the group's leases in that
-/// topic. May read from disk.
+/// Resets the consumer group's offset in `lite_topic` as `option` says. Also ends the group's
+/// *leases* in that topic, which are its holds on popped, unacknowledged messages. May read from
+/// disk.
 fn seek(
     broker: &BrokerState,
     client_key: LiteClientKey<'_>,
@@ -256,13 +271,15 @@ fn seek(
     let min_offset = store.min_offset(&queue_name, QUEUE_ID);
     let target_offset = requested_offset.max(min_offset).min(max_offset);
 
-    // The number of stored consumer offsets is limited. At the limit, a reset to the first message
-    // still succeeds without storing anything, because a group without an offset begins there.
-    let limit_check = super::lite::check_room(broker, client_key.group, &queue_name);
-    if limit_check.is_err() && target_offset <= min_offset {
-        return Ok(());
+    // The broker limits how many consumer offsets it stores, so storing this offset may be refused.
+    // A reset to the first message succeeds despite such a refusal, because a group without a
+    // stored offset begins at the first message anyway.
+    if let Err(error) = super::lite::check_offset_limit(broker, client_key.group, &queue_name) {
+        if target_offset <= min_offset {
+            return Ok(());
+        }
+        return Err(error.into());
     }
-    limit_check?;
 
     broker
         .metadata

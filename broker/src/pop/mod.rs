@@ -61,9 +61,9 @@ const MAX_BYTES: usize = 1 << 20;
 /// The minimum time that a pop is given to search the queues for stored messages, even if its
 /// consumer does not wait for new messages.
 const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
-/// One in this many pops reads the retry topics first; the others read them last (upstream
-/// `popFromRetryProbability` 20).
-const RETRIES_FIRST: u16 = 5;
+/// How rarely a pop reads the retry topics first: once in this many pops. All other pops read the
+/// retry topics last (upstream `popFromRetryProbability` 20).
+const RETRIES_FIRST_ONE_IN: u16 = 5;
 /// A message that could not be sent to its consumer can be redelivered after this time.
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
@@ -77,7 +77,7 @@ pub(crate) struct ValidatedPopRequest {
     /// How long the messages stay invisible to other consumers.
     pub(crate) invisible_ms: i64,
     pub(crate) filter: SubscriptionFilter,
-    /// The filter's share of the memory budget.
+    /// The memory that is reserved for `filter` in the memory budget.
     pub(crate) filter_memory: LongPollReservation,
     /// Whether a new group begins at the last message rather than at the first.
     pub(crate) new_group_starts_from_last: bool,
@@ -109,14 +109,15 @@ pub(crate) struct PopResult {
     pub(crate) pop_time: i64,
     /// The number of messages that remain in the queues that this pop has read (upstream
     /// `restNum`).
-    pub(crate) rest_num: i64,
+    pub(crate) remaining_count: i64,
     pub(crate) batches: SmallVec<[PoppedQueueBatch; 4]>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
     /// The memory that is reserved for `records`, or `None` if the records are small. The
     /// reservation must be held until the response is sent.
     pub(crate) memory: Option<MemoryReservation>,
-    /// What the response must wait for, so that it is sent only once the leases are in the log.
+    /// The durability that the new leases must reach before the response is sent. This ensures that
+    /// the leases are in the log when the consumer gets the messages.
     pub(crate) durability: DurabilityRequirement,
 }
 
@@ -171,24 +172,25 @@ pub(crate) enum EmptyPopReason {
     Refused(RequestError),
 }
 
-/// Pops messages. If there are none, waits for messages until `deadline`. Gives up early if
+/// Pops messages. If there are none, waits for messages until `wait_deadline`. Gives up early if
 /// `is_consumer_present` returns false, or if this broker is not the master.
 pub(crate) async fn pop(
     broker: &Arc<BrokerState>,
     request: &Arc<ValidatedPopRequest>,
-    deadline: Instant,
+    wait_deadline: Instant,
     is_consumer_present: impl Fn() -> bool,
 ) -> Result<PopResult, EmptyPopReason> {
-    // For a client of lite topics, this guard wakes the client's next waiting pop when this pop
-    // ends.
+    // A client of lite topics may have several waiting pops. When this pop ends, the guard wakes
+    // the client's next waiting pop.
     let _wake_guard = request
         .lite_client
         .as_ref()
         .map(|lite| LitePopWakeGuard(broker, lite.key(request)));
 
-    // `deadline` limits only the wait for new messages. The search for messages that are already
-    // stored gets at least `MIN_SEARCH_TIME`, which includes its waits for quotas and memory.
-    let search_deadline = deadline.max(Instant::now() + MIN_SEARCH_TIME);
+    // There are two deadlines. `wait_deadline` limits the wait for new messages, and may already
+    // have passed. Even then, the pop needs time to search for stored messages. So
+    // `search_deadline` limits that search, including the waits for quotas and memory.
+    let search_deadline = wait_deadline.max(Instant::now() + MIN_SEARCH_TIME);
 
     quotas::wait_for_pop(broker, request.quotas(), search_deadline).await?;
 
@@ -197,15 +199,17 @@ pub(crate) async fn pop(
     let mut waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
     let mut granted_memory = None;
     let mut quota_slots = None;
-    let mut is_last_attempt = false;
+    let mut has_wait_expired = false;
 
     loop {
         if !broker.node.is_master() {
             return Err(EmptyPopReason::NoMessages);
         }
-        let loaded =
+
+        // The lease table says which messages are already popped, so wait until it is loaded.
+        let lease_table_wait =
             tokio::time::timeout_at(search_deadline, broker.pop_leases.wait_loaded()).await;
-        if loaded.is_err() || !is_consumer_present() {
+        if lease_table_wait.is_err() || !is_consumer_present() {
             return Err(EmptyPopReason::NoMessages);
         }
 
@@ -223,7 +227,7 @@ pub(crate) async fn pop(
         match outcome {
             PopAttemptOutcome::Popped(popped) => return Ok(*popped),
             PopAttemptOutcome::Refused(refused) => return Err(EmptyPopReason::Refused(refused)),
-            PopAttemptOutcome::NoMessages if is_last_attempt => {
+            PopAttemptOutcome::NoMessages if has_wait_expired => {
                 return Err(EmptyPopReason::NoMessages);
             }
             PopAttemptOutcome::NoMessages => {}
@@ -235,12 +239,12 @@ pub(crate) async fn pop(
                 granted_memory = Some(reservation.map_err(|_| EmptyPopReason::NoMessages)?);
                 continue;
             }
-            PopAttemptOutcome::TryAgain | PopAttemptOutcome::NeedsDisk(_)
-                if Instant::now() >= search_deadline =>
-            {
-                return Err(EmptyPopReason::NoMessages);
-            }
+            // Repeat the attempt at once. A `NeedsDisk` here comes from the attempt on the blocking
+            // thread, and is treated like `TryAgain`.
             PopAttemptOutcome::TryAgain | PopAttemptOutcome::NeedsDisk(_) => {
+                if Instant::now() >= search_deadline {
+                    return Err(EmptyPopReason::NoMessages);
+                }
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -254,12 +258,12 @@ pub(crate) async fn pop(
 
         // Wait for a wake-up or for the deadline. After the deadline, make one last attempt,
         // because a message may have arrived at the same moment.
-        let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
+        let wakeup = tokio::time::timeout_at(wait_deadline, waiter.woken()).await;
         if !is_consumer_present() {
             // Dropping `waiter` passes the unused wake-up on to the next pop.
             return Err(EmptyPopReason::NoMessages);
         }
-        is_last_attempt = wakeup.is_err();
+        has_wait_expired = wakeup.is_err();
         waiter.consume_wakeup();
         waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
     }
@@ -298,7 +302,8 @@ async fn attempt_on_blocking_thread(
     let is_accepted = broker.pools.cold_reads.run(move || {
         let outcome = attempt_with_disk(&state, &request, queue, &mut memory);
 
-        // If the pop was cancelled meanwhile, nobody will send these messages.
+        // If the pop was cancelled meanwhile, nobody will send these messages to the consumer, so
+        // release their leases.
         if let Err(PopAttemptOutcome::Popped(popped)) = sender.send(outcome) {
             release_undelivered(&state, &request, &popped);
         }
@@ -311,8 +316,9 @@ async fn attempt_on_blocking_thread(
     }
 }
 
-/// Shortens the leases of messages that were popped for a consumer that has since disconnected, so
-/// that the messages are redelivered soon.
+/// Shortens the leases of the `popped` messages, so that the messages are redelivered soon. Call
+/// this if the consumer has disconnected before it could receive them. A *lease* is the time for
+/// which a popped message is hidden from other consumers.
 pub(crate) fn release_undelivered(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
@@ -331,8 +337,9 @@ pub(crate) fn release_undelivered(
                 offset: *offset,
             };
 
-            // `extend` sets a new expiry time, which here is earlier than the current one.
-            leases::extend(
+            // `counted` means that the lost delivery counts towards the message's number of
+            // retries.
+            leases::set_expiry(
                 broker,
                 &leased,
                 InvisibleTimeChange::counted(delay_ms),
@@ -341,7 +348,7 @@ pub(crate) fn release_undelivered(
         }
     }
 
-    if let Err(error) = leases::store(broker, &mut encoder) {
+    if let Err(error) = leases::append_changes(broker, &mut encoder) {
         tracing::debug!(%error, "cannot shorten the leases of a disconnected consumer");
     }
 
@@ -370,14 +377,17 @@ fn attempt_in_memory(
     request: &ValidatedPopRequest,
     memory: &mut Option<MemoryReservation>,
 ) -> PopAttemptOutcome {
-    // Deliver nothing while the lease table is being loaded, or while it is full.
+    // The *lease table* tracks the messages that are popped but not acknowledged. Deliver nothing
+    // while that table is being loaded, or while it is full.
     if !broker.pop_leases.is_loaded() || broker.pop_leases.is_full() {
         return PopAttemptOutcome::NoMessages;
     }
 
-    // Leases are stored as records in the lease topic, so that topic must exist. Pending metadata,
-    // such as a new group, must also be written to the log before any lease. Creating the topic and
-    // writing the metadata both block, so they are left to `attempt_with_disk`.
+    // Leases are stored as records in the lease topic. Before a lease can be stored, that topic
+    // must exist, and pending metadata changes (such as a new group) must be in the log. Creating
+    // the topic and logging the changes would block this thread. So return `NeedsDisk`, which makes
+    // the caller run `attempt_with_disk` to do both. The queue in `NeedsDisk` does not matter for
+    // that.
     let lease_topic = match broker.metadata.topics.get(LEASE_TOPIC) {
         Some(topic) if !broker.state_log.has_unlogged_metadata() => topic,
         _ => {
@@ -404,22 +414,14 @@ fn attempt_in_memory(
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
     let mut builder = PopResultBuilder::new(broker, request, memory);
 
-    // Make three random choices: the first queue, whether to read the retry topics first, and
-    // whether to read by priority. Each choice uses 16 different bits of one random number, so that
-    // the choices are independent.
-    let random = broker.pop_leases.next_random();
-    let [queue_random, retry_random, priority_random] =
-        [0, 16, 32].map(|shift| (random >> shift) as u16);
-    let is_by_priority =
-        request.queue_id.is_none() && reads_by_priority(broker, request, priority_random);
-    let retries_first = !is_by_priority && retry_random.is_multiple_of(RETRIES_FIRST);
-
-    'sources: for (topic_kind, topic) in source_topics(broker, request, retries_first) {
-        // A requested queue id applies only to the topic itself, not to its retry topics.
+    let order = PopReadOrder::choose_randomly(broker, request);
+    'sources: for (topic_kind, topic) in source_topics(broker, request, order.retries_first) {
+        // If the request names a queue, visit only that queue of the requested topic. The retry
+        // topics are always visited in full.
         let queue_count = topic.config.read_queue_nums.max(0);
         let (first_id, queues_to_visit) = match request.queue_id {
             Some(id) if topic_kind == PopSourceTopicKind::Topic => (id, queue_count.min(1)),
-            _ => (i32::from(queue_random), queue_count),
+            _ => (order.random_first_id, queue_count),
         };
 
         for index in 0..queues_to_visit {
@@ -427,20 +429,16 @@ fn attempt_in_memory(
                 break 'sources;
             }
 
-            // Normally, visit the queues in a circle, starting at `first_id`. When reading by
-            // priority, start with the highest priority. That is the last queue if
-            // `priorityOrderAsc` is set, and the first queue otherwise.
-            let id = if !is_by_priority {
-                (first_id + index) % queue_count
-            } else if broker.node.config().priority_order_asc {
-                queue_count - 1 - index
+            let id = if order.is_by_priority {
+                queue_id_with_priority_rank(broker, index, queue_count)
             } else {
-                index
+                (first_id + index) % queue_count
             };
             let queue_id = PopQueueId { topic_kind, id };
 
-            // Skip a queue that another pop is reading from disk, and ask that pop to wake a
-            // waiting consumer when its read is done.
+            // Skip a queue that another pop is reading from disk. This consumer may then begin to
+            // wait although the queue has messages. So ask the other pop to wake a waiting consumer
+            // when its read is done.
             if lease_queues.queues_being_read.contains(&queue_id) {
                 lease_queues.needs_consumer_wakeup = true;
                 continue;
@@ -451,8 +449,8 @@ fn attempt_in_memory(
 
             // If this queue needs the disk, deliver what the other queues have provided. Go to the
             // disk only if there is nothing to deliver yet.
-            let needs_disk = !builder.read_from_memory(&mut lease_queues, queue_id, &topic, queue);
-            if needs_disk {
+            let outcome = builder.read_from_memory(&mut lease_queues, queue_id, &topic, queue);
+            if outcome == MemoryReadOutcome::NeedsDisk {
                 if builder.batches.is_empty() {
                     return PopAttemptOutcome::NeedsDisk(queue_id);
                 }
@@ -477,6 +475,53 @@ fn reads_by_priority(broker: &BrokerState, request: &ValidatedPopRequest, random
     u32::from(random) % ALWAYS < factor.unwrap_or(ALWAYS)
 }
 
+/// The order in which one pop attempt visits the topics and their queues.
+struct PopReadOrder {
+    /// A random number that selects the first queue to visit, modulo the number of queues. The
+    /// other queues follow in round-robin order. Not used if the queues are visited by priority.
+    random_first_id: i32,
+    is_by_priority: bool,
+    retries_first: bool,
+}
+
+impl PopReadOrder {
+    /// Chooses the read order at random. There are three choices: the first queue, whether retries
+    /// come first, and whether priorities apply. Each choice uses a different 16 bits of one random
+    /// number, so that the choices are independent.
+    #[inline]
+    fn choose_randomly(broker: &BrokerState, request: &ValidatedPopRequest) -> Self {
+        let random = broker.pop_leases.next_random();
+        let [queue_random, retry_random, priority_random] =
+            [0, 16, 32].map(|shift| (random >> shift) as u16);
+        let is_by_priority =
+            request.queue_id.is_none() && reads_by_priority(broker, request, priority_random);
+        Self {
+            random_first_id: i32::from(queue_random),
+            is_by_priority,
+            retries_first: !is_by_priority && retry_random.is_multiple_of(RETRIES_FIRST_ONE_IN),
+        }
+    }
+}
+
+/// The id of the queue whose priority has the given `rank`. Rank 0 is the highest priority.
+#[inline]
+fn queue_id_with_priority_rank(broker: &BrokerState, rank: i32, queue_count: i32) -> i32 {
+    if broker.node.config().priority_order_asc {
+        queue_count - 1 - rank
+    } else {
+        rank
+    }
+}
+
+/// The result of trying to read one queue without blocking.
+#[derive(PartialEq, Eq)]
+enum MemoryReadOutcome {
+    /// The queue was read from memory. It may have had no messages for this pop.
+    Done,
+    /// The queue must be read by [`attempt_with_disk`] instead.
+    NeedsDisk,
+}
+
 /// Returns the topics from which the group pops, in reading order: the requested topic, and the
 /// group's existing retry topics for it. With `retries_first`, the retry topics come first.
 fn source_topics(
@@ -499,7 +544,8 @@ fn source_topics(
     };
     sources.push((PopSourceTopicKind::Topic, topic));
 
-    // The name of a retry topic can be ambiguous, so check that the topic belongs to this group.
+    // A retry topic's name joins a group name and a topic name, so different pairs can yield the
+    // same name. Check that the retry topic belongs to this group.
     for retry_kind in [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2] {
         if let Some(topic) = topics.get(&retry_kind.topic(&request.group, request.topic.name()))
             && broker
@@ -517,8 +563,7 @@ fn source_topics(
     sources
 }
 
-/// A guard that, when dropped, removes a queue from the set of queues that are being read from
-/// disk. This also happens after a panic.
+/// Marks a queue as being read from disk. Dropping the guard removes the mark, also after a panic.
 struct PopQueueReadGuard<'a> {
     broker: &'a BrokerState,
     topic_leases: &'a GroupTopicPopLeases,
@@ -542,6 +587,9 @@ impl Drop for PopQueueReadGuard<'_> {
 
 /// Pops messages from one queue, reading from disk if necessary. This function blocks.
 ///
+/// A *lease* hides popped messages from other consumers for some time. Leases are stored as records
+/// in the *lease topic*.
+///
 /// If the queue has no messages, the result is [`PopAttemptOutcome::TryAgain`] and not
 /// [`PopAttemptOutcome::NoMessages`], because other queues may have messages.
 fn attempt_with_disk(
@@ -552,7 +600,8 @@ fn attempt_with_disk(
 ) -> PopAttemptOutcome {
     let lease_topic = match prepare_lease_topic(broker) {
         Ok(Some(topic)) => topic,
-        // The lease topic had to be created, or metadata had to be logged first. Start over.
+        // The lease topic was missing, or metadata changes were not in the log yet. The call has
+        // remedied that, but the attempt must start over.
         Ok(None) => return PopAttemptOutcome::TryAgain,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
@@ -584,49 +633,58 @@ fn attempt_with_disk(
     // If the group has never read this queue, find its initial offset. That may read from disk, so
     // do it before locking the leases.
     let offsets = &broker.metadata.offsets;
-    let is_first_pop = offsets
-        .query(&request.group, &stored_topic, queue_id.id)
-        .is_none();
-    let initial_offset = is_first_pop.then(|| first_offset(broker, request, queue_id, queue));
+    let has_no_offset = || {
+        offsets
+            .query(&request.group, &stored_topic, queue_id.id)
+            .is_none()
+    };
+    let initial_offset =
+        has_no_offset().then(|| find_initial_offset(broker, request, queue_id, queue));
 
     let topic_leases = broker.pop_leases.open(&request.group, request.topic.name());
     let mut builder = PopResultBuilder::new(broker, request, memory);
     let mut durability = DurabilityRequirement::nothing(broker);
+
+    // `lock` fails if these leases have been removed from the lease table, for example to reload
+    // them.
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::NoMessages;
     };
 
-    // No offset may be left behind for a deleted topic, so check that the topic still exists. A
-    // deletion first removes the topic from the topic table, then locks the leases, and then
-    // removes the offsets. The leases are locked now. So if the table still has the topic, any
-    // deletion will also remove the offset that is committed below.
-    let current = broker.metadata.topics.get(&stored_topic);
-
-    // Light queues are not kept in the topic table, so they cannot be compared by pointer.
-    let is_same_topic =
-        |current| Arc::ptr_eq(&current, &topic) || store::is_light_queue(&stored_topic);
-    if !current.is_some_and(is_same_topic) {
+    // The initial offset is committed below. But the topic may be deleted concurrently, and its
+    // offsets must not outlive it. A deletion has three steps: it removes the topic from the topic
+    // table, locks the leases, and removes the offsets. This pop holds the lock on the leases. So
+    // if the table still has the topic now, the deletion can remove the offsets only after the
+    // commit.
+    if !topic_still_exists(broker, &stored_topic, &topic) {
         return PopAttemptOutcome::TryAgain;
     }
 
     // Commit the initial offset, unless another pop has committed an offset in the meantime.
     if let Some(initial_offset) = initial_offset
-        && offsets
-            .query(&request.group, &stored_topic, queue_id.id)
-            .is_none()
+        && has_no_offset()
     {
         offsets.commit(&request.group, &stored_topic, queue_id.id, initial_offset);
     }
 
-    // Claim the queue, so that other pops skip it during the read. Start over if the group has no
-    // offset in the queue, or if another pop has already claimed the queue.
-    let leases = builder.sync_leases(&mut lease_queues, queue_id, &topic, queue);
-    if leases.is_none() || !lease_queues.queues_being_read.insert(queue_id) {
+    // Adapt the leases to the group's consumer offset, which may have changed since the last pop.
+    if builder
+        .sync_leases(&mut lease_queues, queue_id, &topic, queue)
+        .is_none()
+    {
+        // The group has no offset in the queue.
         return PopAttemptOutcome::TryAgain;
     }
 
-    // When this guard is dropped, it locks the leases and gives up the claim. That cannot deadlock:
-    // `pop.run` below consumes the lock guard `lease_queues`, so the lock is free by then.
+    // Claim the queue, so that other pops skip it during the read.
+    let is_claimed_by_other_pop = !lease_queues.queues_being_read.insert(queue_id);
+    if is_claimed_by_other_pop {
+        return PopAttemptOutcome::TryAgain;
+    }
+
+    // When this guard is dropped, it locks the leases and gives up the claim. `lease_queues` holds
+    // that lock now. But there is no deadlock, because `pop.run` below consumes `lease_queues` and
+    // releases the lock before the guard is dropped.
     let _claim_guard = PopQueueReadGuard {
         broker,
         topic_leases: &topic_leases,
@@ -650,9 +708,31 @@ fn attempt_with_disk(
     builder.deliver(durability)
 }
 
-/// Returns the lease topic if leases can be stored right away. Otherwise appends the pending
-/// metadata changes to the log, creates the lease topic if it is missing, and returns `None`. The
-/// pop attempt must then start over. Blocks.
+/// Whether `topic` is still the current topic for `name`. Returns false if the topic was deleted or
+/// recreated after it was looked up.
+fn topic_still_exists(broker: &BrokerState, name: &str, topic: &Arc<Topic>) -> bool {
+    // Light queues are not kept in the topic table, so they cannot be compared by pointer.
+    let current = broker.metadata.topics.get(name);
+    current.is_some_and(|current| Arc::ptr_eq(&current, topic) || store::is_light_queue(name))
+}
+
+/// Whether [`find_initial_offset`] may read from disk. It does so only to start from the last
+/// message of a non-empty queue. A retry topic is always read from its start.
+#[inline]
+fn initial_offset_needs_disk(
+    request: &ValidatedPopRequest,
+    queue_id: PopQueueId,
+    queue: &ConsumeQueue,
+) -> bool {
+    request.new_group_starts_from_last
+        && queue_id.topic_kind == PopSourceTopicKind::Topic
+        && queue.max_offset() > 0
+}
+
+/// Returns the lease topic if leases can be stored right away.
+///
+/// Otherwise, appends the pending metadata changes to the log, creates the lease topic if it is
+/// missing, and returns `None`. The pop attempt must then start over. This function blocks.
 fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutError> {
     let log = &broker.state_log;
     let needs_setup =
@@ -667,7 +747,7 @@ fn prepare_lease_topic(broker: &BrokerState) -> Result<Option<Arc<Topic>>, PutEr
 
 /// The offset at which a group begins if it has never read from this queue (upstream
 /// `getInitOffset`). May read from disk.
-fn first_offset(
+fn find_initial_offset(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
     id: PopQueueId,
@@ -683,8 +763,9 @@ fn first_offset(
     }
 
     // The group wants to start from the last message. But if the queue's first message is still in
-    // memory, the queue is young, and the consumer was probably started before that message
-    // arrived. So skip no messages in that case, or if the check fails.
+    // memory, the queue is young. The consumer was then probably started before the first message
+    // arrived, and expects to get it. So start at offset 0 if the queue is young, or if `is_young`
+    // fails.
     let is_young = || broker.is_in_memory(queue.topic(), id.id, 0);
     if min <= 0 && matches!(is_young(), Ok(Some(true)) | Err(_)) {
         0
@@ -702,14 +783,14 @@ struct PopResultBuilder<'a> {
     records: BytesMut,
     max_bytes: usize,
     memory: &'a mut Option<MemoryReservation>,
-    /// The size of a reservation that the memory budget has denied.
+    /// If the memory budget has denied a reservation to this pop, the size of that reservation.
     memory_denied_bytes: Option<usize>,
     batches: SmallVec<[PoppedQueueBatch; 4]>,
     lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
     lease_encoder: PopLeaseRecordEncoder,
     message_count: usize,
-    /// See [`PopResult::rest_num`].
-    rest_num: i64,
+    /// See [`PopResult::remaining_count`].
+    remaining_count: i64,
     /// Whether a queue has messages that were not examined.
     has_unscanned_messages: bool,
 }
@@ -737,7 +818,7 @@ impl<'a> PopResultBuilder<'a> {
             lease_changes: SmallVec::new(),
             lease_encoder: PopLeaseRecordEncoder::default(),
             message_count: 0,
-            rest_num: 0,
+            remaining_count: 0,
             has_unscanned_messages: false,
         }
     }
@@ -797,8 +878,10 @@ impl<'a> PopResultBuilder<'a> {
         }
     }
 
-    /// Brings the leases of a queue up to date, and returns them. This applies a pending offset
-    /// reset, and any offset that other consumers of the group have committed.
+    /// Returns the group's *leases* in a queue, which track the messages that are popped but not
+    /// acknowledged. First adapts the leases to the group's consumer offset. That is necessary
+    /// because, since the last pop, the offset may have been reset, or committed by a pull
+    /// consumer.
     ///
     /// Returns `None` if the group has never read from the queue, and finding its initial offset
     /// needs the disk.
@@ -811,7 +894,8 @@ impl<'a> PopResultBuilder<'a> {
     ) -> Option<&'b mut QueuePopLeases> {
         let offsets = &self.broker.metadata.offsets;
         let group = &*self.request.group;
-        let (pending_reset, mut committed) = offsets.position(group, topic.name(), queue_id.id);
+        let (pending_reset, mut committed) =
+            offsets.take_reset_and_query(group, topic.name(), queue_id.id);
         if let Some(reset_offset) = pending_reset {
             let leases = lease_queues.queues.entry(queue_id).or_default();
             leases::restart(
@@ -823,15 +907,9 @@ impl<'a> PopResultBuilder<'a> {
             );
         }
 
-        // If the group has never read from this queue, commit an initial offset, unless finding
-        // that offset needs the disk. The disk is needed only to start from the last message of a
-        // non-empty queue. That never applies to a retry topic, which is always read from its
-        // start.
-        let needs_disk = self.request.new_group_starts_from_last
-            && queue_id.topic_kind == PopSourceTopicKind::Topic
-            && queue.max_offset() > 0;
-        if committed.is_none() && !needs_disk {
-            let initial_offset = first_offset(self.broker, self.request, queue_id, queue);
+        // If the group has never read from this queue, commit an initial offset.
+        if committed.is_none() && !initial_offset_needs_disk(self.request, queue_id, queue) {
+            let initial_offset = find_initial_offset(self.broker, self.request, queue_id, queue);
             offsets.commit(group, topic.name(), queue_id.id, initial_offset);
             committed = Some(initial_offset);
         }
@@ -842,14 +920,16 @@ impl<'a> PopResultBuilder<'a> {
             .entry(queue_id)
             .or_insert_with(|| QueuePopLeases::new(committed));
 
-        // A pull consumer of the same group may have committed an offset past the leased messages.
+        // `committable_offset` is the offset of the first message that the leases regard as
+        // unconsumed. If the committed offset is higher, a pull consumer of the same group has
+        // consumed further, so skip those messages.
         if committed > leases.committable_offset() {
             leases.skip_to(committed);
         }
 
-        // If the leases are ordered but this pop is not, the group has stopped consuming in order.
-        // Its expired messages must now move to the retry topic, so wake the service that moves
-        // them.
+        // An ordered pop has an `order_attempt_id`. If this pop has none but the leases are
+        // ordered, the group has stopped consuming in order. Messages whose lease has expired must
+        // now move to the retry topic, so wake the service that moves them.
         if self.request.order_attempt_id.is_none() && leases.is_ordered() {
             leases.forget_order();
             self.broker.pop_leases.signal().wake();
@@ -857,53 +937,40 @@ impl<'a> PopResultBuilder<'a> {
         Some(leases)
     }
 
-    /// Reads a queue's next messages from memory, if there are any for this pop, and adds them to
-    /// the result.
-    ///
-    /// Returns false if the queue must be read by [`attempt_with_disk`] instead. Returns true
-    /// otherwise, even if no message was added.
+    /// Reads the next messages of a queue from memory, and adds them to the pop's result. Returns
+    /// `NeedsDisk` if the queue can be served only by `attempt_with_disk`. Otherwise returns
+    /// `Done`, even if no message was added.
     fn read_from_memory(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
         queue_id: PopQueueId,
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
-    ) -> bool {
+    ) -> MemoryReadOutcome {
+        // There are no leases if the group's initial offset in the queue must first be found on
+        // disk.
         let Some(leases) = self.sync_leases(lease_queues, queue_id, topic, queue) else {
-            return false;
+            return MemoryReadOutcome::NeedsDisk;
         };
         let next_offset = leases.next_pop_offset();
         match self.decide(leases) {
             OrderedPopDecision::Next(_) => {}
             // Another consumer holds this ordered queue, so there is nothing to read.
-            OrderedPopDecision::Blocked => return true,
+            OrderedPopDecision::Blocked => return MemoryReadOutcome::Done,
             // Messages of an ordered queue are due for redelivery, which only `attempt_with_disk`
             // does.
-            OrderedPopDecision::Redeliver(_) => return false,
+            OrderedPopDecision::Redeliver(_) => return MemoryReadOutcome::NeedsDisk,
         }
         if next_offset == queue.max_offset() {
-            return true;
+            return MemoryReadOutcome::Done;
         }
 
-        // The store appends to the record buffer. The request borrows `self`, so the buffer is
-        // moved out of `self` during the read. `store_request` then sees an empty buffer and allows
-        // too many bytes, so `max_bytes` is set here.
         let records_start = self.records.len();
-        let mut records = std::mem::take(&mut self.records);
-        let outcome = {
-            let mut request = self.store_request(topic.name(), queue_id, next_offset);
-            request.max_bytes = self.max_bytes.saturating_sub(records_start);
-            self.broker
-                .store
-                .get_message(Some(queue), &request, &mut records)
-        };
-        self.records = records;
-
-        match outcome {
+        match self.append_records_from_memory(topic, queue_id, queue, next_offset) {
             // The messages are not in memory.
             NonBlockingGetOutcome::Cold => {
                 self.records.truncate(records_start);
-                false
+                MemoryReadOutcome::NeedsDisk
             }
             NonBlockingGetOutcome::Done(_) if !self.reserve(self.records.len()) => {
                 // The memory budget has no room for these records. Discard them, and note how much
@@ -911,75 +978,100 @@ impl<'a> PopResultBuilder<'a> {
                 self.memory_denied_bytes = Some(self.records.len());
                 self.has_unscanned_messages = true;
                 self.records.truncate(records_start);
-                true
+                MemoryReadOutcome::Done
             }
             NonBlockingGetOutcome::Done(result) => {
                 self.prepare_lease(lease_queues, queue_id, queue, &result, records_start);
-                true
+                MemoryReadOutcome::Done
             }
         }
     }
 
-    /// Prepares a lease on the records that were just read from `queue`, and adds these records to
-    /// the result as one batch. The records begin at `records_start` in `self.records`. The lease
-    /// takes effect only in [`Self::finish`].
+    /// Appends to `self.records` as many of the queue's records from `offset` on as fit into the
+    /// result.
+    #[inline]
+    fn append_records_from_memory(
+        &mut self,
+        topic: &Topic,
+        queue_id: PopQueueId,
+        queue: &Arc<ConsumeQueue>,
+        offset: i64,
+    ) -> NonBlockingGetOutcome {
+        // The store request borrows `self`, so `records` is moved out of `self` during the read. As
+        // a result, `store_request` sees an empty buffer and computes a `max_bytes` that is too
+        // large. The correct value is therefore set here.
+        let mut records = std::mem::take(&mut self.records);
+        let outcome = {
+            let mut request = self.store_request(topic.name(), queue_id, offset);
+            request.max_bytes = self.max_bytes.saturating_sub(records.len());
+            self.broker
+                .store
+                .get_message(Some(queue), &request, &mut records)
+        };
+        self.records = records;
+        outcome
+    }
+
+    /// Adds the records that were just read from `queue` to the pop's result, as one batch. Also
+    /// prepares a *lease* on the batch, which hides it from other consumers for some time. The
+    /// lease takes effect only in [`Self::finish`].
+    ///
+    /// `read_result` is the store's report on that read. The records begin at `records_start` in
+    /// `self.records`.
     fn prepare_lease(
         &mut self,
         lease_queues: &mut GroupTopicPopLeasesInner,
         queue_id: PopQueueId,
         queue: &ConsumeQueue,
-        result: &GetMessageResult,
+        read_result: &GetMessageResult,
         records_start: usize,
     ) {
         // With these statuses, the store has reported where the next read begins, even if it found
         // no message. With any other status, nothing is leased and the queue's position stays
         // unchanged.
-        let next_offset = match result.status {
+        let next_offset = match read_result.status {
             GetMessageStatus::Found
             | GetMessageStatus::NoMatchedMessage
             | GetMessageStatus::MessageWasRemoving
             | GetMessageStatus::OffsetFoundNull
-            | GetMessageStatus::OffsetTooSmall => result.next_begin_offset,
+            | GetMessageStatus::OffsetTooSmall => read_result.next_begin_offset,
             _ => return,
         };
 
-        let offsets: Vec<i64> = records(&self.records[records_start..])
+        let message_offsets: Vec<i64> = records(&self.records[records_start..])
             .map_while(Result::ok)
-            .map(|record| leases::offset_in(queue.topic(), &record))
+            .map(|record| leases::queue_offset_in(queue.topic(), &record))
             .collect();
-        let ordered_pop_info =
-            self.request
-                .order_attempt_id
-                .as_ref()
-                .map(|attempt| OrderedPopBatchInfo {
-                    attempt_id: attempt.clone(),
-                    reconsume_times: Box::default(),
-                });
+        let ordered_pop_info = self.ordered_batch_info();
 
         let remaining = (queue.max_offset() - next_offset).max(0);
-        self.rest_num += remaining;
-        let Some(leases) = lease_queues.queues.get_mut(&queue_id) else {
+        self.remaining_count += remaining;
+        let Some(queue_leases) = lease_queues.queues.get_mut(&queue_id) else {
             return;
         };
 
-        // No message has matched the pop's filter. Move past the scanned messages without leasing
-        // them.
-        if offsets.is_empty() {
-            leases.advance(next_offset);
+        // If no message has matched the pop's filter, move past the scanned messages without
+        // leasing them.
+        if message_offsets.is_empty() {
+            queue_leases.advance(next_offset);
             self.has_unscanned_messages |= remaining > 0;
-            leases::commit(
+            leases::commit_acked_offset(
                 self.broker,
                 &self.request.group,
                 self.request.topic.name(),
                 queue_id,
-                leases,
+                queue_leases,
             );
             return;
         }
 
         let lease_period = (self.pop_time, self.invisible_until_ms());
-        let Some(change) = leases.lease(&offsets, next_offset, lease_period, ordered_pop_info)
-        else {
+        let Some(change) = queue_leases.prepare_lease(
+            &message_offsets,
+            next_offset,
+            lease_period,
+            ordered_pop_info,
+        ) else {
             // The offsets do not fit into one batch, so discard the records.
             self.records.truncate(records_start);
             return;
@@ -988,13 +1080,13 @@ impl<'a> PopResultBuilder<'a> {
         let group = &*self.request.group;
         let topic = self.request.topic.name();
         self.lease_encoder.push(group, topic, queue_id, &change);
-        self.message_count += offsets.len();
+        self.message_count += message_offsets.len();
         if let PopLeaseChange::Leased { id: batch, .. } = &change {
             self.batches.push(PoppedQueueBatch {
                 lite_topic_queue_name: None,
                 queue: queue_id,
                 batch: *batch,
-                offsets,
+                offsets: message_offsets,
                 reconsume_times: Box::default(),
                 record_byte_range: records_start..self.records.len(),
             });
@@ -1002,9 +1094,21 @@ impl<'a> PopResultBuilder<'a> {
         self.lease_changes.push((queue_id, change));
     }
 
-    /// Appends the prepared leases to the log, and only then applies them to `lease_queues`.
-    /// Returns the popped messages. If there are no messages, the outcome tells the caller what to
-    /// do next.
+    /// Returns the details of an ordered pop that are stored with a batch's lease. Returns `None`
+    /// if this pop is not ordered.
+    #[inline]
+    fn ordered_batch_info(&self) -> Option<OrderedPopBatchInfo> {
+        Some(OrderedPopBatchInfo {
+            attempt_id: self.request.order_attempt_id.as_ref()?.clone(),
+            reconsume_times: Box::default(),
+        })
+    }
+
+    /// Ends a pop attempt, and returns the popped messages. A *lease* hides popped messages from
+    /// other consumers for some time. The leases that the attempt has prepared are first appended
+    /// to the log, and only then applied in memory, to `lease_queues`.
+    ///
+    /// If there are no messages, the outcome tells the caller what to do next.
     fn finish(
         mut self,
         topic_leases: &GroupTopicPopLeases,
@@ -1012,6 +1116,9 @@ impl<'a> PopResultBuilder<'a> {
         lease_topic: &Topic,
     ) -> PopAttemptOutcome {
         let broker = self.broker;
+
+        // The epoch rises whenever the log may have lost records. Read it before the append, so
+        // that a loss of these lease records is noticed before the response is sent.
         let ack_epoch = broker.pending_send_acks.epoch();
         let mut end_phy_offset = 0;
         if !self.lease_encoder.is_empty() {
@@ -1058,6 +1165,8 @@ impl<'a> PopResultBuilder<'a> {
 
     /// Builds the result of the pop. Also counts the popped messages in the statistics and quotas,
     /// and wakes another waiting pop if messages remain.
+    ///
+    /// `durability` says what the log must reach before the response is sent.
     #[inline]
     fn deliver(self, durability: DurabilityRequirement) -> PopAttemptOutcome {
         let broker = self.broker;
@@ -1067,15 +1176,15 @@ impl<'a> PopResultBuilder<'a> {
         let count = self.message_count as u64;
         let bytes = self.records.len() as u64;
         let group_stats = request.topic.group_stats(&node.stats, &request.group);
-        // `get` records consumed messages, which RocketMQ's statistics call gets.
-        node.stats.get(&group_stats, count, bytes);
+        node.stats.record_get(&group_stats, count, bytes);
         request
             .quotas()
             .charge_poll((count, bytes), || node.clock.monotonic());
 
-        // Wake the next waiting pop if this pop may have left messages behind. An ordered pop that
-        // names no queue is always assumed to leave some: a single wake-up may stand for several
-        // ordered queues that became free, and this pop may not have read all of them.
+        // Wake the next waiting pop if this pop may have left messages behind.
+        //
+        // An ordered pop that names no queue may always have done so: several ordered queues may
+        // have become free with only one wake-up, and this pop may not have read all of them.
         let is_ordered_without_queue_id =
             request.order_attempt_id.is_some() && request.queue_id.is_none();
         let suspended_polls = &broker.suspended_polls;
@@ -1083,13 +1192,16 @@ impl<'a> PopResultBuilder<'a> {
             broker
                 .lite_subscriptions
                 .wake_if_ready(lite_client.key(request), suspended_polls);
-        } else if self.rest_num > 0 || self.has_unscanned_messages || is_ordered_without_queue_id {
+        } else if self.remaining_count > 0
+            || self.has_unscanned_messages
+            || is_ordered_without_queue_id
+        {
             suspended_polls.wake_pop(request.topic.name(), &request.group);
         }
 
         PopAttemptOutcome::Popped(Box::new(PopResult {
             pop_time: self.pop_time,
-            rest_num: self.rest_num,
+            remaining_count: self.remaining_count,
             batches: self.batches,
             records: self.records,
             memory: self.memory.take(),
@@ -1098,7 +1210,8 @@ impl<'a> PopResultBuilder<'a> {
     }
 }
 
-/// Appends a record with encoded lease changes. The caller must write the log.
+/// Appends a record with encoded lease changes to the log. The append does not write the record to
+/// the log's file, so the caller must start that write.
 fn append_leases(
     broker: &BrokerState,
     topic: &Topic,
@@ -1166,6 +1279,8 @@ fn queue_has_message(
 
     // Find the offset at which the next pop would begin.
     let next_offset = match (leases, &request.order_attempt_id) {
+        // An `order_attempt_id` marks an ordered pop. Such a pop may get earlier messages again, or
+        // may be blocked while another consumer has a lease in the queue.
         (Some(leases), Some(attempt_id)) => match leases.next_ordered(attempt_id, now) {
             OrderedPopDecision::Next(offset) => offset,
             OrderedPopDecision::Redeliver(_) => return true,
@@ -1187,8 +1302,8 @@ fn queue_has_message(
 }
 
 /// Whether the filter may match a message at or after this offset. The check makes only a single
-/// read from memory. So it also returns true if that read leaves some messages unexamined, or if
-/// the messages are on disk.
+/// read from memory. If that read leaves some messages unexamined, or if the messages are on disk,
+/// a match cannot be ruled out, and the result is true.
 fn may_match(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
@@ -1260,8 +1375,8 @@ pub(crate) async fn wait_for_message(
             };
         }
 
-        // The request was woken, so check again. It pops no message, and therefore does not consume
-        // the wake-up. Dropping `waiter` passes the wake-up on to the next waiting pop.
+        // The request was woken, so check again. This function pops no message, so another waiting
+        // pop should get the wake-up too. Dropping `waiter` here passes the wake-up on to that pop.
     }
 }
 
@@ -1286,25 +1401,19 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> 
             id,
         };
 
-        // Begin where the next pop would begin: after the leased messages if the queue has leases,
-        // and otherwise at the committed offset.
-        let lease_queues = topic_leases
-            .as_ref()
-            .and_then(|topic_leases| topic_leases.lock());
-        let next_pop_offset = lease_queues.and_then(|lease_queues| {
+        // Begin where the next pop would begin. A *lease* hides popped messages from other pops. So
+        // if the queue has leases, the next pop begins after the leased messages. Otherwise it
+        // begins at the committed offset.
+        let offset_after_leases = topic_leases.as_ref().and_then(|topic_leases| {
+            let lease_queues = topic_leases.lock()?;
             lease_queues
                 .queues
                 .get(&queue_id)
                 .map(QueuePopLeases::next_pop_offset)
         });
-        let committed = || {
-            broker
-                .metadata
-                .offsets
-                .query(&request.group, topic_name, id)
-        };
-        let start_offset = next_pop_offset
-            .or_else(committed)
+        let offsets = &broker.metadata.offsets;
+        let start_offset = offset_after_leases
+            .or_else(|| offsets.query(&request.group, topic_name, id))
             .unwrap_or(0)
             .max(queue.min_offset());
 
@@ -1318,7 +1427,7 @@ pub(crate) fn peek(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> 
             builder.message_count += result.message_count as usize;
             end_offset += i64::from(result.message_count);
         }
-        builder.rest_num += (queue.max_offset() - end_offset).max(0);
+        builder.remaining_count += (queue.max_offset() - end_offset).max(0);
     }
-    (builder.records, builder.rest_num)
+    (builder.records, builder.remaining_count)
 }

@@ -1,4 +1,4 @@
-//! Checks the requests of consumers that pop, in the same order as upstream `PopMessageProcessor`.
+//! Validates pop requests. The checks run in the same order as in upstream's `PopMessageProcessor`.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ const MAX_ATTEMPT_ID_BYTES: usize = u8::MAX as usize;
 
 /// The parameters of a pop, as the consumer has sent them.
 pub(crate) struct PopOptions<'a> {
-    /// Negative for any queue.
+    /// The queue to pop from. A negative value means any queue.
     pub(crate) queue_id: i32,
     pub(crate) max_count: i32,
     pub(crate) invisible_ms: i64,
@@ -67,8 +67,8 @@ pub(crate) fn validate(
         options.order_attempt_id,
     )?;
 
-    // A pop from lite topics reads the topics to which its client has subscribed, so it needs a
-    // client id. Any other pop needs a message filter.
+    // A pop from lite topics has a `lite_client_id`, because it reads the topics to which that
+    // client has subscribed. Any other pop selects its messages with a filter.
     if let Some(client_id) = options.lite_client_id {
         check_lite_client(&pop, client_id)?;
         let group_settings = broker.metadata.groups.find(&pop.group);
@@ -124,7 +124,7 @@ pub(crate) fn validate_common(
     let group = &*request.group;
     let topic_name = &*request.topic;
 
-    on_master(broker)?;
+    require_master(broker)?;
     let topic = readable_topic(broker, config, topic_name, queue_id)?;
     let settings = consuming_group(broker, config, group, topic_name)?;
 
@@ -195,7 +195,7 @@ fn readable_topic(
         )));
     }
 
-    let topic = topic_of(broker, name)?;
+    let topic = require_topic(broker, name)?;
     if !perm::is_readable(topic.config.perm) {
         return Err(no_permission(format!(
             "the topic[{name}] peeking message is forbidden"
@@ -229,8 +229,9 @@ fn consuming_group(
     group: &str,
     topic: &str,
 ) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
-    // The name of an ordinary group is validated when the group is created. A group with the name
-    // prefix of light queues exists without being created, so its name must be validated here.
+    // The name of an ordinary group is validated when the group is created. But a group whose name
+    // starts like that of a light queue (LMQ) is never created: it exists implicitly. So its name
+    // must be validated here.
     if store::is_light_queue(group)
         && let Err(error) = validate_group(group)
     {
@@ -296,7 +297,7 @@ pub(super) fn lite_attributes<'a>(
 }
 
 /// Fails unless this broker is the master.
-pub(crate) fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
+pub(crate) fn require_master(broker: &BrokerState) -> Result<(), RequestError> {
     if broker.node.is_master() {
         return Ok(());
     }
@@ -304,7 +305,7 @@ pub(crate) fn on_master(broker: &BrokerState) -> Result<(), RequestError> {
     Err(RequestError::not_master(error.code(), error.to_string()))
 }
 
-pub(crate) fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
+pub(crate) fn require_topic(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, RequestError> {
     broker.metadata.topics.get(topic).ok_or_else(|| {
         RequestError::new(
             response_code::TOPIC_NOT_EXIST,
@@ -313,8 +314,8 @@ pub(crate) fn topic_of(broker: &BrokerState, topic: &str) -> Result<Arc<Topic>, 
     })
 }
 
-/// The revive queue id in responses and receipt handles. This broker has no revive queues, so the
-/// id only tells whether the pop is ordered.
+/// Returns the revive queue id to put into responses and receipt handles. This broker has no revive
+/// queues, so the id only tells whether the pop is ordered.
 pub(crate) fn revive_queue_id(pop: &ValidatedPopRequest) -> i32 {
     match pop.order_attempt_id {
         Some(_) => ORDERED,
@@ -323,7 +324,7 @@ pub(crate) fn revive_queue_id(pop: &ValidatedPopRequest) -> i32 {
 }
 
 /// The handle of a popped message.
-pub(crate) fn handle(
+pub(crate) fn receipt_handle(
     broker: &BrokerState,
     pop: &ValidatedPopRequest,
     part: &PoppedQueueBatch,

@@ -11,9 +11,9 @@ pub(super) fn may_pop(broker: &BrokerState, quotas: RequestQuotaLimiters<'_>) ->
     quotas.is_empty() || quotas.may_poll(broker.node.clock.monotonic())
 }
 
-/// Waits until the quotas allow a pop to read. If that would be after `deadline`, waits until the
-/// deadline and ends the pop without messages. The pop is not rejected right away, because the
-/// consumer would then retry immediately.
+/// Waits until the quotas allow a pop to read. If the quotas will not allow that by `deadline`,
+/// waits until the deadline and ends the pop without messages. The pop is not rejected right away,
+/// because the consumer would then retry immediately.
 pub(super) async fn wait_for_pop(
     broker: &BrokerState,
     quotas: RequestQuotaLimiters<'_>,

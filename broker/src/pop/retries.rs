@@ -25,7 +25,8 @@ use super::leases::record_at;
 use crate::append::inner::{BrokerProducedMessage, append_inner, copy_of, on_demand_topic};
 use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 
-/// A group is no longer considered to pop a topic after this long without a pop request.
+/// If a consumer group sends no pop request for a topic for this long, the group no longer counts
+/// as popping that topic.
 const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of messages that are moved between retry topics in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
@@ -63,7 +64,8 @@ pub(crate) fn retry_properties(record: &MessageRecordView<'_>, delay: i32) -> Ve
 
 /// Returns the properties of `record`, with `RETRY_TOPIC` set to the original topic `topic`. If the
 /// record is a retry or a dead letter that already has `RETRY_TOPIC`, the existing value is kept.
-/// In any other record, an existing value comes from the producer and is overwritten.
+/// In any other record, an existing value is overwritten, because it can only have come from the
+/// producer.
 fn with_original_topic(record: &MessageRecordView<'_>, topic: &[u8]) -> Vec<u8> {
     let mut properties = record.properties.to_vec();
     let was_returned = [RETRY_GROUP_TOPIC_PREFIX, DLQ_GROUP_TOPIC_PREFIX]
@@ -128,8 +130,8 @@ fn claim_pop_retry_topic(
     }
 
     // Different pairs of a group and a topic can yield the same retry topic name. The owner of a
-    // retry topic is the group that has committed offsets in it. So make sure that this group has
-    // an offset in each queue.
+    // retry topic is the group that has committed offsets in it. So claim the topic by giving this
+    // group an offset in each queue.
     let offsets = &broker.metadata.offsets;
     for queue_id in 0..retry_topic.config.read_queue_nums.max(1) {
         if offsets.query(group, &retry_topic_name, queue_id).is_none() {
@@ -144,7 +146,7 @@ fn claim_pop_retry_topic(
     Ok(retry_topic)
 }
 
-/// The destination for the copy of a popped message that was not acknowledged in time.
+/// Where a popped message is copied to if it was not acknowledged in time.
 pub(super) struct PopRedeliveryTarget {
     pub(super) topic: Arc<Topic>,
     queue_id: i32,
@@ -216,8 +218,11 @@ fn returned_properties(
     retry_properties(&returned, 0)
 }
 
-/// Moves the retries of groups that have switched between pulling and popping. `became_master_at`
-/// is when this broker became master, on the monotonic clock.
+/// Moves the remaining retries of each group that has switched between pulling and popping. This is
+/// needed because each of the two modes has its own retry topics, and a consumer normally reads
+/// only those of its current mode.
+///
+/// `became_master_at` is when this broker became master, on the monotonic clock.
 pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Duration) {
     let now = broker.node.clock.monotonic();
     let was_popped_recently = |topic_leases: &GroupTopicPopLeases| {
@@ -270,8 +275,10 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
     }
 }
 
-/// Moves a group's remaining messages from its pop retry topic for `topic` to its pull retry topic.
-/// `topic_kind` selects the naming scheme of the pop retry topic.
+/// Moves the messages in a group's pop retry topic for `topic` to the group's pull retry topic.
+/// This is needed after the group has switched from popping `topic` to pulling it, because the
+/// group then no longer reads its pop retry topic. `topic_kind` selects the naming scheme of the
+/// pop retry topic.
 fn migrate_to_pull(
     broker: &Arc<BrokerState>,
     group: &str,
@@ -295,13 +302,13 @@ fn migrate_to_pull(
             Some(lease_queues.queues.get(&queue)?.next_pop_offset())
         };
 
-        // Move only the messages that were never popped. A message that is on lease is redelivered
-        // when its lease expires.
-        let new_offset = move_all(broker, group, &source, id, next_pop_offset(), |_| {
-            Ok((
-                on_demand_topic(broker, &pull_retry_topic)?,
-                topic.to_owned(),
-            ))
+        // Move only the messages that were never popped. A popped message is *on lease* to its
+        // consumer until it is acknowledged, and is redelivered anyway when that lease expires.
+        let start_offset = next_pop_offset();
+        let new_offset = move_queue_messages(broker, group, &source, id, start_offset, |_record| {
+            let target = on_demand_topic(broker, &pull_retry_topic)?;
+            let original_topic = topic.to_owned();
+            Ok((target, original_topic))
         });
 
         // Later pops must skip the moved messages.
@@ -315,10 +322,13 @@ fn migrate_to_pull(
     }
 }
 
-/// Moves a group's remaining messages from its pull retry topic to its pop retry topics.
+/// Moves the messages in a group's pull retry topic to the group's pop retry topics. This is needed
+/// after the group has switched from pulling to popping, because it then no longer reads its pull
+/// retry topic. `topic_leases` names the group and one topic that the group pops.
 ///
-/// Does nothing while a member still pulls the pull retry topic, or if a topic of that name holds
-/// the pop retries of another group.
+/// Does nothing while a member still pulls the pull retry topic. Also does nothing if the topic
+/// with that name is really a pop retry topic of another group, since the two kinds of names can
+/// collide.
 fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
     let group = &*topic_leases.group;
     let source_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
@@ -334,10 +344,11 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
 
     for queue_id in 0..source.config.read_queue_nums {
         let start_offset = None; // Start at the committed offset.
-        move_all(broker, group, &source, queue_id, start_offset, |record| {
+        move_queue_messages(broker, group, &source, queue_id, start_offset, |record| {
             // The pull retry topic holds the retries of all topics of the group, so each retry
-            // names its original topic in a property. If the original topic cannot have a pop retry
-            // topic, the retry becomes a dead letter.
+            // names its original topic in a property. Without that property, assume the topic that
+            // the group pops. If the original topic cannot have a pop retry topic, the retry
+            // becomes a dead letter.
             let original_topic = record
                 .property(property::RETRY_TOPIC)
                 .and_then(|original_topic| std::str::from_utf8(original_topic).ok())
@@ -373,15 +384,16 @@ fn dead_letter_topic(broker: &BrokerState, group: &str) -> Result<Arc<Topic>, Pu
     on_demand_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
 }
 
-/// Moves the messages of one queue of `source` to other topics, and commits the group's offset past
-/// the moved messages. Starts at `start_offset`, or at the committed offset if that is `None`.
+/// Moves the retry messages in one queue of `source` to other topics, and commits the group's
+/// offset past the moved messages. Starts at `start_offset`, or at the committed offset if that is
+/// `None`.
 ///
 /// For each message, `target_of` returns the destination topic and the name of the topic to which
 /// the message was originally sent.
 ///
 /// Stops at the first error; a later call moves the rest. Returns the offset after the last moved
 /// message, or `None` if nothing was moved.
-fn move_all(
+fn move_queue_messages(
     broker: &Arc<BrokerState>,
     group: &str,
     source: &Topic,
@@ -415,25 +427,29 @@ fn move_all(
         offsets.advance(group, source_name, queue_id, cursor);
     }
 
-    if cursor > first_offset {
-        tracing::info!(
-            group,
-            topic = source_name,
-            messages = cursor - first_offset,
-            "moved retries, because the group has changed between pulls and pops"
-        );
+    if cursor == first_offset {
+        return None;
     }
-    (cursor > first_offset).then_some(cursor)
+    tracing::info!(
+        group,
+        topic = source_name,
+        messages = cursor - first_offset,
+        "moved retries, because the group has changed between pulls and pops"
+    );
+    Some(cursor)
 }
 
-/// Copies each record to the topic that `target_of` returns for it (see [`move_all`]). Waits until
-/// the copies are flushed, so that the caller may commit an offset past the records.
+/// Copies each record to another topic. For each record, `target_of` returns that topic, and the
+/// name of the topic to which the message was originally sent. Waits until the copies are flushed,
+/// so that the caller may commit an offset past the records.
 fn copy_to_targets(
     broker: &Arc<BrokerState>,
     records: &[Bytes],
     target_of: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
-    let epoch = broker.pending_send_acks.epoch();
+    // If the *ack epoch* changes before the copies are written, the log may have lost them, and
+    // `wait_written` fails.
+    let ack_epoch = broker.pending_send_acks.epoch();
     let mut log_end = 0;
     for bytes in records {
         let Ok(record) = MessageRecordView::parse(bytes) else {
@@ -443,8 +459,8 @@ fn copy_to_targets(
         let (target_topic, original_topic) = target_of(&record)?;
         let mut properties = with_original_topic(&record, original_topic.as_bytes());
 
-        // The original message may have been dispatched to light queues. Its dead letter must not
-        // be dispatched to them again.
+        // The original message may have been dispatched to light queues (LMQ). If the copy is a
+        // dead letter, it must not be dispatched to those queues again.
         if target_topic.name().starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
         }
@@ -453,8 +469,8 @@ fn copy_to_targets(
         log_end = append_inner(broker, &[message])?.end_phy_offset;
     }
 
-    let is_durable =
-        broker.wait_written(log_end, epoch) && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT);
+    let is_durable = broker.wait_written(log_end, ack_epoch)
+        && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT);
     if is_durable {
         Ok(())
     } else {

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::lite::LiteClientKey;
 use broker_core::metadata::topic::LEASE_TOPIC;
-use broker_core::pop::queue::{PopBatchId, PopLeaseChange};
+use broker_core::pop::queue::PopBatchId;
 use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{
     GroupTopicPopLeases, GroupTopicPopLeasesInner, PopLeaseTableLoader, PopQueueId,
@@ -25,13 +26,15 @@ use store::PutError;
 use super::checkpoints;
 use super::leases::{self, InvisibleTimeChange, record_at};
 use super::retries::{self, PopRedeliveryTarget, redelivery_target};
-use crate::append::inner::{append_inner, of_broker, on_demand_topic};
+use crate::append::inner::{append_inner, internal_message, on_demand_topic};
 
-/// The consumer group whose offset marks where a new master must begin to read the lease topic.
+/// The name of an internal consumer group. The group's committed offset marks where a new master
+/// must begin to read the lease topic.
 const GROUP: &str = "CID_RMQ_SYS_LEASES";
 /// The interval of the periodic work: committing offsets, migrating retries and writing summaries.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest sleep while a lease is pending, because the wall clock may be adjusted.
+/// The longest time for which the revive thread sleeps while a lease is pending. The sleep is
+/// limited because the wall clock may be adjusted in the meantime.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the revive thread checks whether the copies of expired messages have become durable,
 /// in ms.
@@ -44,11 +47,13 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const MAX_BATCH_MESSAGES: usize = 64;
 /// The size in bytes at which a batch of copied messages is full.
 const MAX_BYTES: usize = 1 << 20;
-/// Number of records that are read together.
+/// The number of records that are read from the lease topic at a time.
 const RECORDS_PER_READ: usize = 1_024;
-/// A summary of all leases is stored once the number of uncommitted records in the lease topic
-/// exceeds both this value and four times the number of leased batches. A new master starts reading
-/// at the latest summary, so this limits how much it must read.
+/// The threshold for storing a summary of all leases. A new master starts reading the lease topic
+/// at the latest summary, so summaries limit how much it must read.
+///
+/// A summary is stored once the lease topic has more uncommitted records than this value. The
+/// uncommitted records must also exceed four times the number of leased batches.
 const SUMMARY_AFTER: i64 = 20_000;
 /// The size at which a summary record is full.
 const SUMMARY_BYTES: usize = 256 * 1024;
@@ -62,8 +67,8 @@ const FORGET_AFTER: Duration = Duration::from_mins(10);
 const COPY_RETRY_DELAY_MS: i64 = 600_000;
 /// If an expired message cannot be read, its lease is extended by this time.
 const READ_RETRY_DELAY_MS: i64 = 10_000;
-/// The time that a consumer with automatically renewed leases is given to find a new master, in ms.
-/// Clients update their route every 30 s.
+/// How long a new master extends automatically renewed leases, in ms. This gives their consumers
+/// time to find the new master. Clients update their route every 30 s.
 const HOLDER_GRACE_MS: i64 = 60_000;
 
 /// The service that restores leases and redelivers expired messages; see the module documentation.
@@ -71,14 +76,14 @@ pub(crate) struct PopReviveService {
     state: Arc<BrokerState>,
 }
 
-/// The running service.
+/// The state of a `PopReviveService` while it runs on a master.
 struct RunningPopReviveService {
     service: PopReviveService,
     /// When this broker became master.
     became_master_at: Duration,
     /// When the periodic work was last done.
-    last_cleanup_at: Duration,
-    progress: ReviveOffsetCommitState,
+    last_housekeeping_at: Duration,
+    replay_offset: ReplayOffsetState,
 }
 
 impl Service for RunningPopReviveService {
@@ -86,8 +91,9 @@ impl Service for RunningPopReviveService {
         self.service.state.pop_leases.signal()
     }
 
-    /// Loads the leases if necessary, does the housekeeping when it is due, and redelivers expired
-    /// messages. Returns how long to sleep before the next step.
+    /// Runs one step of the revive service, which redelivers popped messages whose lease (invisible
+    /// time) has expired. First loads the leases if necessary, and does the housekeeping if it is
+    /// due. Returns how long to sleep before the next step.
     fn step(&mut self) -> NextStep {
         let state = &self.service.state;
         let BrokerState {
@@ -100,35 +106,41 @@ impl Service for RunningPopReviveService {
         let clock = &node.clock;
 
         if !leases.is_loaded() {
-            // Before loading, wait until the log of the previous master is written and flushed.
-            // That log may hold copies of messages in retry topics, and loading commits the
-            // consumer offsets past their originals. A power failure must not keep these offsets
-            // but lose the copies.
+            // The previous master may have copied expired messages to retry topics. Loading the
+            // leases moves the consumer offsets past those expired messages. So first wait until
+            // the log, which contains the copies, is flushed. Otherwise a power failure could keep
+            // the offsets but lose the copies.
             let log_end = store.appended_offset();
             let is_flushed = state.wait_written(log_end, acks.epoch())
                 && store.wait_flushed(log_end, FLUSH_TIMEOUT);
-            if !is_flushed || !self.service.load_leases(&mut self.progress) {
+            if !is_flushed || !self.service.load_leases(&mut self.replay_offset) {
                 return NextStep::Retry(RETRY_AFTER);
             }
         }
 
-        if clock.monotonic().saturating_sub(self.last_cleanup_at) >= HOUSEKEEPING_INTERVAL {
-            self.last_cleanup_at = clock.monotonic();
-            self.service.housekeep(&mut self.progress);
+        if clock.monotonic().saturating_sub(self.last_housekeeping_at) >= HOUSEKEEPING_INTERVAL {
+            self.last_housekeeping_at = clock.monotonic();
+            self.service.housekeep(&mut self.replay_offset);
+
+            // Redeliver the expired messages that were popped while Apache's broker used this
+            // store.
             checkpoints::redeliver_expired(state, leases.signal());
+
+            // Move the retries of groups that have switched between pulling and popping.
             retries::migrate_retries(state, self.became_master_at);
         }
 
-        // Redeliver the messages whose lease has expired. `next_expiry` runs `revive`, and returns
-        // the time at which `revive` must run again, or `i64::MAX` if no lease is pending.
+        // Redeliver the expired messages. `revive` returns the time at which it must run again, or
+        // `i64::MAX` if there is nothing to wait for.
         let now = clock.now_ms();
-        match leases.next_expiry(|| self.service.revive(now)) {
-            i64::MAX => NextStep::After(HOUSEKEEPING_INTERVAL),
-            next_expiry_ms => {
-                let remaining_ms = u64::try_from(next_expiry_ms - now).unwrap_or(0);
-                NextStep::After(Duration::from_millis(remaining_ms).min(CLOCK_CHECK_INTERVAL))
-            }
+        let next_run_ms = leases.scan_and_arm_timer(|| self.service.revive(now));
+        if next_run_ms == i64::MAX {
+            return NextStep::After(HOUSEKEEPING_INTERVAL);
         }
+
+        // Limit the sleep, because the wall clock may be adjusted meanwhile.
+        let remaining_ms = u64::try_from(next_run_ms - now).unwrap_or(0);
+        NextStep::After(Duration::from_millis(remaining_ms).min(CLOCK_CHECK_INTERVAL))
     }
 
     /// Discards the leases in memory, because another broker is now responsible for them.
@@ -139,11 +151,48 @@ impl Service for RunningPopReviveService {
 
 /// Tracks the offset from which a new master must read the lease topic.
 #[derive(Default)]
-struct ReviveOffsetCommitState {
+struct ReplayOffsetState {
     committed_offset: i64,
-    /// The next offset to commit, and a log position. The offset may be committed once the log is
-    /// durable up to that position.
-    pending_commit: Option<(i64, u64)>,
+    proposal: Option<ReplayOffsetProposal>,
+}
+
+/// A replay offset that waits to be committed. The replay offset is where a new master begins to
+/// read the lease topic.
+struct ReplayOffsetProposal {
+    offset: i64,
+    /// The offset may be committed once the log is durable up to this position.
+    required_durable_end: u64,
+}
+
+/// Caches the log position of the oldest stored message of each popped queue.
+struct OldestMessagePositions<'a> {
+    broker: &'a BrokerState,
+    position_by_queue: HashMap<(String, i32), Option<i64>>,
+    has_failed_read: bool,
+}
+
+impl<'a> OldestMessagePositions<'a> {
+    fn new(broker: &'a BrokerState) -> Self {
+        Self {
+            broker,
+            position_by_queue: HashMap::new(),
+            has_failed_read: false,
+        }
+    }
+
+    /// Returns `None` if the queue is empty or cannot be read.
+    fn position(&mut self, group: &str, topic: &str, queue: PopQueueId) -> Option<i64> {
+        let stored_topic = queue.topic_kind.topic(group, topic).into_owned();
+        let entry = self.position_by_queue.entry((stored_topic, queue.id));
+        *entry.or_insert_with_key(|(topic, queue_id)| {
+            let units = self
+                .broker
+                .store
+                .query_consume_queue(topic, *queue_id, 0, 1);
+            self.has_failed_read |= units.is_err();
+            units.ok()?.first().map(|(position, ..)| *position)
+        })
+    }
 }
 
 /// The queue, the batch and the offsets of messages whose lease has expired.
@@ -164,8 +213,8 @@ impl PopReviveService {
         RunningPopReviveService {
             service: self,
             became_master_at: now,
-            last_cleanup_at: now,
-            progress: ReviveOffsetCommitState::default(),
+            last_housekeeping_at: now,
+            replay_offset: ReplayOffsetState::default(),
         }
     }
 
@@ -173,9 +222,12 @@ impl PopReviveService {
         self.state.pop_leases.signal().is_stopped()
     }
 
-    /// Restores the leases from the lease topic. Returns false if a read has failed, the service is
-    /// stopping, or the lease table was invalidated during the load.
-    fn load_leases(&self, progress: &mut ReviveOffsetCommitState) -> bool {
+    /// Rebuilds the table of the leases on popped messages, by replaying the records of the lease
+    /// topic. Resets `replay_offset` to the offset at which the replay has started.
+    ///
+    /// Returns false if a read has failed, if the service is stopping, or if another thread has
+    /// invalidated the table during the load.
+    fn load_leases(&self, replay_offset: &mut ReplayOffsetState) -> bool {
         let BrokerState {
             store,
             metadata,
@@ -183,6 +235,9 @@ impl PopReviveService {
             ..
         } = &*self.state;
         let offsets = &metadata.offsets;
+
+        // Invalidate the table, which clears it. `generation` shows later whether another thread
+        // has invalidated the table again.
         let generation = lease_table.invalidate();
 
         // The lease records before the committed offset of the lease topic are obsolete, so replay
@@ -199,37 +254,31 @@ impl PopReviveService {
             return false;
         };
 
-        // Reconcile the leases of each popped queue with the group's consumer offset and with the
-        // end of the queue.
-        for (group, topic, id, leases) in loader.queues() {
-            let stored_topic = id.topic_kind.topic(group, topic);
-            // `offset_range` loads the queue. As a side effect, that corrects a consumer offset
-            // that lies beyond the end of the queue.
-            let Ok((_, queue_end)) = store.offset_range(&stored_topic, id.id) else {
-                return false;
-            };
-            leases.skip_to(offsets.query(group, &stored_topic, id.id).unwrap_or(0));
-            leases.truncate(queue_end);
-            offsets.advance(group, &stored_topic, id.id, leases.committable_offset());
+        if self.reconcile_with_queues(&mut loader).is_none() {
+            return false;
         }
 
-        *progress = ReviveOffsetCommitState {
+        *replay_offset = ReplayOffsetState {
             committed_offset: replay_start,
-            pending_commit: None,
+            proposal: None,
         };
 
         // Install the leases, unless the service is stopping or the table was invalidated
-        // meanwhile. Automatically renewed leases are extended to `held_until`, so that their
-        // consumers have time to reconnect.
+        // meanwhile.
+        //
+        // The broker renews the leases of some consumers automatically, but no lease was renewed
+        // while there was no master. So these leases are extended to `held_until`, which gives
+        // their consumers time to reconnect.
         let held_until = self.state.node.clock.now_ms() + HOLDER_GRACE_MS;
         let is_installed =
-            !self.is_stopped() && lease_table.replace(loader, generation, held_until);
+            !self.is_stopped() && lease_table.install_if_current(loader, generation, held_until);
 
         // Any lite topic may now have messages to deliver, so wake all lite clients.
         if is_installed {
+            let every_client = |_: LiteClientKey<'_>| true;
             self.state
                 .lite_subscriptions
-                .mark_all_ready(|_| true, &self.state.suspended_polls);
+                .mark_all_ready(every_client, &self.state.suspended_polls);
         }
         tracing::debug!(
             records = replay_end - replay_start,
@@ -239,29 +288,37 @@ impl PopReviveService {
         is_installed
     }
 
-    /// Feeds the lease records at `offsets` of the lease topic to `loader`. Returns the offset of
-    /// the first record that was not replayed, or `None` if a read has failed.
+    /// Reconciles the loaded leases of each popped queue with the group's consumer offset and with
+    /// the end of the queue. Returns `None` if a queue cannot be read.
+    fn reconcile_with_queues(&self, loader: &mut PopLeaseTableLoader) -> Option<()> {
+        let store = &self.state.store;
+        let offsets = &self.state.metadata.offsets;
+
+        for (group, topic, queue, leases) in loader.queues() {
+            let stored_topic = queue.topic_kind.topic(group, topic);
+            // `offset_range` loads the queue. As a side effect, that corrects a consumer offset
+            // that lies beyond the end of the queue.
+            let (_, queue_end) = store.offset_range(&stored_topic, queue.id).ok()?;
+            let consumer_offset = offsets.query(group, &stored_topic, queue.id).unwrap_or(0);
+
+            leases.skip_to(consumer_offset);
+            leases.truncate(queue_end);
+            offsets.advance(group, &stored_topic, queue.id, leases.committable_offset());
+        }
+        Some(())
+    }
+
+    /// Replays the lease records at `offsets` of the lease topic into `loader`, which rebuilds the
+    /// leases on popped messages. Returns the offset of the first record that was not replayed, or
+    /// `None` if a read has failed.
     fn replay_records(&self, loader: &mut PopLeaseTableLoader, offsets: Range<i64>) -> Option<i64> {
         let store = &self.state.store;
 
-        // A lease record describes leases on the messages of a popped queue. If the record precedes
-        // that queue's oldest stored message in the log, the leased messages are gone: they have
-        // expired, or their topic was deleted. Such a record does not apply.
-        //
-        // `first_units` caches the first consume queue unit of each popped queue.
-        let mut first_units = HashMap::new();
-        let mut record_applies =
-            |record_position: i64, group: &str, topic: &str, id: PopQueueId| {
-                first_units
-                    .entry((id.topic_kind.topic(group, topic).into_owned(), id.id))
-                    .or_insert_with_key(|(topic, id)| store.query_consume_queue(topic, *id, 0, 1))
-                    .as_ref()
-                    .is_ok_and(|units| {
-                        units.first().is_some_and(|(first_message_position, ..)| {
-                            *first_message_position < record_position
-                        })
-                    })
-            };
+        // A lease record is always written after the messages that it leases. So if even the oldest
+        // stored message of a queue lies after the record in the log, the leased messages are gone:
+        // retention has removed them, or their topic was deleted. `applies_to` below skips such
+        // leases.
+        let mut oldest_messages = OldestMessagePositions::new(&self.state);
 
         let mut next_offset = offsets.start;
         while next_offset < offsets.end && !self.is_stopped() {
@@ -284,10 +341,11 @@ impl PopReviveService {
 
             for range in byte_ranges.into_iter().flatten() {
                 let is_readable = MessageRecordView::parse(&bytes[range]).is_ok_and(|record| {
-                    let result = loader.record(record.body, |group, topic, id| {
-                        record_applies(record.physical_offset, group, topic, id)
-                    });
-                    result.is_ok()
+                    let applies_to = |group: &str, topic: &str, queue: PopQueueId| {
+                        let oldest_message = oldest_messages.position(group, topic, queue);
+                        oldest_message.is_some_and(|position| position < record.physical_offset)
+                    };
+                    loader.apply_record(record.body, applies_to).is_ok()
                 });
                 if !is_readable {
                     tracing::warn!(
@@ -297,15 +355,16 @@ impl PopReviveService {
             }
         }
 
-        // If the first unit of a popped queue could not be read, the lease records of that queue
-        // may have been skipped wrongly.
-        let has_failed_read = first_units.values().any(Result::is_err);
-        (!has_failed_read).then_some(next_offset)
+        // Fail if `oldest_messages` could not read a queue. Such a queue has looked empty, so its
+        // leases may have been skipped wrongly.
+        (!oldest_messages.has_failed_read).then_some(next_offset)
     }
 
-    /// Copies the messages whose lease has expired to their retry or dead-letter topics. Returns
-    /// when this function must run again, in ms since 1970, or `i64::MAX` if there is nothing to
-    /// wait for.
+    /// Redelivers the popped messages whose lease (invisible time) has expired, by copying them to
+    /// their retry or dead-letter topics.
+    ///
+    /// Returns when this function must run again, in ms since 1970, or `i64::MAX` if there is
+    /// nothing to wait for.
     fn revive(&self, now: i64) -> i64 {
         let mut next_run_ms = i64::MAX;
         for topic_leases in self.state.pop_leases.all() {
@@ -316,8 +375,9 @@ impl PopReviveService {
                     break;
                 };
 
-                // Commit the consumer offsets for earlier copies that have become durable. If some
-                // copies are not durable yet, check again soon.
+                // A consumer offset moves past an expired message only once the message's copy is
+                // durable. Move the offsets now for the copies that earlier passes have made. If
+                // some copies are not durable yet, check again soon.
                 let has_pending_copies = self.commit_durable(&topic_leases, &mut lease_queues);
                 if has_pending_copies {
                     next_run_ms = next_run_ms.min(now + FLUSH_POLL_INTERVAL_MS);
@@ -341,7 +401,7 @@ impl PopReviveService {
                     topic_leases: &topic_leases,
                     orderly_reconsume_times: 0,
                 };
-                if let Err(error) = reviver.run(&scan.batches) {
+                if let Err(error) = reviver.redeliver(&scan.batches) {
                     tracing::warn!(
                         group = &*topic_leases.group,
                         topic = &*topic_leases.topic,
@@ -361,8 +421,8 @@ impl PopReviveService {
         next_run_ms
     }
 
-    /// Advances the committed offsets past the expired messages whose copies have become durable.
-    /// Returns whether any other copies are not durable yet.
+    /// Advances the committed offsets past each expired message whose copy in a retry or
+    /// dead-letter topic has become durable. Returns whether any other copies are not durable yet.
     fn commit_durable(
         &self,
         topic_leases: &GroupTopicPopLeases,
@@ -376,21 +436,25 @@ impl PopReviveService {
         for (id, leases) in &mut lease_queues.queues {
             if leases.has_unconfirmed_revives() {
                 leases.mark_durable(durable_end);
-                leases::commit(&self.state, group, topic, *id, leases);
+                leases::commit_acked_offset(&self.state, group, topic, *id, leases);
                 has_pending_copies |= leases.has_unconfirmed_revives();
             }
         }
         has_pending_copies
     }
 
-    /// Does the periodic work: commits consumer offsets, removes idle groups and lite clients, and
-    /// advances the *replay offset*. That is the offset from which a new master must read the lease
-    /// topic.
+    /// Does the periodic work for the leases on popped messages: commits consumer offsets, removes
+    /// idle groups and lite clients, and shortens the replay that a new master needs.
     ///
-    /// The replay offset advances in two steps. One call proposes a new replay offset, together
-    /// with a log position. A later call commits the proposed offset once the log is durable up to
-    /// that position.
-    fn housekeep(&self, progress: &mut ReviveOffsetCommitState) {
+    /// Each change of a lease is a record in the lease topic. A new master rebuilds the leases by
+    /// replaying these records, starting at the *replay offset*. Records become obsolete when all
+    /// leases have ended, or when a summary of the current leases is appended.
+    ///
+    /// The replay offset may skip obsolete records only once the part of the log that makes them
+    /// obsolete is durable. So the offset advances in two steps. One call *proposes* a new offset.
+    /// A later call commits the proposal, once the log is durable up to the proposal's
+    /// `required_durable_end`.
+    fn housekeep(&self, replay_offset: &mut ReplayOffsetState) {
         let BrokerState {
             store,
             metadata,
@@ -399,21 +463,70 @@ impl PopReviveService {
             ..
         } = &*self.state;
 
-        // Read these positions before `commit_and_prune` counts the leases. A lease that is added
-        // in between is logged after `lease_topic_end`, so a new master still reads its record.
+        // Read the end of the lease topic before `commit_and_prune` counts the leased batches. The
+        // count may miss a lease that is granted meanwhile. With this order, the record of that
+        // lease lies after `lease_topic_end`, so a proposal of `lease_topic_end` does not skip the
+        // record.
         let durable_end = store.flushed_offset().min(store.confirm_offset());
         let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
         let log_end = store.appended_offset();
         let leased_batches = self.commit_and_prune();
 
-        // Remove the lite clients that have been idle for too long.
-        let timeout_ms = node.config().lite_subscription_check_timeout_mills;
+        self.remove_idle_lite_clients();
+        self.update_is_full(leased_batches);
+        lease_table.forget_overdue_holders(node.clock.now_ms());
+
+        // Commit the replay offset that an earlier call has proposed.
+        let is_durable =
+            |proposal: &mut ReplayOffsetProposal| proposal.required_durable_end <= durable_end;
+        if let Some(proposal) = replay_offset.proposal.take_if(is_durable) {
+            metadata
+                .offsets
+                .commit(GROUP, LEASE_TOPIC, 0, proposal.offset);
+            replay_offset.committed_offset = proposal.offset;
+        }
+
+        // Propose no new offset while one is pending, or if there are no new records.
+        let records_to_replay = lease_topic_end - replay_offset.committed_offset;
+        if replay_offset.proposal.is_some() || records_to_replay <= 0 {
+            return;
+        }
+
+        let batch_count = i64::try_from(leased_batches).unwrap_or(i64::MAX);
+        let summary_threshold = SUMMARY_AFTER.max(batch_count.saturating_mul(4));
+        if leased_batches == 0 {
+            // No leases are left, so all records are obsolete.
+            replay_offset.proposal = Some(ReplayOffsetProposal {
+                offset: lease_topic_end,
+                required_durable_end: log_end,
+            });
+        } else if records_to_replay > summary_threshold {
+            // The records far outnumber the leased batches, so replace them by a summary.
+            match self.append_summary() {
+                Ok(proposal) => replay_offset.proposal = proposal,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot store a summary of the leases; will try again")
+                }
+            }
+        }
+    }
+
+    fn remove_idle_lite_clients(&self) {
+        let timeout_ms = self
+            .state
+            .node
+            .config()
+            .lite_subscription_check_timeout_mills;
         let timeout = Duration::from_millis(timeout_ms.unsigned_abs());
         self.state
             .lite_subscriptions
             .remove_clients(|_, idle| idle > timeout);
+    }
 
-        // A full lease table stops all deliveries. Warn when the table becomes full.
+    /// Records whether the lease table is full, which stops all deliveries. Warns when the table
+    /// becomes full.
+    fn update_is_full(&self, leased_batches: usize) {
+        let lease_table = &self.state.pop_leases;
         let is_full = leased_batches > MAX_BATCHES;
         if is_full && !lease_table.is_full() {
             tracing::warn!(
@@ -422,46 +535,11 @@ impl PopReviveService {
             );
         }
         lease_table.set_full(is_full);
-
-        // Forget the consumers of the previous master that have not reconnected in time.
-        lease_table.forget_unclaimed(node.clock.now_ms());
-
-        // Commit the replay offset that an earlier call has proposed, if the log is now durable up
-        // to the proposal's log position.
-        let pending_commit = &mut progress.pending_commit;
-        if let Some((offset, _)) =
-            pending_commit.take_if(|(_, required_end)| *required_end <= durable_end)
-        {
-            metadata.offsets.commit(GROUP, LEASE_TOPIC, 0, offset);
-            progress.committed_offset = offset;
-        }
-
-        // Propose no new offset while one is pending, or if there are no new records.
-        let uncommitted_records = lease_topic_end - progress.committed_offset;
-        if pending_commit.is_some() || uncommitted_records <= 0 {
-            return;
-        }
-
-        // If no leases are left, all records are obsolete, so propose the end of the lease topic.
-        // Otherwise, once the records far outnumber the leased batches, write a summary of the
-        // leases and propose the offset at which that summary starts.
-        let batch_count = i64::try_from(leased_batches).unwrap_or(i64::MAX);
-        let summary_threshold = SUMMARY_AFTER.max(batch_count.saturating_mul(4));
-        if leased_batches == 0 {
-            *pending_commit = Some((lease_topic_end, log_end));
-        } else if uncommitted_records > summary_threshold {
-            match self.summarize() {
-                Ok(proposal) => *pending_commit = proposal,
-                Err(error) => {
-                    tracing::debug!(%error, "cannot store a summary of the leases; will try again")
-                }
-            }
-        }
     }
 
     /// Commits the offsets of all popped queues, and removes idle entries from the lease table.
-    /// Returns the number of batches on lease, plus one for each queue whose copies are not durable
-    /// yet.
+    /// Returns the number of batches on lease. A queue adds one more to that number if the copies
+    /// of its expired messages are not durable yet.
     fn commit_and_prune(&self) -> usize {
         let lease_table = &self.state.pop_leases;
         let now = self.state.node.clock.monotonic();
@@ -474,7 +552,7 @@ impl PopReviveService {
             let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
             for (id, leases) in &mut lease_queues.queues {
                 // The commit also covers messages that were skipped because no filter matches them.
-                leases::commit(&self.state, group, topic, *id, leases);
+                leases::commit_acked_offset(&self.state, group, topic, *id, leases);
                 batches += leases.batch_count() + usize::from(leases.has_unconfirmed_revives());
             }
             drop(lease_queues);
@@ -491,14 +569,14 @@ impl PopReviveService {
         batches
     }
 
-    /// Appends a summary of all current leases to the lease topic, which makes the earlier lease
-    /// records unnecessary.
+    /// Appends a summary of all current leases on popped messages to the lease topic. A new master
+    /// rebuilds the leases by replaying that topic, and the summary makes the earlier records
+    /// unnecessary.
     ///
-    /// Returns the queue offset of the summary's first record, and the log position after its last
-    /// record. Returns `None` if there are no leases, or if the summary is incomplete because the
-    /// lease table has changed.
-    fn summarize(&self) -> Result<Option<(i64, u64)>, PutError> {
-        let mut summary_bounds: Option<(i64, u64)> = None;
+    /// Returns a proposal to start future replays at the summary. Returns `None` if there are no
+    /// leases, or if the summary is incomplete because the lease table has changed.
+    fn append_summary(&self) -> Result<Option<ReplayOffsetProposal>, PutError> {
+        let mut appended_records = Vec::new();
         for topic_leases in self.state.pop_leases.all() {
             // Hold the lock until all leases of this group and topic are appended, so that no other
             // change of these leases is logged in between.
@@ -508,31 +586,48 @@ impl PopReviveService {
 
             let mut encoder = PopLeaseRecordEncoder::default();
 
-            // Appends the content of `encoder` as one record, and extends `summary_bounds` to
-            // include that record.
-            let mut append_record = |encoder: &mut PopLeaseRecordEncoder| {
-                if let Some(appended) = leases::store(&self.state, encoder)? {
-                    let first_offset = summary_bounds
-                        .map_or(appended.queue_offset, |(first_offset, _)| first_offset);
-                    summary_bounds = Some((first_offset, appended.end_phy_offset));
-                }
-                Ok::<(), PutError>(())
-            };
-
             for (queue_id, leases) in &lease_queues.queues {
                 for change in leases.snapshot_changes() {
                     encoder.push(&topic_leases.group, &topic_leases.topic, *queue_id, &change);
                     if encoder.body().len() >= SUMMARY_BYTES {
-                        append_record(&mut encoder)?;
+                        appended_records.extend(leases::append_changes(&self.state, &mut encoder)?);
                     }
                 }
             }
-            append_record(&mut encoder)?;
+            appended_records.extend(leases::append_changes(&self.state, &mut encoder)?);
         }
 
-        // Write the appended records.
+        // So far the records are only in memory, so make the store write them.
         self.state.store.drive();
-        Ok(summary_bounds)
+
+        let first_and_last = appended_records.first().zip(appended_records.last());
+        Ok(first_and_last.map(|(first, last)| ReplayOffsetProposal {
+            offset: first.queue_offset,
+            required_durable_end: last.end_phy_offset,
+        }))
+    }
+}
+
+/// The result of reading expired messages from the log.
+#[derive(Default)]
+struct ExpiredRecords {
+    /// The messages that were read, each with its stored bytes.
+    found: Vec<(ExpiredMessage, Bytes)>,
+    /// The messages that are no longer in the log, or cannot be parsed.
+    missing: Vec<ExpiredMessage>,
+    last_error: Option<PutError>,
+}
+
+impl ExpiredRecords {
+    fn all_missing(batches: &[ExpiredPopBatch]) -> Self {
+        let mut missing = Vec::new();
+        for (queue, batch, offsets) in batches {
+            missing.extend(offsets.iter().map(|offset| (*queue, *batch, *offset)));
+        }
+        Self {
+            missing,
+            ..Self::default()
+        }
     }
 }
 
@@ -540,8 +635,8 @@ impl PopReviveService {
 pub(super) struct ExpiredPopReviver<'a> {
     pub(super) broker: &'a BrokerState,
     pub(super) topic_leases: &'a GroupTopicPopLeases,
-    /// For messages of an ordered queue: how often they were retried in place, without leaving the
-    /// queue.
+    /// How often the messages were already retried in place, without leaving their queue. This
+    /// applies only to an ordered queue.
     pub(super) orderly_reconsume_times: i32,
 }
 
@@ -553,56 +648,65 @@ impl ExpiredPopReviver<'_> {
     /// If a message is no longer in the log, its lease ends without a copy. If reading a message
     /// fails, its lease is extended, and the read error is returned after the other messages are
     /// copied.
-    pub(super) fn run(&self, batches: &[ExpiredPopBatch]) -> Result<(), PutError> {
-        let broker = self.broker;
+    pub(super) fn redeliver(&self, batches: &[ExpiredPopBatch]) -> Result<(), PutError> {
         let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
-        let group_config = broker.metadata.groups.find(group);
+        let group_config = self.broker.metadata.groups.find(group);
+        let read = match group_config {
+            Some(_) => self.read_or_postpone(batches)?,
+            // The group was deleted, so nobody would ever read a copy.
+            None => ExpiredRecords::all_missing(batches),
+        };
 
-        let mut readable = Vec::new();
-        let mut missing = Vec::new();
+        if !read.missing.is_empty() {
+            let messages = read.missing.len();
+            tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
+            self.release_without_copy(&read.missing)?;
+        }
+        if let Some(group_config) = group_config {
+            self.copy_and_release(&group_config, &read.found)?;
+        }
+        read.last_error.map_or(Ok(()), Err)
+    }
+
+    /// Reads the popped messages of `batches` from the log, so that they can be redelivered. The
+    /// leases of these messages have expired. Stops after about [`MAX_BYTES`].
+    ///
+    /// If the read of a message fails, the message is *postponed*: its lease is extended, so that
+    /// the lease expires again later and the read is retried. The read error is returned in the
+    /// result's `last_error`. The function itself fails only if an extension cannot be stored.
+    fn read_or_postpone(&self, batches: &[ExpiredPopBatch]) -> Result<ExpiredRecords, PutError> {
+        let GroupTopicPopLeases { group, topic, .. } = self.topic_leases;
+        let mut read = ExpiredRecords::default();
         let mut total_bytes = 0;
-        let mut read_result = Ok(());
-        'read: for (queue, batch, offsets) in batches {
+
+        for (queue, batch, offsets) in batches {
             let stored_topic = queue.topic_kind.topic(group, topic);
             for offset in offsets {
                 let message = (*queue, *batch, *offset);
-                // If the group was deleted, nobody will ever read a copy, so treat the message as
-                // missing.
-                let lookup = match group_config {
-                    Some(_) => record_at(broker, &stored_topic, queue.id, *offset),
-                    None => Ok(None),
-                };
-
-                match lookup {
+                match record_at(self.broker, &stored_topic, queue.id, *offset) {
                     Ok(Some(record)) if MessageRecordView::parse(&record).is_ok() => {
                         total_bytes += record.len();
-                        readable.push((message, record));
+                        read.found.push((message, record));
                     }
-                    Ok(_) => missing.push(message),
+                    Ok(_) => read.missing.push(message),
                     Err(error) => {
+                        // A *suspended* batch is one whose next delivery does not increase the
+                        // reconsume count. The extension preserves that.
                         let lease_extension = InvisibleTimeChange {
                             duration_ms: READ_RETRY_DELAY_MS,
                             keeps_reconsume_times: self.is_suspended(*queue, *batch),
                         };
                         self.postpone(message, lease_extension)?;
-                        read_result = Err(PutError::from(error));
+                        read.last_error = Some(PutError::from(error));
                     }
                 }
+
                 if total_bytes >= MAX_BYTES {
-                    break 'read;
+                    return Ok(read);
                 }
             }
         }
-
-        if !missing.is_empty() {
-            let messages = missing.len();
-            tracing::warn!(%group, %topic, messages, "messages that were not acknowledged are no longer in the log");
-            self.release(&missing)?;
-        }
-        if let Some(group_config) = group_config {
-            self.copy(&group_config, &readable)?;
-        }
-        read_result
+        Ok(read)
     }
 
     /// Whether the batch is suspended, which means that its lease was extended with
@@ -614,7 +718,8 @@ impl ExpiredPopReviver<'_> {
         })
     }
 
-    /// Extends the lease of one message, so that it does not hold up the others.
+    /// Extends the lease of one expired message, so that this message does not delay the redelivery
+    /// of other expired messages.
     fn postpone(
         &self,
         (queue, batch, offset): ExpiredMessage,
@@ -628,14 +733,14 @@ impl ExpiredPopReviver<'_> {
             offset,
         };
         let mut encoder = PopLeaseRecordEncoder::default();
-        leases::extend(self.broker, &claim, time, &mut encoder);
-        leases::store(self.broker, &mut encoder)?;
+        leases::set_expiry(self.broker, &claim, time, &mut encoder);
+        leases::append_changes(self.broker, &mut encoder)?;
         self.broker.store.drive();
         Ok(())
     }
 
     /// Ends the leases of messages without copying them.
-    fn release(&self, messages: &[ExpiredMessage]) -> Result<(), PutError> {
+    fn release_without_copy(&self, messages: &[ExpiredMessage]) -> Result<(), PutError> {
         let mut encoder = PopLeaseRecordEncoder::default();
         for (queue, batch, offset) in messages {
             let claim = leases::PoppedMessageRef {
@@ -647,17 +752,19 @@ impl ExpiredPopReviver<'_> {
             };
             leases::acknowledge(self.broker, &claim, &mut encoder);
         }
-        leases::store(self.broker, &mut encoder)?;
+        leases::append_changes(self.broker, &mut encoder)?;
         self.broker.store.drive();
         Ok(())
     }
 
-    /// Copies expired messages to their retry or dead-letter topics, ends their leases, and waits
-    /// until the copies are written. `expired` pairs each message with its stored bytes.
+    /// Copies popped messages whose lease (invisible time) has expired to their retry or
+    /// dead-letter topics. Then *releases* the messages, which ends their leases, and waits until
+    /// the copies are written. `expired` pairs each message with its stored bytes.
     ///
-    /// The copies are appended before the lease record that ends the leases. So if a truncation of
-    /// the log removes a copy, the original message is still on lease.
-    fn copy(
+    /// The releases are stored in one log record, which is appended after the copies. So if a
+    /// truncation of the log removes a copy, it also removes the release, and the original message
+    /// is still on lease.
+    fn copy_and_release(
         &self,
         settings: &SubscriptionGroupConfig,
         expired: &[(ExpiredMessage, Bytes)],
@@ -674,33 +781,34 @@ impl ExpiredPopReviver<'_> {
         let lease_topic = on_demand_topic(broker, LEASE_TOPIC)?;
         let targets = self.redelivery_targets(settings, expired, &records)?;
 
+        // The ack epoch changes when the log may have lost records. Read it before the append, so
+        // that `wait_written` below can detect such a loss.
         let ack_epoch = broker.pending_send_acks.epoch();
+
         let Some(mut lease_queues) = self.topic_leases.lock() else {
             return Ok(());
         };
 
-        // Compute the change that ends each lease, without applying it yet. A message that was
-        // acknowledged meanwhile has no change, and is not copied.
-        let changes: Vec<Option<PopLeaseChange>> = expired
-            .iter()
-            .map(|((queue, batch, offset), _)| {
-                lease_queues.queues.get(queue)?.release(*batch, *offset)
-            })
-            .collect();
-
-        // `expired`, `records`, `targets` and `changes` have the same index for the same message.
-        let mut encoder = PopLeaseRecordEncoder::default();
+        // Build the copy and the release of each message. The releases are applied in memory only
+        // after the append. `expired`, `records` and `targets` have the same order.
         let mut messages = Vec::with_capacity(expired.len() + 1);
-        for (index, change) in changes.iter().enumerate() {
-            let Some(change) = change else { continue };
-            let ((queue, ..), _) = expired[index];
+        let mut encoder = PopLeaseRecordEncoder::default();
+        let mut pending_releases = Vec::with_capacity(expired.len());
+        for (index, &((queue, batch, offset), _)) in expired.iter().enumerate() {
+            let leases = lease_queues.queues.get(&queue);
+            let Some(release) = leases.and_then(|leases| leases.prepare_release(batch, offset))
+            else {
+                // The message was acknowledged meanwhile.
+                continue;
+            };
             messages.push(targets[index].copy_of(&records[index]));
-            encoder.push(group, topic, queue, change);
+            encoder.push(group, topic, queue, &release);
+            pending_releases.push((queue, offset, release));
         }
         if messages.is_empty() {
             return Ok(());
         }
-        messages.push(of_broker(broker, &lease_topic, encoder.body()));
+        messages.push(internal_message(broker, &lease_topic, encoder.body()));
 
         let appended = match append_inner(broker, &messages) {
             Ok(appended) => appended,
@@ -717,11 +825,11 @@ impl ExpiredPopReviver<'_> {
             Err(error) => return Err(error),
         };
 
-        // End the leases now. The consumer offset moves past an original message only later, once
-        // the copy is durable.
-        for (((queue, _, offset), _), change) in expired.iter().zip(&changes) {
-            if let (Some(change), Some(leases)) = (change, lease_queues.queues.get_mut(queue)) {
-                leases.apply(change);
+        // Apply the releases now. `record_revive` keeps the consumer offset from moving past an
+        // original message until the copy is durable.
+        for (queue, offset, release) in &pending_releases {
+            if let Some(leases) = lease_queues.queues.get_mut(queue) {
+                leases.apply(release);
                 leases.record_revive(*offset, appended.end_phy_offset);
             }
         }
@@ -736,7 +844,8 @@ impl ExpiredPopReviver<'_> {
 
         let stats = &broker.node.stats;
         for target in &targets {
-            stats.put(target.topic.stats(stats), 1, 0);
+            let (message_count, byte_count) = (1, 0);
+            stats.put(target.topic.stats(stats), message_count, byte_count);
         }
         broker.wake_consumers(topic, group);
         Ok(())
@@ -752,8 +861,8 @@ impl ExpiredPopReviver<'_> {
             .filter_map(|((queue, batch, _), bytes)| {
                 let record = MessageRecordView::parse(bytes).ok()?;
                 let retries = record.reconsume_times.max(self.orderly_reconsume_times);
-                // Copying adds one to the count. A suspended message must keep its count, so
-                // subtract one in advance.
+                // Copying a message adds one to its `reconsume_times`. A message of a suspended
+                // batch must keep its count, so subtract one in advance.
                 let discount = i32::from(self.is_suspended(*queue, *batch));
                 Some(MessageRecordView {
                     reconsume_times: retries.saturating_sub(discount),
@@ -783,9 +892,10 @@ impl ExpiredPopReviver<'_> {
             .collect()
     }
 
-    /// Handles an `error` which shows that one of these messages can never be copied, for example
-    /// because `maxMessageSize` was lowered. If there are several messages, tries to copy them one
-    /// by one. If there is only one, that message is the cause of the error, and is postponed.
+    /// Handles an `error` that means that one of the `expired` messages can never be copied, for
+    /// example because `maxMessageSize` was lowered. If there are several messages, tries to copy
+    /// them one by one. If there is only one message, it has caused the error, so its lease is
+    /// extended.
     fn copy_singly(
         &self,
         settings: &SubscriptionGroupConfig,
@@ -803,7 +913,7 @@ impl ExpiredPopReviver<'_> {
 
         expired
             .iter()
-            .try_for_each(|message| self.copy(settings, std::slice::from_ref(message)))
+            .try_for_each(|message| self.copy_and_release(settings, std::slice::from_ref(message)))
     }
 }
 

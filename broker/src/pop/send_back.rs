@@ -55,11 +55,12 @@ impl AccessControlledRequest for SendBackRequest {
     }
 }
 
-/// Handles a message that a consumer has failed to consume: stores a copy of the message at
-/// `request.phy_offset`, as a retry or as a dead letter.
+/// Handles a message that a consumer has failed to consume. The message is at the log position
+/// `request.phy_offset`. The function stores a copy of it, as a retry or as a dead letter.
 ///
-/// If this broker group is read-only, it first tries to hand the copy off to another broker group.
-/// If the consumer group has no retry queues, nothing is stored and the request succeeds.
+/// If this broker group is read-only, the function first tries to hand the copy off to another
+/// broker group. If the consumer group has no retry queues, nothing is stored and the request
+/// succeeds.
 ///
 /// Blocks, because it reads the record and waits until the copy is durable.
 pub(crate) fn send_back(
@@ -67,7 +68,7 @@ pub(crate) fn send_back(
     request: &Authorized<SendBackRequest>,
 ) -> Result<(), RequestError> {
     let group_name = &*request.group;
-    let offset = request.phy_offset;
+    let phy_offset = request.phy_offset;
     if !broker.node.is_master() {
         return Err(RequestError::system_error(broker.not_master().to_string()));
     }
@@ -87,16 +88,16 @@ pub(crate) fn send_back(
         return Ok(());
     }
 
-    let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
-    let mut target_topic = create_group_topic(
+    let retry_topic_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
+    let retry_topic = find_or_create_group_topic(
         broker,
-        &retry_topic,
+        &retry_topic_name,
         group.retry_queue_nums,
         request.unit_mode,
     )?;
-    if !perm::is_writable(target_topic.config.perm) {
+    if !perm::is_writable(retry_topic.config.perm) {
         return Err(RequestError::system_error(format!(
-            "the topic[{retry_topic}] sending message is forbidden"
+            "the topic[{retry_topic_name}] sending message is forbidden"
         )));
     }
 
@@ -104,19 +105,21 @@ pub(crate) fn send_back(
     // message's topic.
     let principal = request.principal();
     let required_access = (request.code(), AclActionSet::SUB);
-    let bytes = principal.read_message(broker, required_access, Some(group_name), offset)?;
+    let bytes = principal.read_message(broker, required_access, Some(group_name), phy_offset)?;
     let record = bytes
         .as_ref()
         .and_then(|bytes| MessageRecordView::parse(bytes).ok());
 
     let Some(record) = record else {
         return Err(RequestError::system_error(format!(
-            "look message by offset failed, {offset}"
+            "look message by offset failed, {phy_offset}"
         )));
     };
 
-    // A dead letter is stored without a delay. A retry gets the requested delay level. A requested
-    // level of 0 leaves the choice to the broker, which raises the level with each retry.
+    // The message becomes a dead letter if it has used up its retries, or if the consumer requests
+    // a negative delay level. A dead letter is stored without a delay. A retry gets the requested
+    // level. A requested level of 0 leaves the choice to the broker, which raises the level with
+    // each retry.
     let max_reconsume_times = request.max_reconsume_times.unwrap_or(group.retry_max_times);
     let requested_level = request.delay_level;
     let is_dead_letter = record.reconsume_times >= max_reconsume_times || requested_level < 0;
@@ -133,8 +136,12 @@ pub(crate) fn send_back(
     // retries and dead letters are consumed, so each new copy would delay it. Therefore, offer the
     // copy to another broker group first.
     if !perm::is_writable(config.broker_permission) {
-        let retry =
-            retry_for_other_group(&retry_topic, group.retry_queue_nums, record, &properties);
+        let retry = retry_for_other_group(
+            &retry_topic_name,
+            group.retry_queue_nums,
+            record,
+            &properties,
+        );
 
         // Even a dead letter is handed off to the retry topic. A `retry_limit` of 0 makes the
         // receiving master turn the copy into a dead letter.
@@ -149,27 +156,25 @@ pub(crate) fn send_back(
     }
 
     // Store the copy on this broker.
-    if is_dead_letter {
-        let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
-        target_topic =
-            create_group_topic(broker, &dead_letter_topic, DLQ_QUEUES, request.unit_mode)?;
-    }
+    let (target_topic, queue_count) = if is_dead_letter {
+        let name = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
+        let dead_letter_topic =
+            find_or_create_group_topic(broker, &name, DLQ_QUEUES, request.unit_mode)?;
+        (dead_letter_topic, DLQ_QUEUES)
+    } else {
+        let writable_queues = retry_topic.config.write_queue_nums.max(1);
+        (retry_topic, group.retry_queue_nums.min(writable_queues))
+    };
     if !target_topic.is_registered() {
-        // The topic may be new. Write the topic's metadata to the state log before storing its
-        // first message, or the broker would not know the topic after a crash.
+        // A topic that is not registered with the name servers yet may be new. Write its metadata
+        // to the state log before storing its first message, or the broker would not know the topic
+        // after a crash.
         broker
             .state_log
             .flush_metadata()
             .map_err(|error| RequestError::system_error(error.to_string()))?;
     }
 
-    let queue_count = if is_dead_letter {
-        DLQ_QUEUES
-    } else {
-        group
-            .retry_queue_nums
-            .min(target_topic.config.write_queue_nums.max(1))
-    };
     let queue_id = fastrand::i32(0..queue_count.max(1));
 
     let message = BrokerProducedMessage {
@@ -196,14 +201,15 @@ pub(crate) fn send_back(
     } else {
         target_topic.name()
     };
-    stats.put(&stats.topic(stored_topic), 1, appended_bytes);
+    let message_count = 1;
+    stats.put(&stats.topic(stored_topic), message_count, appended_bytes);
     let original_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
     stats.record_send_back(&String::from_utf8_lossy(original_topic), group_name);
     Ok(())
 }
 
 /// Returns a consumer group's retry or dead-letter topic, and creates it if it does not exist.
-fn create_group_topic(
+fn find_or_create_group_topic(
     broker: &BrokerState,
     name: &str,
     queue_count: i32,
@@ -228,9 +234,9 @@ fn store_durably(
         RequestError::system_error(error.to_string())
     })?;
 
-    // Wait until the copy is durable. After the response, the consumer commits an offset past the
-    // original message, possibly on a slave. If the copy were lost after that, the message would
-    // never be redelivered.
+    // Wait until the copy of the message is durable. Once the consumer has the response, it commits
+    // an offset past the original message, possibly on a slave. If the copy were lost after that,
+    // the message would never be redelivered.
     broker.wait_durable(appended.end_phy_offset, epoch)?;
     Ok(appended.end_phy_offset - appended.phy_offset)
 }
@@ -244,7 +250,8 @@ fn retry_for_other_group<'a>(
 ) -> EscapeMessage<'a> {
     record.reconsume_times = record.reconsume_times.saturating_add(1);
 
-    // With `WAIT=false`, the other master would acknowledge the message before it is durable.
+    // Set `WAIT=true`. With `WAIT=false`, the other group's master would acknowledge the message
+    // before it is durable.
     let mut durable_properties = properties.to_vec();
     set_property(&mut durable_properties, property::WAIT, b"true");
 

@@ -5,7 +5,7 @@
 
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::queue::{
-    MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopLeaseChange, QueuePopLeases,
+    MAX_BATCH, OrderedPopBatchInfo, OrderedPopDecision, PopBatchId, PopLeaseChange, QueuePopLeases,
 };
 use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{GroupTopicPopLeases, GroupTopicPopLeasesInner, PopQueueId};
@@ -44,8 +44,9 @@ pub(super) struct SingleQueuePopContext<'a, 'b> {
 }
 
 impl SingleQueuePopContext<'_, '_> {
-    /// Adds a batch to the result builder and returns the log position after its lease record, or
-    /// `None` if the queue has no message available.
+    /// Pops one batch from the queue: reads messages, leases them to the consumer, and adds them to
+    /// the result builder. The lease is stored in the log. Returns the log position after the
+    /// stored lease, or `None` if the queue has no message available.
     ///
     /// Message records are appended to the result builder before they are leased. So after `None`
     /// or an error, the caller must discard the records that this call has appended.
@@ -58,10 +59,12 @@ impl SingleQueuePopContext<'_, '_> {
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let records_start = self.result_builder.records.len();
 
-        // Decide what to read, which releases the lock, and then read without the lock.
-        let (first_offset, decision) = self.decide(lease_queues)?;
+        // Decide whether to read new messages, redeliveries or nothing. The call releases the lock,
+        // so that the read runs without it. `first_undelivered_offset` is the queue's first offset
+        // that was never delivered.
+        let (first_undelivered_offset, decision) = self.decide_and_unlock(lease_queues)?;
         let mut draft = BatchDraft {
-            next_offset: first_offset,
+            next_offset: first_undelivered_offset,
             ..BatchDraft::default()
         };
         match &decision {
@@ -83,10 +86,10 @@ impl SingleQueuePopContext<'_, '_> {
             .ok_or(PopAttemptOutcome::TryAgain)?;
         match lease_queues.queues.get_mut(&self.queue) {
             Some(leases)
-                if leases.next_pop_offset() == first_offset
+                if leases.next_pop_offset() == first_undelivered_offset
                     && self.result_builder.decide(leases) == decision =>
             {
-                self.lease(leases, draft, records_start)
+                self.lease_draft(leases, draft, records_start)
             }
             // While the lock was released, the offset was reset, or a message was acknowledged or
             // delivered. The records that were read may be the wrong ones, so start again.
@@ -100,8 +103,9 @@ impl SingleQueuePopContext<'_, '_> {
 
     /// The outcome of the attempt if the store cannot read the queue.
     fn unreadable_outcome(&self) -> PopAttemptOutcome {
-        // An unreadable lite topic stays in its ready list, so the next pop would try it first
-        // again. Refuse the pop, because only a refusal lets the other lite topics go first.
+        // An unreadable lite topic stays in the client's ready list, so the client's next pop would
+        // try the same topic first again. So refuse the pop. Only after a refusal are the client's
+        // other lite topics tried first.
         if self.is_lite() {
             PopAttemptOutcome::Refused(busy())
         } else {
@@ -118,15 +122,18 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Decides which messages to read, and releases the lock `lease_queues`. Returns the queue's
-    /// first offset that was never delivered, and the decision.
+    /// Decides what this pop reads from the queue: new messages, redeliveries, or nothing. An
+    /// unordered pop always reads new messages.
+    ///
+    /// Releases the lock `lease_queues`. Returns the queue's first offset that was never delivered,
+    /// together with the decision.
     ///
     /// Two cases end this attempt to pop:
-    /// - A redelivery is due, which may block on the disk, but blocking reads are not allowed. The
-    ///   result is [`PopAttemptOutcome::NeedsDisk`].
+    /// - A redelivery is due, but this attempt must not block, and a redelivery may have to read
+    ///   from the disk. The result is [`PopAttemptOutcome::NeedsDisk`].
     /// - Messages of an ordered queue have exhausted their retries. They are moved to the
     ///   dead-letter topic, and the result is [`PopAttemptOutcome::TryAgain`].
-    fn decide(
+    fn decide_and_unlock(
         &self,
         mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<(i64, OrderedPopDecision), PopAttemptOutcome> {
@@ -141,9 +148,9 @@ impl SingleQueuePopContext<'_, '_> {
         match decision {
             OrderedPopDecision::Next(_) => {}
             OrderedPopDecision::Blocked => {
-                // Another consumer has a lease on the queue, so this pop has to wait until that
-                // lease expires. If the clock was set back, waiting pops may already have been
-                // woken for that expiry, so schedule the expiry again.
+                // Another consumer has a lease on the queue. This pop waits until a timer reports
+                // that the lease has expired. If the clock was set back, that timer may already
+                // have fired, so schedule it again.
                 if let Some(expires_at) = leases.rearm_expiry_reports(now) {
                     broker.pop_leases.schedule_expiry(expires_at);
                 }
@@ -160,25 +167,36 @@ impl SingleQueuePopContext<'_, '_> {
                     .collect();
 
                 if !exhausted.is_empty() {
-                    // The reviver moves the exhausted messages to the dead-letter topic. It takes
-                    // the lock itself, so release the lock first. The move changes the leases,
-                    // which makes `decision` stale.
+                    // Unlock first, because `move_to_dead_letters` takes the lock itself. That call
+                    // also changes the leases, so `decision` becomes stale and the pop must start
+                    // again.
                     drop(lease_queues);
-                    let reviver = ExpiredPopReviver {
-                        broker,
-                        topic_leases: self.topic_leases,
-                        orderly_reconsume_times: max_retries,
-                    };
-                    let move_result = reviver.run(&exhausted);
-                    broker.pop_leases.signal().wake();
-                    move_result
-                        .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
+                    self.move_to_dead_letters(&exhausted, max_retries)?;
                     return Err(PopAttemptOutcome::TryAgain);
                 }
             }
         }
 
         Ok((leases.next_pop_offset(), decision))
+    }
+
+    /// Moves messages that have exhausted their retries to the dead-letter topic. The caller must
+    /// not hold the lock on the leases.
+    fn move_to_dead_letters(
+        &self,
+        exhausted: &[(PopQueueId, PopBatchId, Vec<i64>)],
+        max_retries: i32,
+    ) -> Result<(), PopAttemptOutcome> {
+        let broker = self.result_builder.broker;
+        let reviver = ExpiredPopReviver {
+            broker,
+            topic_leases: self.topic_leases,
+            orderly_reconsume_times: max_retries,
+        };
+        let move_result = reviver.redeliver(exhausted);
+        broker.pop_leases.signal().wake();
+        move_result.map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
+        Ok(())
     }
 
     /// Adds as many undelivered messages to `draft` as fit, starting at `draft.next_offset`.
@@ -197,7 +215,7 @@ impl SingleQueuePopContext<'_, '_> {
         }
 
         // A blocking read may go to the disk, so reserve its memory in advance. For a non-blocking
-        // read, `run` reserves the memory afterwards.
+        // read, the caller `Self::run` reserves the memory afterwards.
         if self.allows_blocking_reads {
             let request = self
                 .result_builder
@@ -217,9 +235,10 @@ impl SingleQueuePopContext<'_, '_> {
                 .store
                 .get_message_cold(&request, &mut fetched_records)
         } else {
+            let known_queue = None;
             match broker
                 .store
-                .get_message(None, &request, &mut fetched_records)
+                .get_message(known_queue, &request, &mut fetched_records)
             {
                 NonBlockingGetOutcome::Done(result) => result,
                 NonBlockingGetOutcome::Cold => return Err(PopAttemptOutcome::NeedsDisk(queue)),
@@ -230,18 +249,18 @@ impl SingleQueuePopContext<'_, '_> {
         }
 
         for record in records(&fetched_records).map_while(Result::ok) {
-            draft.offsets.push(leases::offset_in(topic, &record));
+            draft.offsets.push(leases::queue_offset_in(topic, &record));
         }
         draft.next_offset = draft.next_offset.max(result.next_begin_offset);
         self.result_builder.records.unsplit(fetched_records);
         Ok(())
     }
 
-    /// Reads the `messages` that are to be redelivered, and adds them to `draft`. Each is given as
-    /// its offset and its reconsume count. The reads may block on the disk.
+    /// Reads the `messages` that are to be redelivered, and adds them to `draft`. Each message is
+    /// given as its offset and its reconsume count. The reads may block on the disk.
     ///
-    /// Several lite topics share one response, so a lite topic adds only its redeliveries. Any
-    /// other queue is alone in its response, and fills the remaining room with new messages.
+    /// For an ordinary queue, new messages then fill the remaining room in the response. For a lite
+    /// topic they do not, because several lite topics share one response.
     fn read_redeliveries(
         &mut self,
         messages: &[(i64, u16)],
@@ -269,7 +288,9 @@ impl SingleQueuePopContext<'_, '_> {
 
         // Add new messages only if all redeliveries have fit. Otherwise a new message would
         // overtake an unacknowledged one.
-        let may_fill = !self.is_lite() && messages.len() < room && !self.result_builder.is_full();
+        let have_all_redeliveries_fit = messages.len() < room && !self.result_builder.is_full();
+        let may_fill = !self.is_lite() && have_all_redeliveries_fit;
+        // If the new messages cannot be read, deliver the redeliveries alone.
         if may_fill && self.read_next(draft).is_ok() {
             // The new messages have a reconsume count of 0.
             draft.reconsume_times.resize(draft.offsets.len(), 0);
@@ -277,15 +298,16 @@ impl SingleQueuePopContext<'_, '_> {
         Ok(())
     }
 
-    /// Leases the messages of `draft`, and adds them to the pop's result as a batch. Their records
-    /// are already in the result builder, from byte `records_start` on.
+    /// Leases the messages of `draft` to the consumer, and adds them to the pop's result as a
+    /// batch. A lease hides the messages from the group's other consumers until the lease expires.
+    /// The bytes of the messages are already in the result builder, from `records_start` on.
     ///
-    /// Returns the log position after the lease record, or `None` if the queue has no message
-    /// available. Returns [`PopAttemptOutcome::TryAgain`] if nothing was leased but another attempt
-    /// may succeed.
-    fn lease(
+    /// Each lease is stored as a record in the log. Returns the log position after that record, or
+    /// `None` if the queue has no message available. Returns [`PopAttemptOutcome::TryAgain`] if
+    /// nothing was leased but another attempt may succeed.
+    fn lease_draft(
         self,
-        leases: &mut QueuePopLeases,
+        queue_leases: &mut QueuePopLeases,
         draft: BatchDraft,
         records_start: usize,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
@@ -298,10 +320,9 @@ impl SingleQueuePopContext<'_, '_> {
 
         // Messages that are no longer in the log cannot be redelivered, so end their leases.
         for offset in &draft.offsets_missing_from_log {
-            leases.remove_lease(*offset);
+            queue_leases.remove_lease(*offset);
         }
 
-        // Prepare the lease. This does not change `leases` yet.
         let order_info = request
             .order_attempt_id
             .clone()
@@ -310,30 +331,31 @@ impl SingleQueuePopContext<'_, '_> {
                 reconsume_times: draft.reconsume_times.as_slice().into(),
             });
         let invisible_until = result_builder.invisible_until_ms();
-        let pop_and_expiry_time = (result_builder.pop_time, invisible_until);
-        let Some(change @ PopLeaseChange::Leased { id: batch_id, .. }) = leases.lease(
-            &draft.offsets,
-            draft.next_offset,
-            pop_and_expiry_time,
-            order_info,
-        ) else {
+        let lease_period = (result_builder.pop_time, invisible_until);
+        let prepared =
+            queue_leases.prepare_lease(&draft.offsets, draft.next_offset, lease_period, order_info);
+        let Some(change @ PopLeaseChange::Leased { id: batch_id, .. }) = prepared else {
             // There is no message to lease. If the read has skipped messages or found some missing,
             // advance the queue past them and try again.
-            let is_unchanged = draft.next_offset == leases.next_pop_offset()
-                && draft.offsets_missing_from_log.is_empty();
-            if is_unchanged {
-                return Ok(None);
+            let has_skipped_messages = draft.next_offset != queue_leases.next_pop_offset()
+                || !draft.offsets_missing_from_log.is_empty();
+            if has_skipped_messages {
+                queue_leases.advance(draft.next_offset);
+                leases::commit_acked_offset(broker, group, topic, queue, queue_leases);
+                return Err(PopAttemptOutcome::TryAgain);
             }
-            leases.advance(draft.next_offset);
-            leases::commit(broker, group, topic, queue, leases);
-            return Err(PopAttemptOutcome::TryAgain);
+            return Ok(None);
         };
 
-        // The id of a batch includes its pop time. If that id was already taken, the batch has been
-        // given a later pop time. But a response has only one pop time, from which consumers build
-        // all receipt handles. So only the first batch of a response may have a changed pop time.
-        // Any further batch with a changed pop time is left to a later pop.
-        if batch_id.pop_time != result_builder.pop_time && !result_builder.batches.is_empty() {
+        // A batch's id consists of its start offset and its pop time. If that id was already taken,
+        // `prepare_lease` has given the batch a later pop time.
+        //
+        // All batches of a response must have the same pop time, because consumers build all
+        // receipt handles from the response's single pop time. If this batch is the first, the
+        // response adopts the later time (below). Otherwise the batch is left to a later pop.
+        let has_changed_pop_time = batch_id.pop_time != result_builder.pop_time;
+        let is_first_batch = result_builder.batches.is_empty();
+        if has_changed_pop_time && !is_first_batch {
             return Err(PopAttemptOutcome::TryAgain);
         }
 
@@ -342,7 +364,7 @@ impl SingleQueuePopContext<'_, '_> {
         encoder.push(group, topic, queue, &change);
         let appended = append_leases(broker, self.lease_record_topic, encoder.body())
             .map_err(|error| PopAttemptOutcome::Refused(leases::refusal(&error)))?;
-        leases.apply(&change);
+        queue_leases.apply(&change);
         broker.pop_leases.schedule_expiry(invisible_until);
 
         // Report the progress: the pull offset for statistics, and the remaining backlog for the
@@ -351,7 +373,7 @@ impl SingleQueuePopContext<'_, '_> {
             let offsets = &broker.metadata.offsets;
             let stored_topic = self.stored_topic;
             offsets.commit_pull_offset(group, stored_topic, queue.id, draft.next_offset);
-            result_builder.rest_num +=
+            result_builder.remaining_count +=
                 (broker.store.max_offset(stored_topic, queue.id) - draft.next_offset).max(0);
         }
 

@@ -29,8 +29,8 @@ use crate::authorization::{
     PRINCIPAL_USER, Principal, audit, is_shared_topic, names_of, resource,
 };
 
-/// The wildcard that is checked in place of a topic or group name, if a request lacks a required
-/// name or concerns all topics or groups.
+/// The wildcard that stands in for a topic or group name in a permission check. It is used if a
+/// request lacks a required name, or if the request concerns all topics or groups.
 const UNNAMED: &str = "*";
 /// The ext fields that name a consumer group.
 const GROUP_FIELDS: [&str; 5] = [
@@ -121,7 +121,7 @@ impl RequiredPermission {
         ..Self::ACCOUNT
     };
 
-    pub(super) const fn is_typed(&self) -> bool {
+    pub(super) const fn is_checked_by_handler(&self) -> bool {
         self.is_checked_by_handler
     }
 
@@ -157,9 +157,9 @@ impl RequiredPermission {
         }
     }
 
-    /// Also allows the request for users who may consume the topic through the `Sub` permission.
-    /// Unlike listing `Sub` among the actions, this does not mark the request as one that reads
-    /// messages.
+    /// Also allows the request for users who have the `Sub` permission on the topic. Listing `Sub`
+    /// among the required actions would have a side effect: it would mark the request as one that
+    /// reads messages. This method does not.
     pub(super) const fn or_consumer(self) -> Self {
         Self {
             allows_consumers: true,
@@ -234,16 +234,18 @@ impl RequiredPermission {
     }
 
     /// Returns the permissions that `request` needs: actions on its topics and groups and on the
-    /// cluster, and whether the sender must be an administrator or a super user.
+    /// cluster, and whether the sender must be an administrator or a super user. `self` is the
+    /// general rule for all requests with this request code.
     ///
-    /// `group_exists` returns whether a consumer group exists.
+    /// The broker knows two kinds of accounts: ACL 2.0 users, and the older accounts of
+    /// `plain_acl.yml`. `group_exists` returns whether a consumer group exists.
     fn required_permissions<'a>(
         &self,
         authorizer: &'a Authorizer,
         group_exists: &dyn Fn(&str) -> bool,
         request: &'a RemotingCommand,
     ) -> RequiredAclPermissions<'a> {
-        if self.skips_plain_acl && authorizer.is_plain() {
+        if self.skips_plain_acl && authorizer.uses_plain_acl() {
             return RequiredAclPermissions::default();
         }
 
@@ -258,12 +260,16 @@ impl RequiredPermission {
                 resource.actions = AclActionSet::UPDATE;
             }
 
-            // Some requests are also open to consumers, so `Sub` is accepted in place of their
-            // usual action. There are two exceptions:
-            // - A shared topic holds the messages of other topics, so `Sub` on it is not enough.
-            // - For accounts of `plain_acl.yml`, `SUB` already includes `Get`, so nothing needs to
-            //   be added.
-            if self.allows_consumers && !authorizer.is_plain() && !is_shared_topic(&resource.name) {
+            // `allows_consumers` means that consumers may send this request too. So the action
+            // `Sub` is accepted in place of the usual action. There are two exceptions:
+            // - An account of `plain_acl.yml` needs no such alternative, because its `SUB` already
+            //   includes `Get`.
+            // - A *shared* topic is an internal topic that holds the messages of other topics, so
+            //   `Sub` on it is not enough.
+            if self.allows_consumers
+                && !authorizer.uses_plain_acl()
+                && !is_shared_topic(&resource.name)
+            {
                 resource.actions = resource.actions.or(AclActionSet::SUB);
             }
         }
@@ -288,7 +294,7 @@ impl RequiredPermission {
     /// must be allowed to perform on it.
     ///
     /// If the request concerns all topics or groups, or its ext fields lack a required name, the
-    /// result has [`UNNAMED`] in place of the names.
+    /// result has the wildcard [`UNNAMED`] in place of the names.
     fn named_resources<'a>(&self, request: &'a RemotingCommand) -> AclResources<'a> {
         if let AclResourceSource::Body(read_from_body) = self.resource_source {
             // An unreadable body names no resources. That is safe, because the request will fail
@@ -320,31 +326,50 @@ impl RequiredPermission {
         let groups = GROUP_FIELDS.iter().filter_map(|name| request.ext(name));
 
         let mut resources = AclResources::new();
-        let mut add_resources =
-            |kind, actions: AclActionSet, names: &mut dyn Iterator<Item = &'a str>| {
-                if actions.is_empty() {
-                    return;
-                }
-
-                let previous_count = resources.len();
-                if matches!(self.resource_source, AclResourceSource::Fields) {
-                    resources.extend(
-                        names
-                            .filter(|name| !name.is_empty())
-                            .map(|name| resource(kind, name.into(), actions)),
-                    );
-                }
-
-                // If the request names no resource of this kind, the sender needs the permission on all of them.
-                let has_added_none = resources.len() == previous_count;
-                if has_added_none && !self.resources_optional {
-                    resources.push(resource(kind, UNNAMED.into(), actions));
-                }
-            };
-
-        add_resources(AclResourceType::Topic, self.topic_actions, &mut { topics });
-        add_resources(AclResourceType::Group, self.group_actions, &mut { groups });
+        self.add_resources(
+            &mut resources,
+            AclResourceType::Topic,
+            self.topic_actions,
+            topics,
+        );
+        self.add_resources(
+            &mut resources,
+            AclResourceType::Group,
+            self.group_actions,
+            groups,
+        );
         resources
+    }
+
+    /// Adds one resource of this `kind` to `resources` for each of `names`. `actions` are the
+    /// actions that the request needs on these resources. Does nothing if `actions` is empty.
+    #[inline]
+    fn add_resources<'a>(
+        &self,
+        resources: &mut AclResources<'a>,
+        kind: AclResourceType,
+        actions: AclActionSet,
+        names: impl Iterator<Item = &'a str>,
+    ) {
+        if actions.is_empty() {
+            return;
+        }
+
+        let previous_count = resources.len();
+        if matches!(self.resource_source, AclResourceSource::Fields) {
+            resources.extend(
+                names
+                    .filter(|name| !name.is_empty())
+                    .map(|name| resource(kind, name.into(), actions)),
+            );
+        }
+
+        // If the request names no resource of this kind, the sender needs the permission on all
+        // resources of this kind.
+        let has_added_none = resources.len() == previous_count;
+        if has_added_none && !self.resources_optional {
+            resources.push(resource(kind, UNNAMED.into(), actions));
+        }
     }
 }
 
@@ -468,7 +493,7 @@ pub(super) fn authenticate(
 /// While access control is being turned on, the other broker may already require a user although
 /// this broker does not. So if a request is signed but `principal` has no user, this function
 /// verifies the signature to find the user.
-pub(super) fn signer(
+pub(super) fn forwarding_principal(
     broker: &BrokerState,
     connection: &Connection,
     principal: &Principal,
@@ -486,11 +511,12 @@ pub(super) fn signer(
     principal.clone()
 }
 
-/// Returns the client's address from a request that was forwarded to a broker without access
-/// control.
+/// Returns the client's address that a forwarded request carries. This function is used while
+/// access control is disabled on this broker.
 ///
-/// If this broker signs its own requests, it would vouch for the address when it passes the request
-/// on to other brokers. Such a broker therefore accepts the address only from a super user.
+/// This broker may pass the request on to other brokers. If this broker signs its own requests, its
+/// signature then vouches for the client's address. So in that case, the address is accepted only
+/// if a super user has signed the incoming request.
 #[cold]
 pub(super) fn forwarded_address(
     broker: &BrokerState,
@@ -507,11 +533,11 @@ pub(super) fn forwarded_address(
 }
 
 /// Checks that the sender of `request` has the permissions that `needs` describes. `needs` is the
-/// entry for the request's code in the permission table. An administrative request that passes also
-/// gets an audit record.
+/// entry for the request's code in the permission table. If an administrative request is allowed,
+/// this function also writes an audit record.
 ///
-/// A *typed* request passes unchecked, because its handler authorizes the request after decoding
-/// it.
+/// Some handlers do the authorization themselves, after decoding the request. Their requests are
+/// not checked here.
 ///
 /// The caller must pass this same `request` to the handler, so that the handler serves exactly what
 /// was authorized.
@@ -522,7 +548,7 @@ pub(super) fn check(
     needs: RequiredPermission,
     group_exists: &dyn Fn(&str) -> bool,
 ) -> Result<(), RequestError> {
-    if needs.is_typed() {
+    if needs.is_checked_by_handler() {
         return Ok(());
     }
 

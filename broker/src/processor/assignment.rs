@@ -117,8 +117,9 @@ pub(crate) fn request_mode(
         .unwrap_or_else(default_mode)
 }
 
-/// Returns all readable queues of a topic, in order. If the name servers provide no route, it
-/// returns only this broker's queues, or `None` if this broker does not have the topic.
+/// Returns all readable queues of a topic, in order. If the name servers provide no route, falls
+/// back to this broker's own queues. Returns `None` if there is no route and this broker does not
+/// have the topic.
 async fn readable_queues(broker: &BrokerState, topic: &str) -> Option<Vec<MessageQueue>> {
     if let Some(route) = broker.routes.topic_route(topic).await {
         return Some(readable_queues_of_route(&route, topic));
@@ -183,16 +184,39 @@ impl AllocateStrategy {
     }
 }
 
-/// Divides `queues` among `members`, and returns the queues of the member `client_id` (upstream
-/// `QueryAssignmentProcessor`).
+/// To what extent the members of a consumer group share queues with each other.
+enum QueueSharing {
+    /// Each queue belongs to one member.
+    Exclusive,
+    /// Each member also gets the queues of its *neighbors*, which are the members that follow it in
+    /// the member list. The field is the number of neighbors.
+    WithNeighbors(usize),
+    /// All members share all queues.
+    All,
+}
+
+impl QueueSharing {
+    /// `pop_share` is the group's `popShareQueueNum`, or `None` if the members pull.
+    fn of(pop_share: Option<i32>, member_count: usize) -> Self {
+        let Some(pop_share) = pop_share else {
+            return Self::Exclusive;
+        };
+        match usize::try_from(pop_share) {
+            Ok(count) if count > 0 && count + 1 < member_count => Self::WithNeighbors(count),
+            // `popShareQueueNum` is not positive, or is so large that all other members would be
+            // neighbors.
+            _ => Self::All,
+        }
+    }
+}
+
+/// Divides `queues` among `members` with `strategy`, and returns the queues of the member
+/// `client_id` (upstream `QueryAssignmentProcessor`).
 ///
-/// `pop_share` decides how far the members share queues:
-///
-/// - `None`: the members pull, so they share nothing. `strategy` divides the queues.
-/// - `Some(n)`: the members pop. Each member also gets the queues of its *neighbors*, the next `n`
-///   members in the list.
-/// - `Some(n)` where `n` is not positive or covers all other members: the members pop, and all of
-///   them share all queues.
+/// `pop_share` is `None` if the members pull. They then share no queues. If the members pop,
+/// `pop_share` is the group's `popShareQueueNum`. Each member then also gets the queues of that
+/// many *neighbors*, which are the next members in the list. All members share all queues if that
+/// number is not positive, or if it makes all other members neighbors.
 fn assign(
     strategy: AllocateStrategy,
     queues: &[MessageQueue],
@@ -200,33 +224,31 @@ fn assign(
     client_id: &str,
     pop_share: Option<i32>,
 ) -> BTreeSet<MessageQueue> {
-    let neighbor_count = pop_share
-        .and_then(|share| usize::try_from(share).ok())
-        .filter(|count| *count > 0 && count + 1 < members.len());
-    let shares_all_queues = pop_share.is_some() && neighbor_count.is_none();
-    if shares_all_queues {
-        // Assign one entry for each broker. The queue id -1 stands for any queue of that broker.
-        let any_queue =
-            |queue: &MessageQueue| MessageQueue::new(&*queue.topic, &*queue.broker_name, -1);
-        return queues.iter().map(any_queue).collect();
-    }
+    let sharing = QueueSharing::of(pop_share, members.len());
+    let own_index = members.iter().position(|member| *member == client_id);
+    let queues_of_member =
+        |index: usize| strategy.allocate(queues, members.len(), index % members.len());
 
-    let Some(position) = members.iter().position(|member| *member == client_id) else {
-        return BTreeSet::new();
-    };
-    if neighbor_count.is_some() && members.len() > queues.len() {
+    match (sharing, own_index) {
+        // Assign one entry for each broker. The queue id -1 stands for any queue of that broker.
+        (QueueSharing::All, _) => queues
+            .iter()
+            .map(|queue| MessageQueue::new(&*queue.topic, &*queue.broker_name, -1))
+            .collect(),
+        // The client is not a member.
+        (_, None) => BTreeSet::new(),
+        (QueueSharing::Exclusive, Some(index)) => BTreeSet::from_iter(queues_of_member(index)),
         // There are more popping members than queues. Instead of leaving some idle, give each
         // member one queue, round-robin.
-        let queue = position
-            .checked_rem(queues.len())
-            .map(|index| queues[index].clone());
-        return queue.into_iter().collect();
+        (QueueSharing::WithNeighbors(_), Some(index)) if members.len() > queues.len() => {
+            let queue_index = index.checked_rem(queues.len());
+            BTreeSet::from_iter(queue_index.map(|queue_index| queues[queue_index].clone()))
+        }
+        (QueueSharing::WithNeighbors(neighbor_count), Some(index)) => (index
+            ..=index + neighbor_count)
+            .flat_map(queues_of_member)
+            .collect(),
     }
-
-    // Take the member's own share and those of its neighbors, wrapping around at the last member.
-    (position..=position + neighbor_count.unwrap_or(0))
-        .flat_map(|index| strategy.allocate(queues, members.len(), index % members.len()))
-        .collect()
 }
 
 /// SET_MESSAGE_REQUEST_MODE (401): sets whether a group pops or pulls a topic. Blocks until the
@@ -294,7 +316,8 @@ mod tests {
         assert_eq!(of(AllocateStrategy::Circle, &three, "b", None), [1, 4, 7]);
         assert!(of(AllocateStrategy::Average, &three, "d", None).is_empty());
 
-        // A consumer that pops gets a queue that stands for all queues of its broker.
+        // With these values of `popShareQueueNum`, a consumer that pops gets the queue id -1, which
+        // stands for all queues of the broker.
         for share in [-1, 0, 2, 9] {
             assert_eq!(
                 of(AllocateStrategy::Average, &three, "a", Some(share)),

@@ -103,9 +103,9 @@ const TOPIC_ATTRIBUTES: &[AttributeSpec] = &[
     AttributeSpec::changeable(lite::EXPIRATION, |value| {
         in_range(value, -1, lite::MAX_EXPIRATION_MINUTES)
     }),
-    // Upstream does not have the following attributes. Only brokers set `ORDER_QUEUES` and
-    // `ORDER_WRITER`. Requests may still contain these two, because a tool that copies a topic
-    // sends all of its attributes.
+    // Upstream does not have the following attributes. `ORDER_QUEUES` and `ORDER_WRITER` are set
+    // only by brokers. They are nevertheless accepted in requests, because a tool that copies a
+    // topic sends all of the topic's attributes.
     AttributeSpec::changeable(ORDER_PLACEMENT, |value| {
         one_of(value, &[PLACEMENT_CLUSTER, PLACEMENT_BROKER])
     }),

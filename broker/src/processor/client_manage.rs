@@ -23,7 +23,8 @@ use crate::pull::subscription;
 /// This handler and [`connection_closed`] both run on the connection's own task. A client is
 /// therefore never registered after its connection has closed.
 ///
-/// The response omits the ext fields of 5.x's heartbeat V2, so that clients keep sending V1.
+/// The response omits the ext fields of 5.x's heartbeat V2, so that clients keep sending V1
+/// heartbeats.
 pub(crate) fn heartbeat(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -76,9 +77,9 @@ pub(crate) fn register(
     let memory_ledger = &broker.clients.registration_memory;
     let connection_id = info.connection_id;
 
-    // `memory_ledger` enforces the memory limit, and must admit each membership before it is added.
-    // The ledger also keeps one copy of the client id, which all memberships of the client must
-    // share.
+    // `memory_ledger` enforces the memory limit, and must admit each membership before the
+    // membership is added. All memberships of a client must share one copy of the client id, which
+    // the ledger keeps. So put that copy into `info`.
     let info = ClientChannelInfo {
         client_id: memory_ledger
             .admit_client_id(connection_id, &info.client_id)
@@ -88,10 +89,10 @@ pub(crate) fn register(
 
     let mut outcome = Ok(());
     for consumer in &heartbeat.consumer_data_set {
-        let is_registered = memory_ledger.admit_consumer(connection_id, consumer)
-            && register_consumer(broker, consumer, info.clone());
-        if !is_registered {
+        if !memory_ledger.admit_consumer(connection_id, consumer) {
             outcome = Err(no_room());
+        } else if let Err(error) = register_consumer(broker, consumer, info.clone()) {
+            outcome = Err(error);
         }
     }
 
@@ -109,8 +110,8 @@ pub(crate) fn register(
     outcome
 }
 
-/// Returns the error for a registration that does not fit. Either the client tables are full, or
-/// the client has used up its share of them.
+/// Returns the error for a client that cannot be registered for lack of room. Either the client
+/// tables are full, or the client has used up its share of them.
 pub(crate) fn no_room() -> RequestError {
     let remark = "[OVERLOAD]no room for the groups and subscriptions of this client";
     RequestError::new(response_code::SYSTEM_BUSY, remark)
@@ -119,14 +120,13 @@ pub(crate) fn no_room() -> RequestError {
 /// Adds a consumer to its group, and creates the group's retry topic. Notifies the group's members
 /// if they must rebalance.
 ///
-/// Returns false only if the broker's memory limit for clients leaves no room for one of the
-/// consumer's subscriptions. If the group does not exist and cannot be created, the consumer is
-/// ignored, and the result is still true.
+/// Fails only if the broker's memory limit for clients leaves no room for one of the consumer's
+/// subscriptions. If the group does not exist and cannot be created, the consumer is ignored.
 fn register_consumer(
     broker: &Arc<BrokerState>,
     consumer: &ConsumerData,
     client_info: ClientChannelInfo,
-) -> bool {
+) -> Result<(), RequestError> {
     let config = broker.node.config();
     let Some(group) = broker
         .metadata
@@ -137,7 +137,7 @@ fn register_consumer(
             group = consumer.group_name,
             "a heartbeat names a group that does not exist"
         );
-        return true;
+        return Ok(());
     };
 
     // Only the master creates the retry topic. Consumers send their heartbeats to the master as
@@ -168,7 +168,10 @@ fn register_consumer(
     if registration.needs_rebalance && group.notify_consumer_ids_changed_enable {
         notify_members(broker, &consumer.group_name);
     }
-    registration.has_stored_all_subscriptions
+    if !registration.has_stored_all_subscriptions {
+        return Err(no_room());
+    }
+    Ok(())
 }
 
 /// UNREGISTER_CLIENT (35): removes the client of this connection from a producer group, a consumer

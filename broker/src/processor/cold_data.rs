@@ -9,7 +9,8 @@ use protocol::{RemotingCommand, response_code};
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_text};
 use crate::pull::cold_read_limits;
 
-/// The values of `READ_AHEAD_MODE`, which are those of `madvise`.
+/// The value of the request field `READ_AHEAD_MODE` that enables read-ahead. The field uses the
+/// same values as `madvise`.
 const READ_AHEAD: i32 = 0;
 const NO_READ_AHEAD: i32 = 1;
 

@@ -62,8 +62,9 @@ pub(crate) fn get_broker_config(
 /// UPDATE_BROKER_CONFIG (25). Either all changes are applied or none. Writes the configuration
 /// file, so it may block.
 ///
-/// Changes of dynamic keys take effect at once. Changes of the other keys are only written to the
-/// file, and take effect after a restart. Only a super user may change a key that needs a restart.
+/// Changes of dynamic keys take effect at once. Changes of all other keys are only written to the
+/// configuration file, and take effect after a restart. Only a super user may change a key that
+/// needs a restart.
 ///
 /// A successful response can have a remark, for example that a key needs a restart or that the file
 /// could not be written.
@@ -127,12 +128,13 @@ struct ConfigChanges<'a> {
 }
 
 impl<'a> ConfigChanges<'a> {
-    /// Sets each property in `trial_config`, a copy of the configuration that serves to validate
-    /// the values. Fails if a value is invalid.
+    /// Validates the requested `properties`, and sorts them by when they take effect: `dynamic`
+    /// changes immediately, and `at_start` changes after a restart. A key that is unknown or does
+    /// not apply to this broker only gets a remark. A dynamic key that only a super user may change
+    /// is also noted in `privileged_key`.
     ///
-    /// Sorts the changes into `dynamic` ones, which take effect immediately, and `at_start` ones,
-    /// which need a restart. A key that is unknown or does not apply to this broker only gets a
-    /// remark.
+    /// To validate a property, this function sets it in `trial_config`, which is a copy of the
+    /// configuration. Fails if a value is invalid.
     fn classify(
         broker: &BrokerState,
         properties: &'a Properties,
@@ -149,15 +151,20 @@ impl<'a> ConfigChanges<'a> {
                 SetConfigKeyOutcome::Set(key) => {
                     let mutability =
                         find_key(&property.key).map(|definition| &definition.mutability);
-                    let is_normally_dynamic =
-                        mutability.is_some_and(|m| *m != ConfigKeyMutability::AtStart);
-                    if is_normally_dynamic && !needs_restart(broker, trial_config, key) {
-                        if mutability == Some(&ConfigKeyMutability::Privileged) {
-                            changes.privileged_key = Some(key);
+                    match mutability {
+                        None | Some(ConfigKeyMutability::AtStart) => {
+                            changes.at_start.push((key, value))
                         }
-                        changes.dynamic.push((key, value));
-                    } else {
-                        changes.at_start.push((key, value));
+                        Some(_)
+                            if needs_restart_despite_being_dynamic(broker, trial_config, key) =>
+                        {
+                            changes.at_start.push((key, value))
+                        }
+                        Some(ConfigKeyMutability::Dynamic) => changes.dynamic.push((key, value)),
+                        Some(ConfigKeyMutability::Privileged) => {
+                            changes.privileged_key = Some(key);
+                            changes.dynamic.push((key, value));
+                        }
                     }
                 }
                 SetConfigKeyOutcome::NotApplicable => {
@@ -173,8 +180,9 @@ impl<'a> ConfigChanges<'a> {
         Ok(changes)
     }
 
-    /// Checks that `principal` is a super user if the request changes a privileged key or a key
-    /// that needs a restart. Examples are the keys for access control, paths and server addresses.
+    /// Checks that `principal` may make these changes. Only a super user may change a privileged
+    /// key or a key that needs a restart. Examples of such keys are those for access control, paths
+    /// and server addresses.
     fn authorize(&self, principal: &Principal, request_code: i32) -> Result<(), RequestError> {
         let restart_key = self.at_start.first().map(|(key, _)| *key);
         if let Some(key) = restart_key.or(self.privileged_key) {
@@ -202,8 +210,8 @@ impl<'a> ConfigChanges<'a> {
         Ok(())
     }
 
-    /// Writes all changes to the configuration file and applies the dynamic ones. Returns the
-    /// remarks for the response. Blocks.
+    /// Writes all changes to the configuration file, and applies the *dynamic* changes, which need
+    /// no restart. Returns the remarks for the response. Blocks.
     ///
     /// If the file cannot be written, the outcome depends on the keys. If any key needs a restart,
     /// this method fails and changes nothing. If all keys are dynamic, they are changed in memory
@@ -265,8 +273,13 @@ impl<'a> ConfigChanges<'a> {
     }
 }
 
-/// Whether the new value of `key`, which is normally dynamic, needs a restart on this broker.
-fn needs_restart(broker: &BrokerState, config: &BrokerConfig, key: &str) -> bool {
+/// Whether the new value of `key` takes effect only after a restart of this broker, although the
+/// key is normally dynamic.
+fn needs_restart_despite_being_dynamic(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    key: &str,
+) -> bool {
     let startup_config = &broker.node.settings.raw_config;
     match key {
         // The store's buffers were sized for the value at startup, so a larger value needs a

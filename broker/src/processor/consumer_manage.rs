@@ -29,9 +29,11 @@ use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
 
-/// How long a master that may have been replaced keeps renewing queue locks. A consumer trusts a
-/// renewed lock for 30 s, and the next master keeps the lock for 60 s. So the consumer stops
-/// consuming before the next master can grant the lock to another consumer.
+/// How long a master keeps renewing queue locks while it may have been replaced.
+///
+/// A consumer trusts a renewed lock for 30 s, so it stops consuming at most 45 s after the
+/// replacement. The next master keeps the lock for 60 s before it can grant the lock to another
+/// consumer. So the two consumers never overlap.
 const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
 /// The timeout for asking another broker group whether a consumer group reads a topic. It is
 /// shorter than the request timeout of the waiting consumer, which is at least 3 s.
@@ -75,14 +77,18 @@ pub(crate) fn get_consumer_list_by_group(
     })
 }
 
-/// Rejects a request for offsets until a restarted master has fetched the offsets that were
-/// committed to its slaves while it was down. Otherwise a consumer that still has this broker's
-/// address would resume at a stale offset. A rejected consumer retries.
+/// Rejects a request for consumer offsets while this broker's offsets may be stale. The consumer
+/// then retries.
+///
+/// While a master is down, consumers commit their offsets to its slaves. After its restart, the
+/// master must first fetch those offsets. Otherwise a consumer that still has the master's address
+/// would resume at a stale offset.
 pub(super) fn ensure_offsets_known(broker: &BrokerState) -> Result<(), RequestError> {
     let is_undecided = broker.node.role.role() == ReplicaRole::Undecided;
 
-    // A master with a fixed role begins to accept slaves as soon as it has fetched their offsets.
-    // So if it accepts slaves, it knows the offsets, even if its role is still undecided.
+    // A master with a fixed role begins to accept replication connections from slaves as soon as it
+    // has fetched the slaves' offsets. So if it accepts slaves, its offsets are current, even if
+    // its role is still undecided.
     if is_undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
         return Err(broker.not_master().into());
     }
@@ -113,7 +119,7 @@ pub(crate) async fn query_consumer_offset(
         ReaderStatus::Unknown
     };
     run_blocking(&broker, move |broker| {
-        start_offset(broker, &principal, &request, reader)
+        consumer_offset_response(broker, &principal, &request, reader)
     })
     .await
 }
@@ -123,14 +129,18 @@ pub(crate) async fn query_consumer_offset(
 enum ReaderStatus {
     /// The status cannot be determined, for example because another broker group does not respond.
     Unknown,
-    /// The group has offsets for the topic, so a queue without an offset was added later.
+    /// The group already has offsets for the topic. If one of the topic's queues has no offset,
+    /// that queue was added after the group began to read.
     Established,
     /// The group began to read the topic recently. The value says when.
     New(ReaderStart),
 }
 
-/// Determines whether the request's consumer group is a new or an established reader of the
-/// request's topic. For a new reader, also determines when it began to read.
+/// Determines whether the request's consumer group is new to the request's topic. The result helps
+/// to choose where the group starts in a queue without an offset. The result is one of:
+/// - `Established`: the group already has offsets for the topic, or the topic is a retry topic.
+/// - `New`: the group has no offsets. The result then also says when the group began to read.
+/// - `Unknown`: the status could not be determined, or is not needed.
 ///
 /// If this broker has no offsets of the consumer group, it asks the masters of the other broker
 /// groups that have the topic. The consumer group is new only if all these masters respond, and
@@ -171,8 +181,9 @@ async fn reader_status(
         return Ok(ReaderStatus::Unknown);
     }
 
-    // Take the time of the subscription as the start of reading, rather than the current time. A
-    // consumer that was started before its topic existed finds this broker only much later.
+    // Prepare the start of reading, in case the group turns out to be new. Use the time of the
+    // subscription rather than the current time, because a consumer that was started before its
+    // topic existed finds this broker only much later.
     let members = broker.clients.consumers.group(group);
     let subscribed_at = members.and_then(|members| members.subscribed_at_ms(topic, &**clock));
     let mut start = ReaderStart {
@@ -180,6 +191,7 @@ async fn reader_status(
         phy_offset: broker.store.appended_offset(),
     };
 
+    // Ask the master of every other broker group that has the topic.
     let Some(route) = broker.routes.topic_route(topic).await else {
         return Ok(ReaderStatus::Unknown);
     };
@@ -206,13 +218,13 @@ async fn reader_status(
 
     // The consumer group is new on all broker groups. Its start is the earliest start that any of
     // them has recorded.
-    let peer_start_times = answers.into_iter().filter_map(|answer| answer?.began_at_ms);
-    start.time_ms = peer_start_times.fold(start.time_ms, i64::min);
+    let peer_start_times_ms = answers.into_iter().filter_map(|answer| answer?.began_at_ms);
+    start.time_ms = peer_start_times_ms.fold(start.time_ms, i64::min);
     new_readers.insert(group, topic, start, clock.monotonic());
     Ok(ReaderStatus::New(start))
 }
 
-/// What another broker group knows about a consumer group on a topic.
+/// Another broker group's answer to the question whether a consumer group reads a topic.
 struct PeerAnswer {
     reads_topic: bool,
     /// When the consumer group began to read the topic, if the other broker group considers it new.
@@ -248,9 +260,10 @@ async fn ask_peer(
     })
 }
 
-/// Completes the response to a QUERY_TOPICS_BY_CONSUMER request. If another broker group has asked
-/// whether a consumer group is new, and it is new on this broker, [`READER_AGE_FIELD`] is added. In
-/// all other cases the response is returned unchanged.
+/// Completes the response to a QUERY_TOPICS_BY_CONSUMER request. Another broker group may use this
+/// request to ask whether a consumer group is new to a topic. If this broker considers the consumer
+/// group new, this function adds [`READER_AGE_FIELD`] to the response. In all other cases, the
+/// response is returned unchanged.
 pub(super) fn answer_peer_question(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -279,11 +292,7 @@ pub(super) fn answer_peer_question(
 /// The response has the group's stored offset, if there is one. Otherwise it has the offset at
 /// which this broker wants the group to start, or it is QUERY_NOT_FOUND, which lets the client
 /// choose.
-///
-/// If the log once lost its tail, that point is called a [fork](broker_core::forks). An offset past
-/// a fork may refer to lost messages, so the broker rewinds consumers with such offsets to the
-/// fork.
-fn start_offset(
+fn consumer_offset_response(
     broker: &BrokerState,
     principal: &Principal,
     request: &RemotingCommand,
@@ -294,9 +303,9 @@ fn start_offset(
     let topic = request.text("topic")?;
     let queue_id = queue_of(broker, request)?;
 
-    if broker.metadata.offsets.is_unchecked(topic, queue_id) {
-        // Opening the queue checks whether the stored offset is beyond the queue's end, and
-        // corrects it.
+    if broker.metadata.offsets.awaits_clamping(topic, queue_id) {
+        // A stored offset that is beyond the queue's end must be lowered (*clamped*) to that end.
+        // This check is still pending for this queue. Opening the queue performs the check.
         broker.store.try_find_queue(topic, queue_id)?;
     }
     if broker.metadata_sync.is_initial_copy() {
@@ -308,12 +317,15 @@ fn start_offset(
     }
 
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
-        // Record that the client got this offset from the broker, so that the client is not rewound
-        // to a fork when it uses the offset. Skip this if the stored offset itself may refer to
-        // lost messages.
+        // A *fork* is a point at which the log lost its tail, and then continued with new messages
+        // at the same offsets. A client that uses an offset past a fork may have counted lost
+        // messages, so it is normally rewound to the fork. If the stored offset is free of that
+        // suspicion, record that it was given to this client. The client is then not rewound when
+        // it uses this offset.
         let forks = broker.state_log.forks();
-        if !forks.is_commit_unproven(group, topic, queue_id) {
-            forks.offer(principal.address(), topic, queue_id, offset);
+        let may_count_lost_messages = forks.is_commit_unproven(group, topic, queue_id);
+        if !may_count_lost_messages {
+            forks.record_offered(principal.address(), topic, queue_id, offset);
         }
         return offset_response(offset);
     }
@@ -325,55 +337,88 @@ fn start_offset(
         ));
     }
 
-    // Choose a start offset. If the queue is empty, its end is the only choice.
+    match choose_start_offset(broker, group, topic, queue_id, reader_status)? {
+        Some(offset) => offset_response(offset),
+        None => Err(not_found(
+            "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first",
+        )),
+    }
+}
+
+/// Chooses where a group without a stored offset starts to read a queue. Returns `None` to let the
+/// client choose. May read from disk.
+///
+/// A log can lose its tail, and then continue with new messages at the same offsets. That point is
+/// called a [fork](broker_core::forks). A consumer's offset past a fork may count lost messages, so
+/// the broker rewinds such a consumer to the fork. A new group has read no lost messages. So if the
+/// group is certain to be new, this function *exempts* it from the rewinding.
+fn choose_start_offset(
+    broker: &BrokerState,
+    group: &str,
+    topic: &str,
+    queue_id: i32,
+    reader_status: ReaderStatus,
+) -> Result<Option<i64>, RequestError> {
+    // If the queue is empty, its end is the only choice.
     let (min_offset, max_offset) = broker.store.offset_range(topic, queue_id)?;
     if min_offset >= max_offset {
-        return offset_response(max_offset);
+        return Ok(Some(max_offset));
+    }
+    if should_read_whole_queue(broker, topic, queue_id, min_offset, reader_status)? {
+        return Ok(Some(min_offset.max(0)));
     }
 
-    // Decide whether the group should read the queue from its start.
-    let reads_from_start = match reader_status {
-        // Yes if the queue is young, which means that its very first message is still in memory.
-        ReaderStatus::Unknown => {
-            min_offset <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true)
+    // Soon after a fork, a group without an offset is not certain to be new. It may be a running
+    // group whose offsets were lost together with the log's tail.
+    let forks = broker.state_log.forks();
+    let members = broker.clients.consumers.group(group);
+    let members_start_at_end = members.is_some_and(|members| members.starts_at_end());
+    match forks.end_at_recent_fork(topic, queue_id, broker.node.clock.now_ms()) {
+        // The members would choose the end of the queue, and so skip the messages stored since the
+        // fork. Make them start at the fork instead.
+        Some(offset_at_fork) if members_start_at_end => {
+            Ok(Some(offset_at_fork.clamp(min_offset, max_offset)))
         }
-        // Yes, because the queue was added to a topic that the group already reads.
-        ReaderStatus::Established => true,
-        // Yes if the queue's first message was stored after the group began to read.
-        ReaderStatus::New(start) => {
+        // Let the client choose. The group is not exempted, so it is rewound if the client chooses
+        // an offset past the fork.
+        Some(_) => Ok(None),
+        // Without a recent fork, the group is certain to be new.
+        None => {
+            broker.state_log.exempt_from_forks(group, topic, queue_id);
+            Ok(None)
+        }
+    }
+}
+
+/// Whether a group without a stored offset should read a queue from its first message, which is at
+/// `min_offset`. May read from disk.
+fn should_read_whole_queue(
+    broker: &BrokerState,
+    topic: &str,
+    queue_id: i32,
+    min_offset: i64,
+    reader_status: ReaderStatus,
+) -> Result<bool, RequestError> {
+    match reader_status {
+        // Read the whole queue if it is young, which means that its very first message is still in
+        // memory.
+        ReaderStatus::Unknown => {
+            Ok(min_offset <= 0 && broker.is_in_memory(topic, queue_id, 0)? == Some(true))
+        }
+        // Read the whole queue, because it was added to a topic that the group already reads.
+        ReaderStatus::Established => Ok(true),
+        // Read the whole queue if its first message was stored after the group began to read the
+        // topic.
+        ReaderStatus::New(reader_start) => {
             let stored_at = broker.store.earliest_store_time(topic, queue_id)?;
             let first_entries = broker
                 .store
                 .query_consume_queue(topic, queue_id, min_offset, 1)?;
-            first_entries.first().is_some_and(|(phy_offset, _, _)| {
-                start.precedes(stored_at, phy_offset.unsigned_abs())
-            })
+            Ok(first_entries.first().is_some_and(|(phy_offset, _, _)| {
+                reader_start.precedes(stored_at, phy_offset.unsigned_abs())
+            }))
         }
-    };
-    if reads_from_start {
-        return offset_response(min_offset.max(0));
     }
-
-    // Soon after a fork, a group without an offset may be a running group whose offsets were lost.
-    // If its members started at the end of the queue, they would skip the messages stored since the
-    // fork. So such members are told to start at the fork.
-    let forks = broker.state_log.forks();
-    let members = broker.clients.consumers.group(group);
-    let members_start_at_end = members.is_some_and(|members| members.starts_at_end());
-    match forks.recent_end(topic, queue_id, broker.node.clock.now_ms()) {
-        Some(offset_at_fork) if members_start_at_end => {
-            return offset_response(offset_at_fork.clamp(min_offset, max_offset));
-        }
-        // The members do not start at the end, so let the client choose its first offset. If that
-        // offset is past the fork, the client is still rewound.
-        Some(_) => {}
-        // Without a recent fork, the group is really new. It cannot have read lost messages, so it
-        // never needs to be rewound.
-        None => broker.state_log.exempt_from_forks(group, topic, queue_id),
-    }
-    Err(not_found(
-        "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first",
-    ))
 }
 
 /// The physical queue that a request names.
@@ -398,9 +443,10 @@ fn offset_response(offset: i64) -> RequestHandlerResult {
 /// UPDATE_CONSUMER_OFFSET (15): commits a group's offset in a queue.
 ///
 /// The sender is a consumer, a tool, or a slave. A slave accepts commits while its master is
-/// unavailable, and passes them on later. It adds two fields to such a commit:
-/// - the position up to which the slave has applied the state log;
-/// - the base offset, which is the master's offset that the slave had before the commit.
+/// unavailable, and passes them on later. The slave adds two fields to such a commit:
+/// - `STATE_LOG_POSITION`: how far the slave had read the *state log*, which carries the master's
+///   metadata changes;
+/// - `BASE_OFFSET`: the group's offset as the slave last got it from the master, before the commit.
 pub(crate) fn update_consumer_offset(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -432,6 +478,7 @@ pub(crate) fn update_consumer_offset(
     check_commit_target(broker, group, topic, queue_id)?;
     let offsets = &broker.metadata.offsets;
     offsets.check_room(&broker.node.config(), group, topic)?;
+    let is_popping_group = || broker.pop_leases.find(group, topic).is_some();
 
     let consumer = forks::Consumer {
         group,
@@ -440,12 +487,15 @@ pub(crate) fn update_consumer_offset(
         connection_id: connection.id(),
         address: principal.address(),
     };
-    // If the log once lost its tail (a "fork"), the consumer's offset may count lost messages.
-    // `limit_commit` then lowers the offset to the fork, so that no new message is skipped. A slave
-    // has already done this for the commits that it passes on.
-    let offset = match slave_position {
-        Some(_) => offset,
-        None => consumer.limit_commit(broker, offset),
+    // A *fork* is a point at which the log lost its tail, and then continued with new messages at
+    // the same offsets. A consumer that read the lost messages would skip the new ones. So
+    // `limit_commit` lowers the offset of such a consumer to the fork. A slave has already done
+    // this for the commits that it passes on.
+    let is_from_slave = slave_position.is_some();
+    let offset = if is_from_slave {
+        offset
+    } else {
+        consumer.limit_commit(broker, offset)
     };
 
     // A slave's commit must not undo progress that consumers have made on this master in the
@@ -455,7 +505,7 @@ pub(crate) fn update_consumer_offset(
         let has_changed_here = offsets
             .query(group, topic, queue_id)
             .is_some_and(|stored_offset| stored_offset != base_offset);
-        if has_changed_here || broker.pop_leases.find(group, topic).is_some() {
+        if has_changed_here || is_popping_group() {
             offsets.advance(group, topic, queue_id, offset);
             return ok();
         }
@@ -463,12 +513,10 @@ pub(crate) fn update_consumer_offset(
 
     match offsets.commit(group, topic, queue_id, offset) {
         OffsetCommitOutcome::Stored => {
-            // A commit for a popping group without members comes from a tool that resets the
-            // offset. The leases on the popped messages must then be reset too. A commit from a
-            // member only reports that member's progress.
-            if broker.pop_leases.find(group, topic).is_some()
-                && broker.clients.consumers.group(group).is_none()
-            {
+            // If a popping group has no members, the commit comes from a tool that resets the
+            // offset. The group's *leases*, its holds on popped and unacknowledged messages, must
+            // then be reset too. A commit from a member only reports that member's progress.
+            if is_popping_group() && broker.clients.consumers.group(group).is_none() {
                 leases::reset(broker, group, topic, queue_id, offset);
             }
             ok()
@@ -510,7 +558,9 @@ fn check_commit_target(
     let config = &stored_topic.config;
     let queue_count = config.read_queue_nums.max(config.write_queue_nums);
     let offsets = &broker.metadata.offsets;
-    if !(0..queue_count).contains(&queue_id) && offsets.query(group, topic, queue_id).is_none() {
+    let queue_exists = (0..queue_count).contains(&queue_id);
+    let is_queue_accepted = queue_exists || offsets.query(group, topic, queue_id).is_some();
+    if !is_queue_accepted {
         return Err(RequestError::new(
             response_code::INVALID_PARAMETER,
             format!("the topic {topic} has no queue {queue_id}"),
@@ -537,7 +587,7 @@ pub(crate) fn search_offset_by_timestamp(
         .offset_by_time(topic, queue_id, timestamp, boundary)?;
 
     let forks = broker.state_log.forks();
-    forks.offer(principal.address(), topic, queue_id, offset);
+    forks.record_offered(principal.address(), topic, queue_id, offset);
     offset_response(offset)
 }
 
@@ -553,7 +603,7 @@ pub(crate) fn get_max_offset(
     let (_, max) = broker.store.offset_range(topic, queue_id)?;
 
     let forks = broker.state_log.forks();
-    forks.offer(principal.address(), topic, queue_id, max);
+    forks.record_offered(principal.address(), topic, queue_id, max);
     offset_response(max)
 }
 
@@ -610,11 +660,14 @@ pub(crate) async fn lock_batch_mq(
 ) -> RequestHandlerResult {
     let lock_request: LockBatchRequestBody = body(&request)?;
 
-    // Remember the current epoch and term, to detect below whether the master has changed.
-    let epoch = broker.pending_send_acks.epoch();
+    // `still_leads` below detects a change of the master by comparing two counters with the values
+    // that are read here. One is the term of this broker's role. The other is the *ack epoch*,
+    // which grows whenever the broker can no longer be sure that its latest records will stay in
+    // the log.
+    let ack_epoch = broker.pending_send_acks.epoch();
     let term = broker.node.role.current().term;
     if broker.node.elects_master() {
-        pop_request::on_master(&broker)?;
+        pop_request::require_master(&broker)?;
     }
 
     let locked_queues = broker.clients.locks.try_lock_batch(
@@ -626,19 +679,20 @@ pub(crate) async fn lock_batch_mq(
 
     // If this master may have been replaced, it must not report the locks as granted. Its successor
     // may grant the same locks to other consumers.
-    if broker.node.elects_master() && !still_leads(&broker, term, epoch) {
+    if broker.node.elects_master() && !still_leads(&broker, term, ack_epoch) {
         return Err(DurabilityWaitError::Unconfirmed.into());
     }
 
-    // If any granted lock may not be durable yet, flush the state log, and respond only when the
-    // log is durable.
+    // New locks are written to the log by the *state log*. If any granted lock may not be durable
+    // yet, write the pending changes, and respond only when they are durable. `grant_count` is the
+    // number of all grants so far.
     if let Some(grant_count) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, move |broker| {
             broker
                 .state_log
                 .flush()
                 .map_err(DurabilityWaitError::from)?;
-            broker.wait_durable(broker.store.appended_offset(), epoch)?;
+            broker.wait_durable(broker.store.appended_offset(), ack_epoch)?;
             broker.clients.locks.confirm_grants(grant_count);
             Ok(())
         })
@@ -657,7 +711,7 @@ pub(crate) fn unlock_batch_mq(
 ) -> RequestHandlerResult {
     let unlock: LockBatchRequestBody = body(request)?;
     if broker.node.elects_master() {
-        pop_request::on_master(broker)?;
+        pop_request::require_master(broker)?;
     }
     broker
         .clients

@@ -40,7 +40,7 @@ pub(crate) fn get_consume_stats(
     let requested_list = request.text_or_blank("topicList");
     let group_topics = ConsumerGroupTopics::of(broker, group);
     let topics: BTreeSet<String> = match (requested_topic, requested_list) {
-        ("", "") => group_topics.in_statistics(),
+        ("", "") => group_topics.topics_in_statistics(),
         ("", list) => list
             .split(TOPIC_LIST_SEPARATOR)
             .filter(|name| !name.is_empty())
@@ -49,25 +49,13 @@ pub(crate) fn get_consume_stats(
         (topic, _) => BTreeSet::from([topic.to_owned()]),
     };
 
-    // A group that consumes lite topics is bound to their parent topic. Report the lag in the lite
-    // topics if the request covers that parent topic.
+    // A group that consumes lite topics is bound to the parent topic of these lite topics. If the
+    // request covers that parent topic, report the group's lag in the lite topics.
     let mut stats = ConsumeStats::default();
     let wants_all_topics = requested_topic.is_empty() && requested_list.is_empty();
     let is_requested = |parent: String| wants_all_topics || topics.contains(&parent);
-    let min_ranking_len = 0;
-    if bound_parent(broker, group).is_some_and(is_requested)
-        && let Some(lag) = LiteConsumerGroupLag::of(broker, group, min_ranking_len)
-    {
-        let lag = lag.require_times()?;
-        stats.lite_lag = Some(lag.unacked_message_count);
-        stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
-        stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
-
-        // The list of the lite topics with the most lag reveals their names. So the caller needs
-        // permission to inspect the parent topic.
-        if principal.may(request.code, inspect_resource(&lag.parent_topic)) {
-            stats.lite_lag_top_k = lag.top_lite_topics_by_count;
-        }
+    if bound_parent(broker, group).is_some_and(is_requested) {
+        add_lite_lag(broker, principal, request.code, group, &mut stats)?;
     }
 
     let scanner = BacklogScanner::new(broker);
@@ -78,6 +66,32 @@ pub(crate) fn get_consume_stats(
         add_consume_stats(broker, &scanner, group, &topic, &mut stats)?;
     }
     ok_keyed(request, &stats)
+}
+
+/// Adds two values to `stats`: the consumer group's lag in its lite topics, and the rate at which
+/// the group consumes those topics.
+fn add_lite_lag(
+    broker: &Arc<BrokerState>,
+    principal: &Principal,
+    request_code: i32,
+    group: &str,
+    stats: &mut ConsumeStats,
+) -> Result<(), RequestError> {
+    let min_ranking_len = 0;
+    let Some(lag) = LiteConsumerGroupLag::of(broker, group, min_ranking_len) else {
+        return Ok(());
+    };
+    let lag = lag.fail_if_times_unreadable()?;
+    stats.lite_lag = Some(lag.unacked_message_count);
+    stats.lite_lag_ms = Some(lag.age_ms(broker.node.clock.now_ms()));
+    stats.consume_tps = broker.node.stats.group_tps(&lag.parent_topic, group);
+
+    // The ranking of lite topics by lag reveals the names of those topics. So include the ranking
+    // only if the caller may inspect the parent topic.
+    if principal.may(request_code, inspect_resource(&lag.parent_topic)) {
+        stats.lite_lag_top_k = lag.top_lite_topics_by_count;
+    }
+    Ok(())
 }
 
 /// GET_BROKER_CONSUME_STATS (317): the offsets and the lag of every consumer group, topic by topic.
@@ -95,7 +109,7 @@ pub(crate) fn get_broker_consume_stats(
     let scanner = BacklogScanner::new(broker);
     for group in broker.metadata.groups.names() {
         let mut group_stats = Vec::new();
-        for topic_name in ConsumerGroupTopics::of(broker, &group).in_statistics() {
+        for topic_name in ConsumerGroupTopics::of(broker, &group).topics_in_statistics() {
             let Some(topic) = broker.metadata.topics.get(&topic_name) else {
                 continue;
             };
@@ -115,7 +129,8 @@ pub(crate) fn get_broker_consume_stats(
             group_stats.push(stats);
         }
 
-        // If the group consumes lite topics, add one more entry with its total lag in these topics.
+        // If the group consumes lite topics, add one more entry with the group's total lag in these
+        // topics. `LiteConsumerGroupLag` also ranks the lite topics, but no ranking is needed here.
         let min_ranking_len = 0;
         if !only_ordered_topics
             && let Some(lag) = LiteConsumerGroupLag::of(broker, &group, min_ranking_len)
@@ -263,7 +278,7 @@ pub(crate) fn query_topics_by_consumer(
 ) -> RequestHandlerResult {
     let group = request.text("group")?;
     let mut topics = broker.metadata.offsets.topics_of_group(group);
-    topics.extend(ConsumerGroupTopics::of(broker, group).in_statistics());
+    topics.extend(ConsumerGroupTopics::of(broker, group).topics_in_statistics());
     let response = ok_json(&TopicList {
         broker_addr: Some(broker.node.address()),
         topic_list: topics,
@@ -330,8 +345,8 @@ pub(crate) fn query_consume_time_span(
             -1
         };
 
-        // The group consumes next the first message that passes its filter, at or after its
-        // committed offset.
+        // Messages that the group's filter excludes count as consumed. So `next_offset` is the
+        // first message at or after the committed offset that passes the filter.
         let committed_offset = broker
             .metadata
             .offsets

@@ -30,9 +30,9 @@ impl DeferredResponseContext {
         }
     }
 
-    /// Builds a successful response that is held back until the log meets `target`. The response is
-    /// represented as a pending send acknowledgement, with 0 in the fields that describe a stored
-    /// message.
+    /// Builds a successful response that is held back until the log meets `target`. The response
+    /// uses the same type as the pending acknowledgement of a send. The fields of that type that
+    /// describe a stored message are 0.
     pub(super) fn pending(
         &self,
         payload: SendAckPayload,

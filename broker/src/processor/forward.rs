@@ -29,8 +29,8 @@ use crate::forward::{
 use crate::pull::subscription;
 use crate::request_error::busy;
 
-/// How long a client has to respond to a request that is relayed from the master. The master uses
-/// the same timeout.
+/// How long this broker waits for a client to respond to a request that it relays from the master.
+/// The master uses the same timeout.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ForwardedRequestOrigin for Arc<Connection> {
@@ -67,7 +67,7 @@ pub(super) enum Interception {
     /// The request was forwarded, deferred or rejected, so there is nothing left to do.
     Handled,
     /// The request is a oneway send, which must be set aside and retried after this delay.
-    SetAside(Duration),
+    RetryOnewaySendAfter(Duration),
 }
 
 /// Handles a request on a broker that may not be the master. The request is forwarded to the
@@ -98,9 +98,10 @@ pub(super) fn intercept(
     };
     let mut decision = forwarder.decide(broker, connection, policy, sender_term);
 
-    // Authorize acknowledgements and other changes of pop leases before forwarding them. An Apache
-    // master would check only this broker's permissions, not the client's. These changes are the
-    // only requests with the policy `AlsoWithFixedRoles`.
+    // Check the client's permission before forwarding a change of a pop lease, such as an
+    // acknowledgement. An Apache master would check only the permissions of this broker, not those
+    // of the client. Lease changes are the only requests with the policy `AlsoWithFixedRoles`, so
+    // that policy identifies them.
     let is_lease_change = policy == ForwardPolicy::AlsoWithFixedRoles;
     if is_lease_change
         && matches!(decision, ForwardDecision::Forward(_))
@@ -118,46 +119,28 @@ pub(super) fn intercept(
             return Interception::Handled;
         }
         ForwardDecision::Refuse(error) => {
-            // A producer would not notice the refusal of a oneway send, so such a send is held
-            // longer than other requests. Set the send aside instead of pausing the connection, so
-            // that the client's other requests still get their refusals in time.
+            // A producer would not notice the refusal of a oneway send, so retry such a send for as
+            // long as `hold_oneway_send` allows. Have the caller retry only this send, instead of
+            // calling `defer_request`. Pausing the whole connection would delay the refusals of the
+            // client's other requests.
             if header.is_oneway()
                 && is_send(header.code)
                 && let Some(delay) = forwarder.hold_oneway_send()
             {
-                return Interception::SetAside(delay);
+                return Interception::RetryOnewaySendAfter(delay);
             }
             error
         }
-        ForwardDecision::Forward(link) if link.is_congested() => {
-            connection.defer_request(BACKPRESSURE_PAUSE);
-            return Interception::Handled;
-        }
-        ForwardDecision::Forward(link) if header.is_oneway() => {
-            let principal = access::signer(broker, connection, principal, request);
-            if !link.try_send_oneway(broker, &principal, request) {
-                connection.defer_request(BACKPRESSURE_PAUSE);
-            }
-            return Interception::Handled;
-        }
         ForwardDecision::Forward(link) => {
-            let bytes_to_reserve = request.frame_len.max(MIN_REQUEST_WEIGHT);
-            if let Some(memory) = reserve(broker, connection, bytes_to_reserve) {
-                forward(broker, connection, principal, &link, request, memory);
-                return Interception::Handled;
+            match forward_or_defer(broker, connection, principal, &link, request) {
+                Ok(()) => return Interception::Handled,
+                Err(error) => error,
             }
-
-            // No memory could be reserved. If the connection has requests in flight, retry later,
-            // because they free memory when they finish. If it has none, refuse the request as
-            // busy. A pull or pop is always refused.
-            if connection.in_flight() > 0 && !is_poll(header.code) {
-                connection.defer_request(BACKPRESSURE_PAUSE);
-                return Interception::Handled;
-            }
-            busy()
         }
     };
 
+    // Send the refusal. `RefusalPolicy` suppresses only certain refusals of send-backs, which a
+    // client could mistake for a success.
     let refusal = refusal(broker, header.code, error);
     if RefusalPolicy::of_connection(broker, connection, request).sends(&refusal) {
         respond_inline(&refusal.reply_to(request), out);
@@ -165,11 +148,52 @@ pub(super) fn intercept(
     Interception::Handled
 }
 
+/// Forwards a request over `link`. If the link is congested or memory is short, pauses the
+/// connection instead (`defer_request`), so that the request is retried later. Both cases return
+/// `Ok`.
+///
+/// Fails as busy if memory is short and the request cannot wait for memory.
+fn forward_or_defer(
+    broker: &Arc<BrokerState>,
+    connection: &Arc<Connection>,
+    principal: &Principal,
+    link: &Arc<MasterLink>,
+    request: &RemotingRequestView<'_>,
+) -> Result<(), RequestError> {
+    if link.is_congested() {
+        connection.defer_request(BACKPRESSURE_PAUSE);
+        return Ok(());
+    }
+
+    if request.header.is_oneway() {
+        let principal = access::forwarding_principal(broker, connection, principal, request);
+        if !link.try_send_oneway(broker, &principal, request) {
+            connection.defer_request(BACKPRESSURE_PAUSE);
+        }
+        return Ok(());
+    }
+
+    let bytes_to_reserve = request.frame_len.max(MIN_REQUEST_WEIGHT);
+    if let Some(memory) = reserve(broker, connection, bytes_to_reserve) {
+        forward(broker, connection, principal, link, request, memory);
+        return Ok(());
+    }
+
+    // No memory could be reserved. If the connection has other requests in flight, they will free
+    // memory when they finish, so retry later. If it has none, refuse the request. A pull or pop
+    // never waits for memory, so refuse it in either case.
+    if connection.in_flight() > 0 && !is_poll(request.header.code) {
+        connection.defer_request(BACKPRESSURE_PAUSE);
+        return Ok(());
+    }
+    Err(busy())
+}
+
 /// Reserves memory for a request that is forwarded or throttled.
 ///
-/// Such a request may wait for a long time, so it normally takes only spare memory. The spare
-/// memory may never be enough for a large send. A large send may therefore take any free memory,
-/// provided that its connection has no request in flight.
+/// Such a request may wait for a long time, so it normally takes only spare memory. Memory is spare
+/// while the pool stays at most half full. A large send may never fit into the spare memory. It may
+/// therefore take any free memory, provided that its connection has no request in flight.
 pub(super) fn reserve(
     broker: &BrokerState,
     connection: &Connection,
@@ -203,12 +227,14 @@ fn policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<For
 
 /// Returns the policy for forwarding a pull to the master, or `None` if it is served locally.
 ///
-/// Pulls are forwarded only in a group that elects its master. With `slaveReadEnable`, a slave
-/// serves a pull itself, except in three cases:
+/// Pulls are forwarded only in a group that elects its master. If `slaveReadEnable` is off, such a
+/// group forwards all pulls. If it is on, a slave serves a pull itself, except in three cases:
 ///
 /// - The pull has a commit offset, which consumers send only to a master.
 /// - The pull would wait for new messages.
 /// - The slave does not know the consumer's subscription.
+///
+/// A broker whose role is still undecided also forwards the pulls that a slave would serve.
 fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Option<ForwardPolicy> {
     if !broker.node.elects_master() {
         return None;
@@ -220,11 +246,14 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
     let pull = PullHeader::parse(&request.header).ok()?;
     let has_flag = |flag: i32| pull.sys_flag & flag != 0;
     let would_wait = || {
-        has_flag(pull_sys_flag::SUSPEND)
-            && broker
-                .store
-                .cached_end_offset(&pull.topic, pull.queue_id)
-                .is_none_or(|end_offset| pull.queue_offset >= end_offset)
+        if !has_flag(pull_sys_flag::SUSPEND) {
+            return false;
+        }
+        match broker.store.cached_end_offset(&pull.topic, pull.queue_id) {
+            Some(end_offset) => pull.queue_offset >= end_offset,
+            // The end of the queue is unknown, so assume that the pull would wait.
+            None => true,
+        }
     };
     // A slave knows a consumer's subscription only from the pull itself or from a heartbeat.
     let lacks_subscription = || {
@@ -270,13 +299,14 @@ fn forward(
         command = subscription::add_subscription(broker, connection, &pull, command);
     }
 
-    let principal = &access::signer(broker, connection, principal, request);
+    let principal = &access::forwarding_principal(broker, connection, principal, request);
     let code = command.code;
 
     // `empty_response` is `None` unless the request is a pull or pop.
     let empty_response = empty_poll_response(&command);
 
-    // A pull or pop may wait for a long time, so it does not count as bytes in flight.
+    // `begin_waiting` adds to the size of the connection's unanswered requests. A pull or pop is
+    // not counted there, because it may wait for messages for a long time.
     let in_flight_bytes = if is_poll(code) { 0 } else { request.frame_len };
     connection.begin_waiting(in_flight_bytes);
     let master_response = link.send(broker, principal, command);
@@ -320,8 +350,8 @@ fn empty_poll_response(request: &RemotingCommand) -> Option<RemotingCommand> {
     }
 }
 
-/// Builds the error response to a request, with the fields that Java's clients read before they
-/// check the response code.
+/// Builds the error response to a request. The response includes the header fields that Java's
+/// clients read before they check the response code.
 fn refusal(broker: &BrokerState, request_code: i32, error: RequestError) -> RemotingCommand {
     let response = RemotingCommand::from(error);
     match request_code {

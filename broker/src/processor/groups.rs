@@ -50,8 +50,8 @@ fn validate_group_config(
     )?;
 
     // Retry topics can collide: `%RETRY%a_b` is the retry topic of group `a_b`, but also the pop
-    // retry topic of group `a` on topic `b`. With access control, a new group must not gain access
-    // to another group's retries in this way.
+    // retry topic of group `a` on topic `b`. If access control is on, a new group must not gain
+    // access to another group's retries in this way.
     let is_new_group = current.is_none();
     if is_new_group && Authorizer::of(broker).is_some() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", config.group_name);
@@ -67,8 +67,8 @@ fn validate_group_config(
     Ok(config)
 }
 
-/// Rejects an update or deletion that changes the group's quota to `new_quota`, unless the sender
-/// may change quotas.
+/// Checks a request that updates or deletes the consumer group `name`. If the request would change
+/// the group's quota to a different `new_quota`, the sender must be allowed to change quotas.
 fn check_quota(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -146,8 +146,9 @@ pub(crate) fn get_all_subscription_group(
         .json_body(&wrapper))
 }
 
-/// The access check for a GET_SUBSCRIPTIONGROUP_CONFIG request that creates the group. It needs the
-/// same permission as a consumer, because a consumer's first heartbeat would create the group too.
+/// The access check for a GET_SUBSCRIPTIONGROUP_CONFIG request that creates a missing consumer
+/// group. The sender needs only the permission to consume as that group, because a consumer's first
+/// heartbeat would create the group too.
 struct GroupCreation<'a>(&'a str);
 
 impl AccessControlledRequest for GroupCreation<'_> {
@@ -178,16 +179,13 @@ pub(crate) fn get_subscription_group(
             && request.ext_bool(AUTO_CREATE_FIELD) != Some(false)
             && principal.authorize(GroupCreation(name)).is_ok()
     };
-    let create_if_allowed = || {
-        let auto_create = may_create();
-        if auto_create {
-            groups.find_or_create(name, auto_create)
-        } else {
-            None
-        }
-    };
+    let mut group = groups.find(name);
+    if group.is_none() && may_create() {
+        let auto_create = true;
+        group = groups.find_or_create(name, auto_create);
+    }
 
-    match groups.find(name).or_else(create_if_allowed) {
+    match group {
         Some(group) => ok_json(&*group),
         None => Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
@@ -239,7 +237,8 @@ pub(crate) fn delete_subscription_group(
     ok()
 }
 
-/// DELETE_SUBSCRIPTION_GROUP_LIST (5003) of 5.5.1: deletes several groups.
+/// DELETE_SUBSCRIPTION_GROUP_LIST (5003), a request of RocketMQ 5.5.1: deletes several consumer
+/// groups.
 pub(crate) fn delete_subscription_group_list(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -267,8 +266,8 @@ fn delete_group(
 ) -> Result<(), RequestError> {
     if deletes_offsets {
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
-        // Delete the group's pop retry topics too. If they stayed without the offsets, a new group
-        // of this name would get all old retries again.
+        // Delete the group's pop retry topics too. If these topics outlived the group's offsets, a
+        // new group with the same name would consume all the old retry messages again.
         let topics = broker.metadata.offsets.topics_of_group(name);
         delete_topics(
             broker,

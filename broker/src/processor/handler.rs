@@ -100,9 +100,9 @@ const MAX_PAGE_ROWS: usize = 2_000;
 /// `version` is the table's current version. If the request carries another version, the first page
 /// is returned, as in upstream. The client then notices the new version and starts again.
 ///
-/// Java's clients, tools and slaves of 5.4 and 5.5 stop paging too early: they do not ask for a
-/// last page that has only one row (`MQClientAPIImpl.getAllTopicConfig`,
-/// `BrokerOuterAPI.getAllTopicConfig`). Such a row is therefore added to the page before.
+/// If only one row would remain after the returned page, that row is added to the page. The reason
+/// is that Java's clients, tools and slaves of 5.4 and 5.5 do not ask for a last page that has only
+/// one row (`MQClientAPIImpl.getAllTopicConfig`, `BrokerOuterAPI.getAllTopicConfig`).
 pub(crate) fn page(
     request: &RemotingCommand,
     (start_field, max_rows_field): (&str, &str),
@@ -135,8 +135,9 @@ pub(crate) fn page(
     Ok(Some(start..end))
 }
 
-/// A success response with a JSON body that contains maps keyed by message queues. The maps are
-/// written in the form that clients in the requester's programming language can read.
+/// Builds a success response whose JSON body contains maps with message queues as their keys. The
+/// format of these keys depends on the requester's programming language, so that the requester can
+/// read them.
 pub(crate) fn ok_keyed<T: serde::Serialize>(
     request: &RemotingCommand,
     body: &T,

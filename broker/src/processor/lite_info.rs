@@ -14,7 +14,7 @@ use store::ReadError;
 use super::handler::{RequestError, RequestHandlerResult, ok, ok_json};
 use crate::authorization::{Principal, inspect_resource, names_of, required_permissions};
 use crate::pop::lite_lag::{LiteConsumerGroupLag, bound_parent, first_unacknowledged};
-use crate::pop::pop_request::topic_of;
+use crate::pop::pop_request::require_topic;
 
 /// The number of subscriptions in a response to GET_LITE_CLIENT_INFO if the request sets no limit.
 const DEFAULT_SUBSCRIPTIONS: i32 = 1_000;
@@ -120,10 +120,9 @@ pub(crate) fn get_lite_client_info(
 
     // A consumer group of lite topics is bound to exactly one parent topic, which must be the topic
     // in the request.
-    let is_bound_to_other_topic = with_bound_group(broker, group, |attributes| {
-        attributes.parent_topic != parent_topic
-    })?;
-    if is_bound_to_other_topic {
+    let group_config = require_group(broker, group)?;
+    let attributes = require_lite_attributes(group, &group_config)?;
+    if attributes.parent_topic != parent_topic {
         let remark = format!("the group {group} is bound to another topic than {parent_topic}");
         return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
     }
@@ -163,45 +162,43 @@ pub(crate) fn get_lite_group_info(
     let group = &header.group;
     let lite_topic_name = header.lite_topic.as_ref().filter(|name| !name.is_empty());
 
-    let body = with_bound_group(broker, group, |attributes| {
-        // Check the caller's permission on the parent topic. This could not be done earlier,
-        // because the parent topic comes from the group's attributes, not from the request.
-        let parent_resources = [inspect_resource(attributes.parent_topic)];
-        principal.check(
-            request.code,
-            || required_permissions(&parent_resources),
-            || names_of(&parent_resources),
-        )?;
-        let lag = match lite_topic_name {
-            Some(name) => lag_in_one(broker, group, &attributes, name),
-            None => lag_in_all(
-                broker,
-                group,
-                clamp_row_count(header.top_k.unwrap_or(0), MAX_TOP_K),
-            ),
-        }?;
-        Ok::<_, RequestError>(GetLiteGroupInfoResponseBody {
-            group: group.clone(),
-            parent_topic: attributes.parent_topic.to_owned(),
-            lite_topic: lite_topic_name.cloned(),
-            ..lag
-        })
-    })?;
+    let group_config = require_group(broker, group)?;
+    let attributes = require_lite_attributes(group, &group_config)?;
 
-    // The `?` above fails if the group is not bound to a parent topic. This one fails if the closure did.
-    ok_json(&body?)
+    // Check the caller's permission on the parent topic. This could not be done earlier, because
+    // the parent topic comes from the group's attributes, not from the request.
+    let parent_resources = [inspect_resource(attributes.parent_topic)];
+    principal.check(
+        request.code,
+        || required_permissions(&parent_resources),
+        || names_of(&parent_resources),
+    )?;
+
+    let lag = match lite_topic_name {
+        Some(name) => lag_in_lite_topic(broker, group, &attributes, name)?,
+        None => {
+            let top_k = clamp_row_count(header.top_k.unwrap_or(0), MAX_TOP_K);
+            lag_in_all_lite_topics(broker, group, top_k)?
+        }
+    };
+    ok_json(&GetLiteGroupInfoResponseBody {
+        group: group.clone(),
+        parent_topic: attributes.parent_topic.to_owned(),
+        lite_topic: lite_topic_name.cloned(),
+        ..lag
+    })
 }
 
 /// Returns a group's total lag across all its lite topics, and the `top_k` lite topics with the
 /// highest lag.
-fn lag_in_all(
+fn lag_in_all_lite_topics(
     broker: &BrokerState,
     group: &str,
     top_k: usize,
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
     let lag = LiteConsumerGroupLag::of(broker, group, top_k)
         .unwrap_or_default()
-        .require_times()?;
+        .fail_if_times_unreadable()?;
     Ok(GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: lag.earliest_ms().unwrap_or(-1),
         total_lag_count: lag.unacked_message_count,
@@ -219,7 +216,7 @@ fn lag_in_all(
 ///
 /// The lag is -1 if the lite topic does not exist, and 0 if the group does not consume it. The
 /// timestamp of the earliest unconsumed message is -1 if there is no such message.
-fn lag_in_one(
+fn lag_in_lite_topic(
     broker: &BrokerState,
     group: &str,
     attributes: &LiteGroupAttributes<'_>,
@@ -227,38 +224,38 @@ fn lag_in_one(
 ) -> Result<GetLiteGroupInfoResponseBody, ReadError> {
     let queue_name = lite::queue_name(attributes.parent_topic, name);
     let time_at = |offset| broker.store.store_time_at(&queue_name, 0, offset);
-    let queue_info = broker.store.light_queue(&queue_name);
 
-    // `first_unacked` is `None` if the lite topic does not exist, or if the group does not consume
-    // it.
-    let first_unacked = queue_info.and_then(|queue_info| {
+    let without_lag = |total_lag_count| GetLiteGroupInfoResponseBody {
+        earliest_unconsumed_timestamp: -1,
+        total_lag_count,
+        ..GetLiteGroupInfoResponseBody::default()
+    };
+    let Some(queue_info) = broker.store.light_queue(&queue_name) else {
+        return Ok(without_lag(-1));
+    };
+    let Some(first_unacked) =
         first_unacknowledged(broker, group, attributes, &queue_name, queue_info)
-    });
-
-    let offsets = match queue_info.zip(first_unacked) {
-        Some((queue_info, first_unacked)) => Some(OffsetWrapper {
-            broker_offset: queue_info.max_offset,
-            consumer_offset: first_unacked,
-            last_timestamp: time_at(first_unacked - 1)?.unwrap_or(0),
-            ..OffsetWrapper::default()
-        }),
-        None => None,
+    else {
+        // The group does not consume this lite topic.
+        return Ok(without_lag(0));
     };
 
-    let lagging_offsets = offsets.as_ref().filter(|offsets| offsets.lag() > 0);
-    let earliest_timestamp = match lagging_offsets {
-        Some(offsets) => time_at(offsets.consumer_offset)?,
-        None => None,
+    let offsets = OffsetWrapper {
+        broker_offset: queue_info.max_offset,
+        consumer_offset: first_unacked,
+        last_timestamp: time_at(first_unacked - 1)?.unwrap_or(0),
+        ..OffsetWrapper::default()
     };
-    let total_lag_count = if queue_info.is_some() {
-        lagging_offsets.map_or(0, OffsetWrapper::lag)
+    let lag = offsets.lag();
+    let earliest_timestamp = if lag > 0 {
+        time_at(first_unacked)?
     } else {
-        -1
+        None
     };
     Ok(GetLiteGroupInfoResponseBody {
         earliest_unconsumed_timestamp: earliest_timestamp.unwrap_or(-1),
-        total_lag_count,
-        lite_topic_offset_wrapper: offsets,
+        total_lag_count: lag,
+        lite_topic_offset_wrapper: Some(offsets),
         ..GetLiteGroupInfoResponseBody::default()
     })
 }
@@ -270,9 +267,9 @@ pub(crate) fn trigger_lite_dispatch(
 ) -> RequestHandlerResult {
     let TriggerLiteDispatchRequestHeader { group, client_id } = request.header()?;
     let client = client_id.as_deref().filter(|id| !id.is_empty());
-    with_bound_group(broker, &group, |bound| {
-        broker.dispatch_lite(bound.parent_topic, &group, client);
-    })?;
+    let group_config = require_group(broker, &group)?;
+    let attributes = require_lite_attributes(&group, &group_config)?;
+    broker.dispatch_lite(attributes.parent_topic, &group, client);
     ok()
 }
 
@@ -282,7 +279,7 @@ fn is_parent(topic: &Topic) -> bool {
 
 /// Finds a topic, and fails unless it is a parent of lite topics.
 fn find_parent_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, RequestError> {
-    let topic = topic_of(broker, name)?;
+    let topic = require_topic(broker, name)?;
     if !is_parent(&topic) {
         let remark = format!("the topic {name} has no lite topics: its message.type is not LITE");
         return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
@@ -290,21 +287,25 @@ fn find_parent_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, Req
     Ok(topic)
 }
 
-/// Calls `read` with a group's lite attributes. Fails unless the group is bound to a parent topic.
-fn with_bound_group<T>(
+fn require_group(
     broker: &BrokerState,
     group: &str,
-    read: impl FnOnce(LiteGroupAttributes<'_>) -> T,
-) -> Result<T, RequestError> {
-    let settings = broker.metadata.groups.find(group).ok_or_else(|| {
+) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
+    broker.metadata.groups.find(group).ok_or_else(|| {
         let remark = format!("the group {group} does not exist");
         RequestError::new(response_code::SUBSCRIPTION_GROUP_NOT_EXIST, remark)
-    })?;
-    let bound = LiteGroupAttributes::of(&settings.attributes).ok_or_else(|| {
+    })
+}
+
+/// Returns a group's lite attributes. Fails unless the group is bound to a parent topic.
+fn require_lite_attributes<'a>(
+    group: &str,
+    config: &'a SubscriptionGroupConfig,
+) -> Result<LiteGroupAttributes<'a>, RequestError> {
+    LiteGroupAttributes::of(&config.attributes).ok_or_else(|| {
         let remark = format!("the group {group} has no attribute {}", lite::BIND_TOPIC);
         RequestError::new(response_code::INVALID_PARAMETER, remark)
-    })?;
-    Ok(read(bound))
+    })
 }
 
 fn groups_by_parent(broker: &BrokerState) -> BTreeMap<String, BTreeSet<String>> {

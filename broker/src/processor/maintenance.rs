@@ -23,8 +23,8 @@ pub(crate) fn view_broker_stats_data(
     }
 }
 
-/// CLEAN_EXPIRED_CONSUMEQUEUE (306). Does nothing: the store itself removes entries whose messages
-/// were deleted from the log.
+/// CLEAN_EXPIRED_CONSUMEQUEUE (306). Does nothing, because the store removes a ConsumeQueue entry
+/// by itself once the entry's message has been deleted from the log.
 pub(crate) fn clean_expired_consume_queue(
     _broker: &Arc<BrokerState>,
     _request: &RemotingCommand,

@@ -110,16 +110,16 @@ pub struct RemotingConnectionState {
     /// The send responses that must also wait until the name servers know the message's topic.
     acks_awaiting_topic_route: Vec<(PendingSendAck, Arc<Topic>)>,
     lease_changes: pop::PendingPopLeaseChanges,
-    /// Whether messages were appended that must still be written with
-    /// [`store::MessageStore::drive`].
+    /// Whether this connection has appended messages that have not been written to the CommitLog
+    /// yet. [`store::MessageStore::drive`] writes them.
     needs_commit_log_write: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
-    /// The refusal for a failed sign-in. It is held here while the response to that request is
-    /// delayed.
+    /// The error for a request whose sign-in has failed. The response to such a request is delayed,
+    /// and the error is kept here during the delay.
     delayed_refusal: Option<Box<RequestError>>,
-    /// Set after the first request if `enableNamespaceV2` is off, so that later sends and pulls are
-    /// not searched for a namespace.
+    /// Whether to skip the search for a namespace in sends and pulls. This is set after the
+    /// connection's first request if `enableNamespaceV2` is off.
     skips_namespace: bool,
     quota_permits: ConnectionQuotaPermits,
     throttled_sends: ThrottledSends,
@@ -143,7 +143,7 @@ impl RequestDispatcher {
     ///
     /// Also refuses a forwarded request that was meant for another broker group.
     #[inline]
-    fn admit(
+    fn authenticate_sender(
         &self,
         connection: &Connection,
         local: &mut RemotingConnectionState,
@@ -177,8 +177,8 @@ impl RequestDispatcher {
         Ok(principal)
     }
 
-    /// Responds to a request that was not admitted. After a failed sign-in the response may be
-    /// delayed, and the connection is not read in the meantime.
+    /// Responds to a request that the broker has refused. If the reason is a failed sign-in, the
+    /// response may be delayed. The broker does not read from the connection during that delay.
     #[cold]
     fn refuse(
         &self,
@@ -225,8 +225,11 @@ impl RequestDispatcher {
     /// Authenticates a request and applies its namespace. Then serves the request on this broker,
     /// unless it has to be forwarded to the master or deferred.
     ///
-    /// A request may have to wait behind a throttled send of the same connection. The caller has
-    /// checked that this request does not.
+    /// `local` is the state that belongs to `connection` alone. An immediate response is written to
+    /// `out`.
+    ///
+    /// A request that has to wait behind a throttled send of the same connection does not get here:
+    /// the caller queues it.
     fn serve(
         &self,
         connection: &Arc<Connection>,
@@ -235,7 +238,7 @@ impl RequestDispatcher {
         out: &mut BytesMut,
     ) {
         let _non_blocking = runtime::blocking::ForbidBlockingGuard::enter();
-        let principal = &match self.admit(connection, local, &request) {
+        let principal = &match self.authenticate_sender(connection, local, &request) {
             Ok(principal) => principal,
             Err(error) => return self.refuse(connection, local, &request, error, out),
         };
@@ -263,25 +266,25 @@ impl RequestDispatcher {
         // A broker that is not the master may have to forward or defer the request.
         let broker = &self.broker_context.state;
         let forwarder = &mut local.forwarder;
-        if !forwarder.is_bypassed(broker) {
+        if !forwarder.serves_everything_locally(broker) {
             match forward::intercept(broker, connection, principal, forwarder, request, out) {
                 Interception::ServeLocally => {}
                 Interception::Handled => return,
-                Interception::SetAside(delay) => {
+                Interception::RetryOnewaySendAfter(delay) => {
                     let waiting_sends = &mut local.throttled_sends;
                     return waiting_sends.defer(broker, connection, request, delay);
                 }
             }
         }
 
-        // A master that is handing over its role has already logged its final consumer offsets and
-        // queue locks. A later offset commit or unlock would be lost, so defer it until there is a
-        // new master.
+        // While a master hands over its role, a new offset commit or unlock would be lost, because
+        // the master has already logged its final consumer offsets and queue locks. So defer such a
+        // request until there is a new master. Outside a handover, the delay is `None`.
         let is_commit_or_unlock = matches!(
             request.header.code,
             code::UPDATE_CONSUMER_OFFSET | code::UNLOCK_BATCH_MQ
         );
-        if is_commit_or_unlock && let Some(delay) = forwarder.hold_commit(broker) {
+        if is_commit_or_unlock && let Some(delay) = forwarder.commit_delay_during_transfer(broker) {
             return connection.defer_request(delay);
         }
 
@@ -434,9 +437,10 @@ fn is_send(request_code: i32) -> bool {
     )
 }
 
-/// Serves a decoded request with the handler that the table of routes has for its code. Depending
-/// on the kind of handler, it runs on the connection's task, on a thread that may block, or on a
-/// new task.
+/// Serves a decoded request with the handler for the request's code. Depending on its kind, the
+/// handler runs on the connection's task, on a thread that may block, or on a new task.
+///
+/// `command` is the decoded form of `request`. An immediate response is written to `out`.
 fn dispatch(
     context: &Arc<BrokerContext>,
     connection: &Arc<Connection>,
@@ -451,22 +455,13 @@ fn dispatch(
         let unsupported = RemotingCommand::not_supported(request.header.code).reply_to(request);
         return respond_inline(&unsupported, out);
     };
-    if let Err(error) = route.check(broker) {
+    if let Err(error) = route.check_master_only(broker) {
         return error.write(request, out);
     }
 
-    // Some requests change metadata, such as topics and groups. `ack_level` says how safely those
-    // changes must be stored before the response is sent. `None` means that the response does not
-    // wait.
-    let ack_level = route.waits_for_durable_metadata.then(|| {
-        if route.master_only {
-            MetadataAckLevel::Durable(broker.log_end())
-        } else {
-            // Only a heartbeat gets here, and a heartbeat must not wait for a slave. If the topics
-            // and groups that it has created are lost, the next heartbeat creates them again.
-            MetadataAckLevel::Appended
-        }
-    });
+    // If the request changes metadata, `ack_level` says how safely the change must be stored before
+    // the response is sent.
+    let ack_level = metadata_ack_level(broker, route);
 
     let strip_namespace = namespace::response_translator(request);
     match route.handler {
@@ -475,7 +470,7 @@ fn dispatch(
             let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
             respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
-        RequestCodeHandler::Client(serve) => {
+        RequestCodeHandler::InlineWithConnection(serve) => {
             let response = strip_namespace(serve(broker, connection, principal, &command));
             let reply = reply_to(request, response);
             respond_after_metadata(broker, connection, request, reply, ack_level, out);
@@ -486,14 +481,14 @@ fn dispatch(
                 strip_namespace(serve(&state, r))
             });
         }
-        RequestCodeHandler::Authorizing(serve) => {
+        RequestCodeHandler::BlockingWithPrincipal(serve) => {
             let state = Arc::clone(broker);
             let principal = principal.clone();
             serve_blocking(broker, connection, route, request, command, out, move |r| {
                 strip_namespace(serve(&state, &principal, r))
             });
         }
-        RequestCodeHandler::Subscribing(serve) => {
+        RequestCodeHandler::BlockingWithConnectionId(serve) => {
             // Register the connection, so that the broker can send notifications over it.
             broker.clients.connections.insert(connection);
             let state = Arc::clone(broker);
@@ -503,13 +498,13 @@ fn dispatch(
                 strip_namespace(serve(&state, connection_id, &principal, r))
             });
         }
-        RequestCodeHandler::Commanding(serve) => {
+        RequestCodeHandler::BlockingWithContext(serve) => {
             let context = Arc::clone(context);
             serve_blocking(broker, connection, route, request, command, out, move |r| {
                 strip_namespace(serve(&context, r))
             });
         }
-        RequestCodeHandler::Relay(serve_async) => {
+        RequestCodeHandler::OnOwnTask(serve_async) => {
             let Some(reservation) = reserve_memory(&broker.node.memory, route, request, &command)
             else {
                 return busy().write(request, out);
@@ -518,11 +513,12 @@ fn dispatch(
             let state = Arc::clone(broker);
             let client_connection = Arc::clone(connection);
 
-            // A reply message may be forwarded to another master, which may need to know the user
-            // who signed the request. So a reply message is served on behalf of that user.
+            // A reply message (in request-reply messaging) may be forwarded to another master. That
+            // master may require a user even while this broker does not. So for a reply message,
+            // find the user who signed the request.
             let principal = match command.code {
                 code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => {
-                    access::signer(broker, connection, principal, request)
+                    access::forwarding_principal(broker, connection, principal, request)
                 }
                 _ => principal.clone(),
             };
@@ -534,6 +530,23 @@ fn dispatch(
                 client_connection.send(&reply_to(&reply_key, result));
             });
         }
+    }
+}
+
+/// Returns how durably a request's changes to metadata, such as topics and groups, must be stored
+/// before the response is sent. Returns `None` if the response does not have to wait.
+fn metadata_ack_level(
+    broker: &BrokerState,
+    route: &RequestDispatchEntry,
+) -> Option<MetadataAckLevel> {
+    if !route.waits_for_durable_metadata {
+        None
+    } else if route.master_only {
+        Some(MetadataAckLevel::Durable(broker.log_end()))
+    } else {
+        // Only a heartbeat gets here, and a heartbeat must not wait for a slave. If the topics and
+        // groups that it has created are lost, the next heartbeat creates them again.
+        Some(MetadataAckLevel::Appended)
     }
 }
 
@@ -553,10 +566,11 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
     }
 }
 
-/// Sends `reply`, if necessary after the request's metadata changes have been published.
+/// Sends `reply`, the reply to a request that may have changed metadata such as topics or groups.
 ///
-/// If `level` is set, a successful `reply` waits until the changes are *published*: they are stored
-/// at that level, and the name servers know them. Every other reply is sent immediately.
+/// Changes are *published* once they are stored as safely as `level` demands and the name servers
+/// know them. If `level` is set, a successful `reply` waits until the changes are published. Every
+/// other reply is sent immediately.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -569,6 +583,9 @@ fn respond_after_metadata(
         Some(level) if reply.code == response_code::SUCCESS => level,
         _ => return respond_inline(&reply, out),
     };
+
+    // Only the `Durable` level waits for a flush and for replication. At the other level, the
+    // changes may be published already.
     let must_be_durable = matches!(level, MetadataAckLevel::Durable(_));
     if !must_be_durable && broker.is_metadata_published() {
         return respond_inline(&reply, out);
@@ -624,9 +641,9 @@ fn serve_blocking(
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if
 /// there is no room.
 ///
-/// Such a request may wait for a long time, so it may use only the spare half of the request pool.
-/// If that is full, it may use the spare half of the overflow pool. Requests of administrators and
-/// other brokers may use all of the overflow pool.
+/// Such a request may wait for a long time, so it may fill the request pool only up to half of its
+/// limit. If there is no room in that half, the request may fill the overflow pool up to half of
+/// its limit. Requests of administrators and other brokers may use all of the overflow pool.
 fn reserve_memory(
     memory: &MemoryBudget,
     route: &RequestDispatchEntry,

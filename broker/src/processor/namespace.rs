@@ -1,6 +1,6 @@
-//! Serves remoting clients that have a namespace, by qualifying the names in their requests. A
-//! request is translated right after its authentication, which needs the bytes as they were signed.
-//! The rules are in [`protocol::namespace`].
+//! Serves remoting clients that have a namespace, by qualifying the names in their requests with
+//! that namespace. A request is rewritten right after its authentication, and not before, because
+//! authentication needs the bytes as they were signed. The rules are in [`protocol::namespace`].
 
 use bytes::{Bytes, BytesMut};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
@@ -45,7 +45,7 @@ impl QualifiedRequest<'_> {
 }
 
 /// The namespace in which a request is served.
-pub(super) fn of_request(
+pub(super) fn namespace_of_request(
     context: &BrokerContext,
     request: &RemotingRequestView<'_>,
 ) -> Result<Option<Namespace>, RequestError> {
@@ -71,7 +71,7 @@ pub(super) fn qualify<'a>(
     connection_state.skips_namespace = !context.separates_namespaces();
     warn_if_ignored(context, connection, request);
 
-    let Some(namespace) = of_request(context, request)? else {
+    let Some(namespace) = namespace_of_request(context, request)? else {
         return Ok(None);
     };
     let header_len = request.frame_len.saturating_sub(request.body.len());
@@ -81,14 +81,17 @@ pub(super) fn qualify<'a>(
         )));
     }
 
-    // Qualify the names in the ext fields and the body.
-    //
-    // A retry topic such as `%RETRY%a_b` is ambiguous if the request names no group. Look it up
-    // among the existing topics before the `topic` field is rewritten. If a topic is found, its
-    // name overrides the rewritten field.
+    // Copy the header without the body, because `qualify_request` takes the body separately.
     let mut command =
         RemotingCommand::from_view(&request.header, request.serialize_type, Bytes::new());
+
+    // If the request names no group, a retry topic such as `%RETRY%a_b` can be qualified in several
+    // ways. Choose the way that gives an existing topic. Do so now, because the next step
+    // overwrites the `topic` field.
     let retry_topic = existing_retry_topic(context, &namespace, &command);
+
+    // Qualify the names in the ext fields and the body. If a retry topic was chosen above, it then
+    // replaces the `topic` field.
     let body = namespace
         .qualify_request(command.code, &mut command.ext_fields, request.body)
         .map_err(|error| invalid(error.to_string()))?;
@@ -107,9 +110,9 @@ pub(super) fn qualify<'a>(
     })))
 }
 
-/// Returns the qualified name of the retry topic that a request accesses, if the request has no
-/// group field. Without the group, a name such as `%RETRY%a_b` is ambiguous, so the name is
-/// resolved against the existing topics.
+/// Resolves the retry topic of a request that has no group field, and returns the topic's qualified
+/// name. Without the group, a name such as `%RETRY%a_b` can be qualified in several ways. The first
+/// candidate that exists as a topic is returned.
 fn existing_retry_topic(
     context: &BrokerContext,
     namespace: &Namespace,

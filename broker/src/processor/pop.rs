@@ -1,6 +1,6 @@
-//! Messages that are popped (5.x): POP_MESSAGE (200050), ACK_MESSAGE (200051), BATCH_ACK_MESSAGE
-//! (200151), CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052), NOTIFICATION (200054),
-//! POLLING_INFO (200055), POP_LITE_MESSAGE (200070).
+//! Serves the requests of consumers that pop (5.x): POP_MESSAGE (200050), ACK_MESSAGE (200051),
+//! BATCH_ACK_MESSAGE (200151), CHANGE_MESSAGE_INVISIBLETIME (200053), PEEK_MESSAGE (200052),
+//! NOTIFICATION (200054), POLLING_INFO (200055), POP_LITE_MESSAGE (200070).
 //!
 //! The rules are in [`mod@pop`] and [`leases`]. All acknowledgements that arrive in one socket read
 //! are stored in a single record.
@@ -42,7 +42,8 @@ use crate::authorization::{Authorized, Principal};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases::{self, InvisibleTimeChange, PoppedMessageId};
 use crate::pop::pop_request::{
-    self, PopOptions, handle, on_master, revive_queue_id, topic_of, validate_common,
+    self, PopOptions, receipt_handle, require_master, require_topic, revive_queue_id,
+    validate_common,
 };
 use crate::pop::{
     self, EmptyPopReason, MessageWaitOutcome, PopAttemptOutcome, PopResult, PoppedQueueBatch,
@@ -65,9 +66,9 @@ const MAX_BATCH_ACK_BYTES: usize = 4 << 20;
 
 /// Serves POP_MESSAGE and POP_LITE_MESSAGE.
 ///
-/// If messages are available in memory, this function leases them at once, and the response waits
-/// until the lease is in the log. Otherwise a separate task waits for messages or reads them from
-/// disk.
+/// A popped message is *leased*: it is invisible to other consumers for a while. If messages are
+/// available in memory, this function leases them at once, and the response waits until the lease
+/// is in the log. Otherwise a separate task waits for messages or reads them from disk.
 pub(super) fn pop(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -76,9 +77,10 @@ pub(super) fn pop(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    // If the memory budget for responses is exhausted, pause the connection, but only if it still
-    // has responses that wait for the log. A connection without such responses may continue,
-    // because a small response needs no room in the budget.
+    // Responses that wait for the log use up a memory budget. If the budget is exhausted and this
+    // connection has such responses, pause the connection; the request is served again after the
+    // pause. A connection without waiting responses may continue, because a small response needs no
+    // room in the budget.
     let has_waiting_responses = connection.in_flight() > 0 || !local.pending_acks.is_empty();
     if has_waiting_responses && broker.node.memory.responses.is_exhausted() {
         return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -119,8 +121,9 @@ pub(super) fn pop(
         }
         PopAttemptOutcome::Refused(error) => error.write(request, out),
         PopAttemptOutcome::NoMessages if poll_time.is_zero() && broker.pop_leases.is_loaded() => {
-            // The consumer does not want to wait, so respond at once. This requires loaded leases:
-            // while they are still loading, no message can be popped even if the queues have some.
+            // No message is available and the consumer does not want to wait, so respond at once.
+            // The guard requires `is_loaded` because `NoMessages` is also returned while the broker
+            // is still loading the existing leases. That case goes to the next arm.
             empty_response(&pop_request, response_code::POLLING_TIMEOUT)
                 .reply_to(request)
                 .encode(out);
@@ -151,7 +154,8 @@ pub(super) fn pop(
 }
 
 /// Completes a pop that has to wait for messages or read from disk, and sends its response. If the
-/// consumer has disconnected in the meantime, the popped messages are released instead.
+/// consumer has disconnected in the meantime, no response is sent. The popped messages are then
+/// released, so that they are redelivered soon.
 async fn wait_and_respond(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -162,35 +166,33 @@ async fn wait_and_respond(
 ) {
     let result = pop::pop(broker, &pop_request, deadline, || connection.is_open()).await;
 
-    // Every outcome but an empty one is handled completely in its arm, and returns from the
-    // function.
-    let empty_response_code = match result {
+    let send = |response: RemotingCommand| {
+        connection.send(&response.reply_to(&reply_context.correlation));
+    };
+    match result {
         Ok(popped) if !connection.is_open() => {
-            return pop::release_undelivered(broker, &pop_request, &popped);
+            pop::release_undelivered(broker, &pop_request, &popped);
         }
         Ok(popped) => {
             let durability = popped.durability;
-            let payload = SendAckPayload::Frame(Box::new(pop_response(
+            let frame = pop_response(
                 broker,
                 &pop_request,
                 popped,
                 namespace,
                 &reply_context.correlation,
-            )));
-            let pending = reply_context.pending(payload, durability);
-            return deferred::respond(broker, connection, pending);
+            );
+            let pending = reply_context.pending(SendAckPayload::Frame(Box::new(frame)), durability);
+            deferred::respond(broker, connection, pending);
         }
-        Err(EmptyPopReason::Refused(error)) => {
-            connection.send(&RemotingCommand::from(error).reply_to(&reply_context.correlation));
-            return;
+        Err(EmptyPopReason::Refused(error)) => send(RemotingCommand::from(error)),
+        Err(EmptyPopReason::NoMessages) => {
+            send(empty_response(&pop_request, response_code::POLLING_TIMEOUT))
         }
-        Err(EmptyPopReason::NoMessages) => response_code::POLLING_TIMEOUT,
-        Err(EmptyPopReason::TooManyWaiting) => response_code::POLLING_FULL,
-    };
-
-    connection.send(
-        &empty_response(&pop_request, empty_response_code).reply_to(&reply_context.correlation),
-    );
+        Err(EmptyPopReason::TooManyWaiting) => {
+            send(empty_response(&pop_request, response_code::POLLING_FULL))
+        }
+    }
 }
 
 /// Decodes the header of a pop. A POP_LITE_MESSAGE request is converted to an ordered pop, and the
@@ -314,12 +316,16 @@ fn pop_response(
 ) -> Bytes {
     let header = pop_response_header(pop_request, &popped);
 
+    // Consumers do not know the retry topics of pops, so records from such a topic are rewritten to
+    // name the original topic.
     let is_retry = |batch: &PoppedQueueBatch| batch.queue.topic_kind != PopSourceTopicKind::Topic;
     let record_bytes: Bytes = if popped.batches.iter().any(is_retry) {
         rewrite_retry_records(broker, pop_request, &popped).into()
     } else {
         popped.records.freeze()
     };
+
+    // A client in a namespace must get the topic names without that namespace.
     let body = match namespace {
         Some(namespace) => namespace.strip_records(&record_bytes).into(),
         None => record_bytes,
@@ -340,9 +346,12 @@ fn pop_response(
 
 /// Builds the response header of a successful pop.
 ///
-/// The header has three lists, each with entries for every batch: the start offsets, the message
-/// offsets, and the reconsume counts. The reconsume counts are present only for an ordered pop. A
-/// pop of lite topics has the reconsume counts and neither of the other lists.
+/// The header has up to three lists, each with entries for every batch. The lists depend on the
+/// kind of pop:
+///
+/// - An ordinary pop has the start offsets and the message offsets.
+/// - An ordered pop has these two lists, and also the reconsume counts.
+/// - A pop of lite topics has only the reconsume counts.
 #[inline]
 fn pop_response_header(
     pop_request: &ValidatedPopRequest,
@@ -365,15 +374,10 @@ fn pop_response_header(
             format_args!("{}", popped_batch.batch.start_offset),
         );
 
-        let mut offset_list = String::new();
-        for offset in &popped_batch.offsets {
-            let comma = if offset_list.is_empty() { "" } else { "," };
-            let _ = write!(offset_list, "{comma}{offset}");
-        }
         push_entry(
             &mut message_offsets,
             popped_batch.queue,
-            format_args!("{offset_list}"),
+            format_args!("{}", comma_separated(&popped_batch.offsets)),
         );
 
         let is_ordered = pop_request.order_attempt_id.is_some();
@@ -386,14 +390,24 @@ fn pop_response_header(
         pop_time: popped.pop_time,
         invisible_time: pop_request.invisible_ms,
         revive_qid: revive_queue_id(pop_request),
-        rest_num: popped.rest_num,
+        rest_num: popped.remaining_count,
         start_offset_info: (!is_lite).then_some(start_offsets),
         msg_offset_info: (!is_lite).then_some(message_offsets),
         order_count_info: (!reconsume_counts.is_empty()).then_some(reconsume_counts),
     }
 }
 
-/// Appends how many times each message of an ordered batch was delivered before.
+#[inline]
+fn comma_separated(offsets: &[i64]) -> String {
+    let mut list = String::new();
+    for offset in offsets {
+        let comma = if list.is_empty() { "" } else { "," };
+        let _ = write!(list, "{comma}{offset}");
+    }
+    list
+}
+
+/// Appends to `counts` how many times each message of an ordered batch was delivered before.
 ///
 /// There is one entry for the queue and one for each message
 /// (`<topic kind> qo<queue id>%<offset> <count>`). A consumer looks for the message's entry first,
@@ -412,8 +426,9 @@ fn push_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
     }
 }
 
-/// Appends how many times each message of a lite topic was delivered before. There is exactly one
-/// entry for each message: `0 qo0%<offset> <count>` for a redelivery, and just `0` otherwise.
+/// Appends to `counts` how many times each message of a lite topic was delivered before. There is
+/// exactly one entry for each message: `0 qo0%<offset> <count>` for a redelivery, and just `0`
+/// otherwise.
 fn push_lite_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
     for (index, offset) in batch.offsets.iter().enumerate() {
         let separator = if counts.is_empty() { "" } else { ";" };
@@ -428,8 +443,9 @@ fn push_lite_reconsume_times(counts: &mut String, batch: &PoppedQueueBatch) {
 /// other records are copied unchanged.
 ///
 /// Consumers do not know about the retry topics of pops, so a rewritten record carries the name of
-/// the original topic. The consumer then cannot derive the record's receipt handle, so the record
-/// also carries the complete handle in the property `POP_CK`.
+/// the original topic. A consumer normally derives the *receipt handle*, with which it acknowledges
+/// a message, from the record and the response header. The changed topic name makes that
+/// impossible, so a rewritten record also carries its complete handle in the property `POP_CK`.
 fn rewrite_retry_records(
     broker: &BrokerState,
     pop_request: &ValidatedPopRequest,
@@ -451,7 +467,7 @@ fn rewrite_retry_records(
             let (original_bytes, following_bytes) = remaining_bytes.split_at(record.size);
             remaining_bytes = following_bytes;
 
-            let handle = handle(broker, pop_request, batch, record.queue_offset);
+            let handle = receipt_handle(broker, pop_request, batch, record.queue_offset);
             let mut properties = record.properties.to_vec();
             let handle_text = handle.to_string();
             set_property(&mut properties, property::POP_CK, handle_text.as_bytes());
@@ -463,8 +479,8 @@ fn rewrite_retry_records(
 
             let encoded = rewritten.encode(&mut body);
             if let Err(error) = encoded {
-                // Send the record unchanged. The consumer gets the message without a handle, so the
-                // message is redelivered when its lease expires.
+                // Send the record unchanged. The consumer then has no handle to acknowledge the
+                // message, so the message is redelivered after its invisible time.
                 tracing::warn!(%error, "a retried message has no room for its handle");
                 body.extend_from_slice(original_bytes);
             }
@@ -473,21 +489,32 @@ fn rewrite_retry_records(
     body
 }
 
-/// The owner of the leases that a request changes. The first field is the consumer group and the
-/// topic, for which the request was authorized. The second field is the lite topic, if the leases
-/// belong to one.
-type LeaseOwner = (
-    Authorized<ConsumeAuthorizationRequest<'static>>,
-    Option<String>,
-);
+/// A batch id that no lease has.
+const UNMATCHABLE_BATCH_ID: PopBatchId = PopBatchId {
+    start_offset: -1,
+    pop_time: -1,
+};
+
+/// The owner of the leases that a request changes.
+struct LeaseOwner {
+    /// The consumer group and the topic for which the request was authorized.
+    consumer: Authorized<ConsumeAuthorizationRequest<'static>>,
+    /// The lite topic, if the leases belong to one.
+    lite_topic: Option<String>,
+}
 
 /// A request that changes leases.
 enum LeaseRequest {
     /// Acknowledges messages. They are grouped by the owner of their leases.
     Acknowledge(Vec<(LeaseOwner, Vec<PoppedMessageId>)>),
-    /// Changes a message's invisible time. The last field is the revive queue id of its receipt
-    /// handle.
-    Extend(LeaseOwner, PoppedMessageId, InvisibleTimeChange, i32),
+    /// Changes a message's invisible time.
+    ChangeInvisibleTime {
+        owner: LeaseOwner,
+        message: PoppedMessageId,
+        time_change: InvisibleTimeChange,
+        /// The revive queue id in the message's receipt handle.
+        revive_queue_id: i32,
+    },
 }
 
 /// Lease changes that are not stored yet, together with the responses that must wait until the
@@ -498,11 +525,28 @@ pub(super) struct PendingPopLeaseChanges {
     responses: Vec<(DeferredResponseContext, SendAckPayload)>,
 }
 
-/// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME.
+impl PendingPopLeaseChanges {
+    /// Applies `request` to the leases in memory. The resulting changes and the response are kept
+    /// in `self` until the changes are stored.
+    #[inline]
+    fn add(
+        &mut self,
+        broker: &BrokerState,
+        request: &LeaseRequest,
+        reply_context: DeferredResponseContext,
+    ) {
+        let payload = request.execute(broker, &reply_context.correlation, &mut self.writer);
+        self.responses.push((reply_context, payload));
+    }
+}
+
+/// Serves ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME. Each of them ends or
+/// changes *leases*, which keep popped messages invisible to other consumers.
 ///
-/// The leases are changed in memory, and the changes and responses are collected in `local`, the
-/// state of the connection. After all requests of one socket read have been served, [`finish`]
-/// stores the changes and queues the responses.
+/// This function changes the leases in memory. It collects the changes and the responses in
+/// `local`, which is the state of the connection. After all requests of one socket read have been
+/// served, [`store_lease_changes`] stores the changes and queues the responses. If the request is
+/// refused, the response is written to `out` at once.
 pub(super) fn change_leases(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -521,21 +565,17 @@ pub(super) fn change_leases(
 
     let reply_context = DeferredResponseContext::of(request);
     if broker.pop_leases.is_loaded() {
-        let payload = lease_request.execute(
-            broker,
-            &reply_context.correlation,
-            &mut local.lease_changes.writer,
-        );
-        local.lease_changes.responses.push((reply_context, payload));
+        local
+            .lease_changes
+            .add(broker, &lease_request, reply_context);
         local.needs_commit_log_write = true;
         local.has_deferred_responses = true;
         return;
     }
 
-    // The leases are still being loaded after a start or a master change. Spawn a task that waits
-    // for the leases, executes the request, stores the changes and responds. The waiting request is
-    // charged to the memory budget; if the budget has no room, the connection retries the request
-    // after a pause.
+    // The leases are still being loaded after a start or a master change, so the request has to
+    // wait in a task of its own. A waiting request counts against the memory budget. If the budget
+    // has no room, the connection delivers the request to this function again after a pause.
     let request_bytes = (request.frame_len + lease_request.heap_bytes()).max(MIN_REQUEST_WEIGHT);
     let Some(reservation) = broker.node.memory.requests.try_reserve_spare(request_bytes) else {
         return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -548,13 +588,13 @@ pub(super) fn change_leases(
         leases::wait_until_loaded(&broker).await;
 
         let mut changes = PendingPopLeaseChanges::default();
-        let payload =
-            lease_request.execute(&broker, &reply_context.correlation, &mut changes.writer);
-        changes.responses.push((reply_context, payload));
+        changes.add(&broker, &lease_request, reply_context);
 
+        // If storing succeeds, the response goes to `pending_acks`, where it waits for the log. If
+        // storing fails, an error response goes to `out`.
         let mut out = BytesMut::new();
         let mut pending_acks = Vec::new();
-        finish(&broker, &mut changes, &mut pending_acks, &mut out);
+        store_lease_changes(&broker, &mut changes, &mut pending_acks, &mut out);
         connection.send_encoded(&out);
         for pending in pending_acks {
             deferred::respond(&broker, &connection, pending);
@@ -573,9 +613,10 @@ fn lease_refusal(code: i32, error: RequestError) -> RemotingCommand {
     }
 }
 
-/// Stores the lease changes from one socket read in a single record. On success, the responses are
-/// added to `pending_acks`. If storing fails, error responses are written to `out`.
-pub(super) fn finish(
+/// Stores, in a single record, the lease changes of all requests that arrived in one socket read.
+/// On success, the responses are added to `pending_acks`. If storing fails, error responses are
+/// written to `out`.
+pub(super) fn store_lease_changes(
     broker: &Arc<BrokerState>,
     changes: &mut PendingPopLeaseChanges,
     pending_acks: &mut Vec<PendingSendAck>,
@@ -602,8 +643,8 @@ pub(super) fn finish(
 /// master. The check must happen here, because an Apache master would serve the request with this
 /// broker's permissions.
 ///
-/// Validation may fail because this broker is not the master. That error is expected here, and
-/// means that the authorization has passed.
+/// The request is also validated, and the validation may fail because this broker is not the
+/// master. That error is ignored, because it occurs only after the authorization has passed.
 pub(super) fn authorize_lease_change(
     broker: &BrokerState,
     principal: &Principal,
@@ -629,7 +670,7 @@ fn read_lease_request(
         }
         _ => {
             let acks = read_batch_acks(principal, request.body)?;
-            on_master(broker)?;
+            require_master(broker)?;
             return Ok(LeaseRequest::Acknowledge(acks));
         }
     };
@@ -679,8 +720,12 @@ impl SingleLeaseFields {
         }
     }
 
-    /// Authorizes this request, whose request code is `code`. Then checks that the request names a
-    /// valid message, and converts the request to a [`LeaseRequest`].
+    /// Authorizes this request, checks that it names a valid message, and converts it to a
+    /// [`LeaseRequest`]. `code` is the request code.
+    ///
+    /// The request is about a popped message, which is *leased* to its consumer. A request with a
+    /// `time_change` changes how long the lease keeps the message invisible. A request without a
+    /// `time_change` acknowledges the message, which ends the lease.
     #[inline]
     fn validate(
         self,
@@ -708,7 +753,7 @@ impl SingleLeaseFields {
             .as_ref()
             .map_or(PopSourceTopicKind::Topic, |handle| handle.queue.topic_kind);
         let original_topic = topic_kind
-            .original(&group, &topic)
+            .original_topic(&group, &topic)
             .unwrap_or(&topic)
             .to_owned();
         let consumer = principal.authorize(ConsumeAuthorizationRequest::new(
@@ -716,13 +761,13 @@ impl SingleLeaseFields {
             group,
             original_topic,
         ))?;
-        on_master(broker)?;
+        require_master(broker)?;
 
         // For a message of a lite topic, check only that the parent topic exists. For any other
         // message, check that its offset lies within its queue.
         let lite_topic = lite_topic.filter(|name| !name.is_empty());
         if lite_topic.is_some() {
-            topic_of(broker, &topic)?;
+            require_topic(broker, &topic)?;
         } else {
             let stored_topic = topic_kind.topic(&consumer.group, &consumer.topic);
 
@@ -737,16 +782,14 @@ impl SingleLeaseFields {
             ))
         })?;
 
-        // A handle from another broker must not match a lease on this broker, even if both have the
-        // same batch id (start offset and pop time). So give such a handle a batch id that no lease
-        // has.
-        let batch = if *handle.broker_name == *broker.node.name() {
+        // Leases are looked up by the id of the popped batch. A handle from another broker may
+        // happen to have the same batch id as a lease on this broker, but must not affect that
+        // lease. So a handle from another broker gets an id that matches no lease.
+        let is_own_handle = *handle.broker_name == *broker.node.name();
+        let batch = if is_own_handle {
             handle.batch
         } else {
-            PopBatchId {
-                start_offset: -1,
-                pop_time: -1,
-            }
+            UNMATCHABLE_BATCH_ID
         };
         let message = PoppedMessageId {
             queue: PopQueueId {
@@ -757,9 +800,17 @@ impl SingleLeaseFields {
             offset,
         };
 
-        let owner = (consumer, lite_topic);
+        let owner = LeaseOwner {
+            consumer,
+            lite_topic,
+        };
         Ok(match time_change {
-            Some(change) => LeaseRequest::Extend(owner, message, change, handle.revive_queue_id),
+            Some(time_change) => LeaseRequest::ChangeInvisibleTime {
+                owner,
+                message,
+                time_change,
+                revive_queue_id: handle.revive_queue_id,
+            },
             None => LeaseRequest::Acknowledge(vec![(owner, vec![message])]),
         })
     }
@@ -774,7 +825,7 @@ fn check_queue_offset(
     offset: i64,
     min_distance_to_end: i64,
 ) -> Result<(), RequestError> {
-    let topic = topic_of(broker, stored_topic)?;
+    let topic = require_topic(broker, stored_topic)?;
     if !(0..topic.config.read_queue_nums).contains(&queue_id) {
         return Err(RequestError::new(
             response_code::MESSAGE_ILLEGAL,
@@ -859,15 +910,18 @@ fn read_batch_acks(
             let remark = "too many acknowledgements in one request";
             return Err(RequestError::new(response_code::INVALID_PARAMETER, remark));
         }
-        let lite_topic = None;
-        acks.push(((consumer, lite_topic), messages));
+        let owner = LeaseOwner {
+            consumer,
+            lite_topic: None,
+        };
+        acks.push((owner, messages));
     }
     Ok(acks)
 }
 
 impl LeaseRequest {
-    /// Returns the heap memory that the request uses. Names are not counted, because the frame
-    /// length already accounts for them.
+    /// Returns the heap memory that the request uses. The names of groups and topics are not
+    /// counted, because they are already included in the length of the request's frame.
     fn heap_bytes(&self) -> usize {
         let Self::Acknowledge(acks) = self else {
             return 0;
@@ -887,12 +941,11 @@ impl LeaseRequest {
     ) -> SendAckPayload {
         match self {
             Self::Acknowledge(acks) => {
-                for ((owner, lite_topic), messages) in acks {
-                    let lite_topic = lite_topic.as_deref();
+                for (owner, messages) in acks {
                     leases::acknowledge_all(
                         broker,
-                        owner,
-                        lite_topic,
+                        &owner.consumer,
+                        owner.lite_topic.as_deref(),
                         messages,
                         writer,
                         |_outcome| {},
@@ -900,20 +953,25 @@ impl LeaseRequest {
                 }
                 SendAckPayload::Done
             }
-            Self::Extend((owner, lite_topic), message, time_change, revive_queue_id) => {
-                let lite_topic = lite_topic.as_deref();
+            Self::ChangeInvisibleTime {
+                owner,
+                message,
+                time_change,
+                revive_queue_id,
+            } => {
                 let new_batch = leases::change_invisible_time(
                     broker,
-                    owner,
-                    lite_topic,
+                    &owner.consumer,
+                    owner.lite_topic.as_deref(),
                     *message,
                     *time_change,
                     writer,
                 );
 
-                // The consumer builds its new receipt handle from this header. If the lease no
-                // longer exists, there is no new batch, and the header carries the current time as
-                // the pop time.
+                // The consumer builds its new receipt handle from this header. Changing the
+                // invisible time has moved the message to `new_batch`, so the header carries the
+                // pop time of that batch. `new_batch` is `None` if the lease no longer exists. The
+                // header then carries the current time instead.
                 let now = || broker.node.clock.now_ms();
                 let header = ChangeInvisibleTimeResponseHeader {
                     pop_time: new_batch.map_or_else(now, |batch_id| batch_id.pop_time),
@@ -999,7 +1057,7 @@ pub(crate) fn polling_info(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let header: PollingInfoRequestHeader = request.header()?;
-    topic_of(broker, &header.topic)?;
+    require_topic(broker, &header.topic)?;
     let group = &*header.consumer_group;
     let topic = &*header.topic;
 

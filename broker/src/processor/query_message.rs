@@ -92,7 +92,8 @@ fn max_result_count(
     Ok(usize::try_from(requested_count.clamp(1, limit)).unwrap_or(1))
 }
 
-/// Builds the response to a query. It reports the progress of the index even if nothing was found.
+/// Builds the response to a query. The response reports how far the log has been indexed, even if
+/// the query found nothing.
 fn query_response(result: &QueryMessageResult) -> RemotingCommand {
     let response = if result.records.is_empty() {
         RemotingCommand::error(
@@ -118,12 +119,13 @@ fn query_response(result: &QueryMessageResult) -> RemotingCommand {
         )
 }
 
-/// Returns the log position below which the next page of results is searched.
+/// Returns the log position that bounds the next page of query results. Only records before this
+/// position are searched.
 ///
-/// `last_key` is empty for the first page. Otherwise it ends with `@<unique key>@<position>` of the
-/// last message that the client has. Tools send the same `last_key` to all brokers, but its
-/// position is valid in only one broker's log. On the other brokers there is no next page, and this
-/// function returns 0.
+/// `last_key` is empty for the first page. For later pages, it identifies the last message that the
+/// client has received, and ends with `@<unique key>@<position>`. Tools send the same `last_key` to
+/// all brokers, but the position is valid in only one broker's log. The other brokers have no next
+/// page, so there this function returns 0.
 fn page_end(broker: &BrokerState, last_key: &str) -> Result<u64, RequestError> {
     if last_key.is_empty() {
         return Ok(u64::MAX);

@@ -1,6 +1,7 @@
 //! Requests that the broker forwards to one of its consumers: GET_CONSUMER_RUNNING_INFO (307) and
-//! CONSUME_MESSAGE_DIRECTLY (309). INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) asks each member of a
-//! group with request 221.
+//! CONSUME_MESSAGE_DIRECTLY (309). This module also handles INVOKE_BROKER_TO_GET_CONSUMER_STATUS
+//! (223), for which the broker sends GET_CONSUMER_STATUS_FROM_CLIENT (221) to each member of a
+//! group.
 //!
 //! A relayed request contains only the fields that the consumer needs; the rest of the caller's
 //! request is not forwarded. The consumer's response is returned with the `opaque` (the request id)
@@ -25,7 +26,8 @@ use crate::authorization::{Authorizer, Principal};
 const VERSION_WITH_RELAYS: i32 = 62;
 /// The timeout for a request that is relayed to a consumer, as in upstream.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for each member's response to request 221, as in upstream.
+/// How long the broker waits for each consumer's response to GET_CONSUMER_STATUS_FROM_CLIENT (221).
+/// The value is the same as upstream's.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// GET_CONSUMER_RUNNING_INFO (307).
@@ -60,30 +62,26 @@ pub(crate) async fn consume_message_directly(
         })?
         .phy_offset;
 
-    let task_broker = Arc::clone(&broker);
-    let required_permission = (request.code, AclActionSet::SUB);
     let group = request.text("consumerGroup")?.to_owned();
     let members = broker.clients.consumers.group(&group);
     let consumer = members.and_then(|members| members.find(request.text_or_blank("clientId")));
 
-    // Read the message with the permissions of the user who sent this request. The result is `None`
-    // if no message begins at `phy_offset`.
+    // Read the message on behalf of the request's sender (`principal`), who needs permission to
+    // consume it. The result is `None` if no message begins at `phy_offset`.
+    let task_broker = Arc::clone(&broker);
+    let required_permission = (request.code, AclActionSet::SUB);
     let read_task = runtime::task::spawn_blocking(move || {
-        let Some(record) =
-            principal.read_message(&task_broker, required_permission, Some(&group), phy_offset)?
-        else {
+        let read_as = |reader: &Principal| {
+            reader.read_message(&task_broker, required_permission, Some(&group), phy_offset)
+        };
+        let Some(record) = read_as(&principal)? else {
             return Ok(None);
         };
 
-        // The consumer will see the message, so the consumer's user needs the same permission. To
-        // check that, read the message again as that user, and discard the result.
+        // The consumer will see the message. So read it once more as the consumer's user, only to
+        // check that this user has the permission too.
         if let Some((authorizer, consumer)) = Authorizer::of(&task_broker).zip(consumer) {
-            Principal::of_client(Some(&authorizer), &consumer).read_message(
-                &task_broker,
-                required_permission,
-                Some(&group),
-                phy_offset,
-            )?;
+            read_as(&Principal::of_client(Some(&authorizer), &consumer))?;
         }
         Ok::<_, RequestError>(Some(record))
     });
@@ -99,7 +97,8 @@ pub(crate) async fn consume_message_directly(
     call_consumer(&broker, relayed).await
 }
 
-/// Returns a new request with the same code, only the ext fields in `names`, and no body.
+/// Returns a new request that has the code of `request` and those of its ext fields that are listed
+/// in `names`. The new request has no body.
 fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
     RemotingCommand {
         ext_fields: names

@@ -31,8 +31,9 @@ use crate::send::quotas::SendThrottleMode;
 
 /// The timeout for pushing a reply to the producer, as in upstream.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a reply waits for an unknown producer. A producer that has just started sends its first
-/// heartbeat within this time. Upstream rejects a reply that arrives before that heartbeat.
+/// How long the broker holds a reply whose producer is unknown. A producer that has just started
+/// sends its first heartbeat within this time, and so becomes known. Upstream rejects a reply that
+/// arrives before that heartbeat.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The start of upstream's remark for a reply that could not be pushed to the producer. Clients log
@@ -89,9 +90,9 @@ pub(crate) async fn send_reply_message(
         ..SendMessageResponseHeader::default()
     };
 
-    // If another master has forwarded the reply to this broker, that master stores the reply and
-    // charges the quotas. A client could forge the `FORWARDED` field, so `may_be_forwarded` checks
-    // that the field can be trusted.
+    // A forwarded reply is not stored here, because the master that has forwarded it stores it and
+    // charges the quotas. But a client could forge the `FORWARDED` field, so the field counts only
+    // if `may_be_forwarded` trusts the sender.
     let is_stored_by_forwarder = is_forwarded && principal.may_be_forwarded();
     if broker.node.config().store_reply_message_enable && !is_stored_by_forwarder {
         let state = Arc::clone(&broker);
@@ -155,8 +156,8 @@ async fn deliver(
     request: &RemotingCommand,
     is_forwarded: bool,
 ) -> Result<(), RequestError> {
-    let consumer_address = principal.address();
     let deadline = Instant::now() + FIRST_HEARTBEAT_TIMEOUT;
+    let consumer_address = principal.address();
     loop {
         let clients = &broker.clients;
         let connection_id = clients.producers.connection_of_client(producer_client_id);
@@ -171,18 +172,22 @@ async fn deliver(
             )
             .await;
         }
-
-        if !is_forwarded && let Some(push_result) = forward(broker, principal, request).await {
-            return push_result;
+        if is_forwarded {
+            break;
         }
 
-        if is_forwarded || Instant::now() >= deadline {
-            return Err(RequestError::system_error(format!(
-                "{PUSH_FAILED} fail, channel of <{producer_client_id}>{NOT_FOUND}"
-            )));
+        if let Some(push_result) = forward(broker, principal, request).await {
+            return push_result;
+        }
+        if Instant::now() >= deadline {
+            break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
+    Err(RequestError::system_error(format!(
+        "{PUSH_FAILED} fail, channel of <{producer_client_id}>{NOT_FOUND}"
+    )))
 }
 
 /// Pushes a consumer's reply to a producer that is connected to this broker, and waits for the
@@ -335,9 +340,10 @@ fn store_reply(
         topics: &broker.metadata.topics.table(),
     };
 
-    // Read the epoch before the append. If it changes afterwards, the outcome of the append is
-    // unknown, and `wait_written` fails.
-    let epoch = broker.pending_send_acks.epoch();
+    // The *ack epoch* is a counter that rises whenever the outcome of pending appends becomes
+    // unknown. `wait_written` fails if the counter has risen since this read, so the read must
+    // precede the append.
+    let ack_epoch = broker.pending_send_acks.epoch();
     let authorized = principal.authorize(send_request).ok()?;
     let put_result = appender.put(&mut PutMessageBuffers::default(), &authorized);
     let AppendedMessage {
@@ -357,6 +363,6 @@ fn store_reply(
         phy_offset: i64::try_from(appended.phy_offset).ok()?,
     };
     broker
-        .wait_written(appended.end_phy_offset, epoch)
+        .wait_written(appended.end_phy_offset, ack_epoch)
         .then_some((message_id, appended.queue_offset, quota_delay))
 }

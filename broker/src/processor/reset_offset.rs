@@ -1,7 +1,8 @@
 //! INVOKE_BROKER_TO_RESET_OFFSET (222).
 //!
-//! As in RocketMQ 5.x, the broker resets the offsets itself. It keeps the new offset of each queue
-//! and returns that offset to the queue's next pull, so no consumer needs to be online.
+//! As in RocketMQ 5.x, the broker resets the offsets itself. It remembers the new offset of each
+//! queue, and returns that offset in response to the next pull from the queue. So no consumer needs
+//! to be online during the reset.
 //!
 //! With `useServerSideResetOffset=false`, the clients perform the reset, as in 4.9. Every member of
 //! the group receives the new offsets in request 220, drops its queues, and continues from the new
@@ -59,9 +60,10 @@ pub(crate) fn reset_offset(
         )?
     };
 
-    // A *fork* is a point after which the log has lost messages. A group whose offset comes from
-    // lost messages is rewound to the fork. The new offsets come from the current log, so exempt
-    // the group from that rewind.
+    // A queue can lose its newest messages, and then reuses their offsets for new messages. The
+    // offset at which the loss began is a *fork*. A group that had read past a fork is normally
+    // rewound to the fork. But the offsets of this reset already refer to the current messages, so
+    // exempt the group from that rewind.
     for (queue, _) in new_offsets.iter() {
         broker
             .state_log
@@ -110,12 +112,13 @@ fn reset_on_server(
         return Err(RequestError::system_error("No queues to reset."));
     }
 
-    // A new master loads the leases of popped messages from the log. Wait for that load, which
-    // would otherwise restore the leases that are reset below.
+    // The reset also ends the *leases* of popped messages, which keep these messages invisible to
+    // other consumers. A new master loads the leases from the log. Wait for that load, because it
+    // would otherwise restore the leases that are ended below.
     leases::block_until_loaded(broker)?;
 
-    // The next pull of each queue is told the new offset. For pop consumers, reset the leases of
-    // the queue.
+    // Commit the new offset of each queue, so that the next pull is told that offset. Also end the
+    // queue's leases. `change_state` then blocks until these changes are durable.
     let durability_result = broker.change_state(|| {
         let offsets = &broker.metadata.offsets;
         for (queue, new_offset) in new_offsets.iter() {
@@ -154,11 +157,12 @@ fn requested_offsets(
         for id in 0..topic.config.read_queue_nums {
             let new_offset =
                 offset_by_time(broker, topic.name(), id, require_timestamp(timestamp)?)?;
-            new_offsets.insert(queue(broker, topic, id), new_offset);
+            new_offsets.insert(message_queue(broker, topic, id), new_offset);
         }
         return Ok(new_offsets);
     }
 
+    // The request names a single queue.
     if queue_id >= topic.config.read_queue_nums {
         return Err(RequestError::system_error(format!(
             "Queue {queue_id} of topic {} does not exist",
@@ -182,7 +186,7 @@ fn requested_offsets(
             require_timestamp(timestamp)?,
         )?
     };
-    new_offsets.insert(queue(broker, topic, queue_id), new_offset);
+    new_offsets.insert(message_queue(broker, topic, queue_id), new_offset);
     Ok(new_offsets)
 }
 
@@ -213,7 +217,7 @@ fn reset_through_clients(
         } else {
             offset_at_time.min(committed)
         };
-        new_offsets.insert(queue(broker, topic, queue_id), new_offset);
+        new_offsets.insert(message_queue(broker, topic, queue_id), new_offset);
     }
 
     let members = broker
@@ -282,7 +286,7 @@ fn body_for(language: LanguageCode, targets: &ResetOffsetTable) -> Vec<u8> {
     )
 }
 
-fn queue(broker: &BrokerState, topic: &Topic, queue_id: i32) -> MessageQueue {
+fn message_queue(broker: &BrokerState, topic: &Topic, queue_id: i32) -> MessageQueue {
     MessageQueue::new(topic.name(), broker.node.name(), queue_id)
 }
 

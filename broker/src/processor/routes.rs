@@ -37,7 +37,7 @@ pub(super) enum RequestCodeHandler {
     /// Directly on the connection's task. The function must not block.
     Inline(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Inline`, for requests about the connection itself.
-    Client(
+    InlineWithConnection(
         fn(
             &Arc<BrokerState>,
             &Arc<Connection>,
@@ -47,18 +47,22 @@ pub(super) enum RequestCodeHandler {
     ),
     /// On a thread that may block, for functions that read or write files or wait for the log.
     Blocking(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
-    /// Like `Blocking`, for functions that do their own authorization, because the resources are
-    /// known only after decoding the request or reading stored data.
-    Authorizing(fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult),
-    /// Like `Authorizing`, for requests after which the broker may send its own requests over the
-    /// connection. The function gets the connection's id.
-    Subscribing(fn(&Arc<BrokerState>, u64, &Principal, &RemotingCommand) -> RequestHandlerResult),
+    /// Like `Blocking`, for functions that do their own authorization. Such a function learns which
+    /// resources to check only after it has decoded the request or read stored data.
+    BlockingWithPrincipal(
+        fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult,
+    ),
+    /// Like `BlockingWithPrincipal`, but the function also gets the connection's id. With that id,
+    /// the broker can later send its own requests over the connection.
+    BlockingWithConnectionId(
+        fn(&Arc<BrokerState>, u64, &Principal, &RemotingCommand) -> RequestHandlerResult,
+    ),
     /// Like `Blocking`, for functions that need the whole `BrokerContext` rather than only the
     /// `BrokerState`, for example to reach the Raft group.
-    Commanding(fn(&Arc<BrokerContext>, &RemotingCommand) -> RequestHandlerResult),
+    BlockingWithContext(fn(&Arc<BrokerContext>, &RemotingCommand) -> RequestHandlerResult),
     /// On a task of its own, for functions that must query a client or another broker before they
     /// respond.
-    Relay(fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture),
+    OnOwnTask(fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture),
 }
 
 /// A request code and how it is served.
@@ -66,15 +70,17 @@ pub(super) struct RequestDispatchEntry {
     code: i32,
     pub(super) handler: RequestCodeHandler,
     pub(super) master_only: bool,
-    /// How the request is forwarded to the master if another member receives it. This applies only
-    /// in groups that elect their master. `None` if the request is always served locally.
+    /// How a broker that is not the master forwards the request to the master. Requests are
+    /// forwarded only in groups that elect their master. `None` if the request is always served
+    /// locally.
     pub(super) forward: Option<ForwardPolicy>,
     /// Whether a successful response promises that a topic or group now exists, or is now deleted.
     /// Such a response is delayed until the change is durable (on disk, or committed by the dledger
     /// group), and until the name servers know of the change.
     ///
-    /// Upstream delays the response too. For example, a consumer asks for the route of its retry
-    /// topic right after the heartbeat that creates the topic.
+    /// Upstream delays the response too, because clients rely on the change at once. For example, a
+    /// consumer asks for the route of its retry topic right after the heartbeat that creates the
+    /// topic.
     pub(super) waits_for_durable_metadata: bool,
     /// Who may send the request, if access control is on.
     permission: RequiredPermission,
@@ -99,7 +105,7 @@ impl RequestDispatchEntry {
         Self::new(code, RequestCodeHandler::Inline(serve))
     }
 
-    const fn client(
+    const fn inline_with_connection(
         code: i32,
         serve: fn(
             &Arc<BrokerState>,
@@ -108,7 +114,7 @@ impl RequestDispatchEntry {
             &RemotingCommand,
         ) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RequestCodeHandler::Client(serve))
+        Self::new(code, RequestCodeHandler::InlineWithConnection(serve))
     }
 
     const fn blocking(
@@ -118,25 +124,26 @@ impl RequestDispatchEntry {
         Self::new(code, RequestCodeHandler::Blocking(serve))
     }
 
-    const fn authorizing(
+    const fn blocking_with_principal(
         code: i32,
         serve: fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RequestCodeHandler::Authorizing(serve)).needs(RequiredPermission::TYPED)
+        Self::new(code, RequestCodeHandler::BlockingWithPrincipal(serve))
+            .needs(RequiredPermission::TYPED)
     }
 
-    const fn commanding(
+    const fn blocking_with_context(
         code: i32,
         serve: fn(&Arc<BrokerContext>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
-        Self::new(code, RequestCodeHandler::Commanding(serve))
+        Self::new(code, RequestCodeHandler::BlockingWithContext(serve))
     }
 
-    const fn relay(
+    const fn on_own_task(
         code: i32,
         serve: fn(Arc<BrokerState>, Principal, RemotingCommand) -> RequestHandlerFuture,
     ) -> Self {
-        Self::new(code, RequestCodeHandler::Relay(serve))
+        Self::new(code, RequestCodeHandler::OnOwnTask(serve))
     }
 
     const fn on_master(self) -> Self {
@@ -164,7 +171,9 @@ impl RequestDispatchEntry {
         Self { permission, ..self }
     }
 
-    /// Whether the request may use all of [`memory::MemoryBudget::request_overflow`].
+    /// Whether the request may use all of the memory pool
+    /// [`memory::MemoryBudget::request_overflow`], including the half that is reserved for
+    /// administrators and other servers.
     pub(super) fn may_use_reserve(&self) -> bool {
         self.permission.may_use_reserve()
     }
@@ -179,7 +188,7 @@ impl RequestDispatchEntry {
     /// Rejects a `master_only` request unless this broker is the master. A change made on a slave
     /// would be overwritten when the slave next copies the master's metadata. The error names the
     /// master's address.
-    pub(super) fn check(&self, broker: &BrokerState) -> Result<(), RequestError> {
+    pub(super) fn check_master_only(&self, broker: &BrokerState) -> Result<(), RequestError> {
         let role = broker.node.role.current();
         if !self.master_only {
             return Ok(());
@@ -205,24 +214,30 @@ impl RequestDispatchEntry {
 const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::QUERY_MESSAGE, query_message::query_message)
         .needs(RequiredPermission::topic(A::SUB.or(A::GET))),
-    RequestDispatchEntry::authorizing(code::VIEW_MESSAGE_BY_ID, query_message::view_message_by_id)
-        .needs(RequiredPermission::topic(A::GET).names_optional()),
-    RequestDispatchEntry::authorizing(
+    RequestDispatchEntry::blocking_with_principal(
+        code::VIEW_MESSAGE_BY_ID,
+        query_message::view_message_by_id,
+    )
+    .needs(RequiredPermission::topic(A::GET).names_optional()),
+    RequestDispatchEntry::blocking_with_principal(
         code::CONSUMER_SEND_MSG_BACK,
         send_back::consumer_send_msg_back,
     )
     .forward(ForwardPolicy::Always),
-    RequestDispatchEntry::authorizing(
+    RequestDispatchEntry::blocking_with_principal(
         code::RESUME_CHECK_HALF_MESSAGE,
         transaction::resume_check_half_message,
     )
     .on_master()
     .needs(RequiredPermission::topic(A::UPDATE).admin_only()),
-    RequestDispatchEntry::client(code::HEART_BEAT, client_manage::heartbeat)
+    RequestDispatchEntry::inline_with_connection(code::HEART_BEAT, client_manage::heartbeat)
         .wait_for_metadata()
         .needs(RequiredPermission::TYPED),
-    RequestDispatchEntry::client(code::UNREGISTER_CLIENT, client_manage::unregister_client)
-        .needs(RequiredPermission::group(A::SUB).names_optional()),
+    RequestDispatchEntry::inline_with_connection(
+        code::UNREGISTER_CLIENT,
+        client_manage::unregister_client,
+    )
+    .needs(RequiredPermission::group(A::SUB).names_optional()),
     RequestDispatchEntry::inline(
         code::CHECK_CLIENT_CONFIG,
         client_manage::check_client_config,
@@ -234,26 +249,29 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::group(A::SUB.or(A::GET))),
-    RequestDispatchEntry::relay(code::QUERY_CONSUMER_OFFSET, |b, p, r| {
+    RequestDispatchEntry::on_own_task(code::QUERY_CONSUMER_OFFSET, |b, p, r| {
         Box::pin(consumer_manage::query_consumer_offset(b, p, r))
     })
     .forward(ForwardPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::GET))),
-    RequestDispatchEntry::client(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_CONSUMER_OFFSET,
         consumer_manage::update_consumer_offset,
     )
     .forward(ForwardPolicy::AfterHandover)
     .needs(RequiredPermission::both(A::SUB.or(A::UPDATE))),
-    RequestDispatchEntry::authorizing(
+    RequestDispatchEntry::blocking_with_principal(
         code::SEARCH_OFFSET_BY_TIMESTAMP,
         consumer_manage::search_offset_by_timestamp,
     )
     .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::client(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
-        .forward(ForwardPolicy::IfUndecided)
-        .needs(RequiredPermission::topic(A::GET).or_consumer()),
+    RequestDispatchEntry::inline_with_connection(
+        code::GET_MAX_OFFSET,
+        consumer_manage::get_max_offset,
+    )
+    .forward(ForwardPolicy::IfUndecided)
+    .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
         .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET).or_consumer()),
@@ -263,7 +281,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::relay(code::LOCK_BATCH_MQ, |b, _, r| {
+    RequestDispatchEntry::on_own_task(code::LOCK_BATCH_MQ, |b, _, r| {
         Box::pin(consumer_manage::lock_batch_mq(b, r))
     })
     .forward(ForwardPolicy::Always)
@@ -345,7 +363,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_all_subscription_group,
     ),
-    RequestDispatchEntry::client(
+    RequestDispatchEntry::inline_with_connection(
         code::GET_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_subscription_group,
     )
@@ -381,8 +399,11 @@ const ROUTES: &[RequestDispatchEntry] = &[
         connections::get_all_producer_info,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestDispatchEntry::authorizing(code::GET_CONSUME_STATS, consumption::get_consume_stats)
-        .needs(RequiredPermission::both(A::GET).names_optional()),
+    RequestDispatchEntry::blocking_with_principal(
+        code::GET_CONSUME_STATS,
+        consumption::get_consume_stats,
+    )
+    .needs(RequiredPermission::both(A::GET).names_optional()),
     RequestDispatchEntry::blocking(
         code::GET_BROKER_CONSUME_STATS,
         consumption::get_broker_consume_stats,
@@ -431,29 +452,29 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::both(A::UPDATE).admin_only()),
-    RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::SEND_REPLY_MESSAGE, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
     .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
-    RequestDispatchEntry::relay(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::SEND_REPLY_MESSAGE_V2, |b, from, r| {
         Box::pin(reply::send_reply_message(b, from, r))
     })
     .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
-    RequestDispatchEntry::relay(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
+    RequestDispatchEntry::on_own_task(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
         Box::pin(relay::get_consumer_status(b, r))
     })
     .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::relay(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
+    RequestDispatchEntry::on_own_task(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
         Box::pin(relay::get_consumer_running_info(b, r))
     })
     .needs(RequiredPermission::group(A::GET)),
-    RequestDispatchEntry::relay(code::CONSUME_MESSAGE_DIRECTLY, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::CONSUME_MESSAGE_DIRECTLY, |b, from, r| {
         Box::pin(relay::consume_message_directly(b, from, r))
     })
     .needs(RequiredPermission::both(A::SUB).names_optional()),
-    RequestDispatchEntry::commanding(
+    RequestDispatchEntry::blocking_with_context(
         code::GET_BROKER_RUNTIME_INFO,
         runtime_info::get_broker_runtime_info,
     )
@@ -478,8 +499,11 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::inline(code::GET_BROKER_CONFIG, config::get_broker_config)
         .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
-    RequestDispatchEntry::authorizing(code::UPDATE_BROKER_CONFIG, config::update_broker_config)
-        .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestDispatchEntry::blocking_with_principal(
+        code::UPDATE_BROKER_CONFIG,
+        config::update_broker_config,
+    )
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::inline(code::FAILOVER_STATUS, slave_sync::get_failover_status)
         .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
     RequestDispatchEntry::inline(code::GET_BROKER_EPOCH_CACHE, slave_sync::get_epoch_cache)
@@ -530,17 +554,20 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
         .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::commanding(code::DLEDGER_STATUS, dledger::get_status)
+    RequestDispatchEntry::blocking_with_context(code::DLEDGER_STATUS, dledger::get_status)
         .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
-    RequestDispatchEntry::commanding(
+    RequestDispatchEntry::blocking_with_context(
         code::DLEDGER_TRANSFER_LEADERSHIP,
         dledger::transfer_leadership,
     )
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::commanding(code::DLEDGER_ADD_MEMBER, dledger::add_member)
+    RequestDispatchEntry::blocking_with_context(code::DLEDGER_ADD_MEMBER, dledger::add_member)
         .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::commanding(code::DLEDGER_REMOVE_MEMBER, dledger::remove_member)
-        .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
+    RequestDispatchEntry::blocking_with_context(
+        code::DLEDGER_REMOVE_MEMBER,
+        dledger::remove_member,
+    )
+    .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
     RequestDispatchEntry::inline(
         code::GET_ALL_CONSUMER_OFFSET,
         slave_sync::get_all_consumer_offset,
@@ -551,7 +578,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         slave_sync::get_timer_check_point,
     ),
     RequestDispatchEntry::blocking(code::GET_TIMER_METRICS, slave_sync::get_timer_metrics),
-    RequestDispatchEntry::relay(code::RECALL_MESSAGE, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::RECALL_MESSAGE, |b, from, r| {
         Box::pin(recall::recall_message(b, from, r))
     })
     .forward(ForwardPolicy::Always)
@@ -575,15 +602,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .needs(RequiredPermission::SUPER_USER.admin_only()),
     RequestDispatchEntry::inline(code::GET_BROKER_CLUSTER_ACL_INFO, accounts::get_versions),
-    RequestDispatchEntry::relay(code::AUTH_CREATE_USER, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::AUTH_CREATE_USER, |b, from, r| {
         Box::pin(users::change(b, from.address(), r, users::create_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::relay(code::AUTH_UPDATE_USER, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::AUTH_UPDATE_USER, |b, from, r| {
         Box::pin(users::change(b, from.address(), r, users::update_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::relay(code::AUTH_DELETE_USER, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::AUTH_DELETE_USER, |b, from, r| {
         Box::pin(users::change(b, from.address(), r, users::delete_user))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
@@ -591,15 +618,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
     RequestDispatchEntry::blocking(code::AUTH_LIST_USER, users::list_users)
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
-    RequestDispatchEntry::relay(code::AUTH_CREATE_ACL, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::AUTH_CREATE_ACL, |b, from, r| {
         Box::pin(users::change(b, from.address(), r, users::grant))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::relay(code::AUTH_UPDATE_ACL, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::AUTH_UPDATE_ACL, |b, from, r| {
         Box::pin(users::change(b, from.address(), r, users::grant))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::relay(code::AUTH_DELETE_ACL, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::AUTH_DELETE_ACL, |b, from, r| {
         Box::pin(users::change(b, from.address(), r, users::revoke))
     })
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
@@ -609,7 +636,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
     RequestDispatchEntry::blocking(metadata_sync::ALL_USERS, users::all_for_slaves)
         .needs(RequiredPermission::BROKER),
-    RequestDispatchEntry::relay(code::QUERY_ASSIGNMENT, |b, _, r| {
+    RequestDispatchEntry::on_own_task(code::QUERY_ASSIGNMENT, |b, _, r| {
         Box::pin(assignment::query_assignment(b, r))
     })
     .forward(ForwardPolicy::IfReachable)
@@ -620,16 +647,16 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .on_master()
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::authorizing(code::PEEK_MESSAGE, pop::peek_message)
+    RequestDispatchEntry::blocking_with_principal(code::PEEK_MESSAGE, pop::peek_message)
         .forward(ForwardPolicy::Read),
-    RequestDispatchEntry::relay(code::NOTIFICATION, |b, from, r| {
+    RequestDispatchEntry::on_own_task(code::NOTIFICATION, |b, from, r| {
         Box::pin(pop::notification(b, from, r))
     })
     .forward(ForwardPolicy::Read)
     .needs(RequiredPermission::TYPED),
     RequestDispatchEntry::new(
         code::LITE_SUBSCRIPTION_CTL,
-        RequestCodeHandler::Subscribing(lite_subscription::change_lite_subscriptions),
+        RequestCodeHandler::BlockingWithConnectionId(lite_subscription::change_lite_subscriptions),
     )
     .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::TYPED),
@@ -645,9 +672,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::blocking(code::GET_LITE_CLIENT_INFO, lite_info::get_lite_client_info)
         .forward(ForwardPolicy::IfReachable)
         .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::authorizing(code::GET_LITE_GROUP_INFO, lite_info::get_lite_group_info)
-        .forward(ForwardPolicy::IfReachable)
-        .needs(RequiredPermission::group(A::GET)),
+    RequestDispatchEntry::blocking_with_principal(
+        code::GET_LITE_GROUP_INFO,
+        lite_info::get_lite_group_info,
+    )
+    .forward(ForwardPolicy::IfReachable)
+    .needs(RequiredPermission::group(A::GET)),
     RequestDispatchEntry::blocking(
         code::TRIGGER_LITE_DISPATCH,
         lite_info::trigger_lite_dispatch,
@@ -727,7 +757,7 @@ mod tests {
     use crate::authorization::Authorizer;
     use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
-    /// The permission that each request needs from an account of `plain_acl.yml`, according to the
+    /// The permission that an account in `plain_acl.yml` needs for each request, according to the
     /// reference documentation. `T` means a permission on the topic, and `G` means a permission on
     /// the group. An empty string means that a valid signature is enough. Requests that are not
     /// listed are only for administrators.
@@ -889,8 +919,8 @@ mod tests {
         /// Whether a request from `user` with this password is allowed. If `user` is empty, the
         /// request is not signed.
         async fn decide(&self, user: &str, password: &str, mut command: RemotingCommand) -> bool {
-            let is_typed = needs(command.code).is_typed();
-            if is_typed {
+            let is_checked_by_handler = needs(command.code).is_checked_by_handler();
+            if is_checked_by_handler {
                 command = with_required_fields(command);
             }
             if !user.is_empty() {
@@ -907,7 +937,7 @@ mod tests {
 
             // Authorize the request twice, to test the cached decision as well.
             for _ in 0..2 {
-                if is_typed {
+                if is_checked_by_handler {
                     let limit = std::time::Duration::from_mins(1);
                     self.client
                         .invoke(
@@ -940,9 +970,11 @@ mod tests {
                 namespaced: None,
             };
             let before = self.refusals();
-            let admitted =
-                self.dispatcher
-                    .admit(&Connection::detached(here, here), local, &request);
+            let admitted = self.dispatcher.authenticate_sender(
+                &Connection::detached(here, here),
+                local,
+                &request,
+            );
             let admitted =
                 admitted.and_then(|principal| self.dispatcher.decode(&principal, &request));
             assert_eq!(admitted.is_ok(), self.refusals() == before);
@@ -1012,7 +1044,7 @@ mod tests {
         (code::BATCH_ACK_MESSAGE, "TG", "Sub"),
         (code::QUERY_ASSIGNMENT, "TG", "Sub"),
         // Upstream requires only `Update` on the cluster. This broker requires a super user,
-        // because the request makes it sign in to an address that the sender chooses.
+        // because the request makes the broker sign in to an address that the sender chooses.
         (code::EXCHANGE_BROKER_HA_INFO, "S", ""),
     ];
 
@@ -1026,8 +1058,8 @@ mod tests {
         (code::GET_EARLIEST_MSG_STORETIME, "T", "Sub,Get"),
     ];
 
-    /// Formats the table row of a request that needs one of `actions` on the resource kinds in
-    /// `on`.
+    /// Formats the table row for a request. The request needs one of `actions`, and `on` lists the
+    /// kinds of resource on which that action is needed.
     fn row_of(request: i32, on: &str, actions: &str) -> String {
         let topic = on.contains('T');
         let group = on.contains('G');
@@ -1086,8 +1118,8 @@ mod tests {
         }
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-        // Apache's broker 5.3.3 does not know the list deletion requests, so they are checked
-        // separately here.
+        // Apache's broker 5.3.3 does not know the requests that delete a list of topics or groups,
+        // so these requests are checked separately here.
         for (request, list) in [
             (code::DELETE_TOPIC_IN_BROKER_LIST, "topicList"),
             (code::DELETE_SUBSCRIPTION_GROUP_LIST, "groupNameList"),
@@ -1177,8 +1209,8 @@ mod tests {
             }
         }
 
-        // An account of `plain_acl.yml` that may only send can still query queue positions. A user
-        // of the 5.3 access control cannot.
+        // An account in `plain_acl.yml` may query queue positions even if it only has permission to
+        // send. With the access control of 5.3, a user who may only send cannot query them.
         for &request in POSITION_QUERIES {
             let command = naming(request, "sent", "own");
             assert!(broker.decide("somebody", "secret-1", command).await);
@@ -1198,8 +1230,8 @@ mod tests {
         code::RECALL_MESSAGE,
     ];
 
-    /// The requests with which a consumer finds the offset at which to start in a queue, or to
-    /// which to seek.
+    /// The requests with which a consumer looks up an offset in a queue, in order to start there or
+    /// to seek there.
     const POSITION_QUERIES: &[i32] = &[
         code::GET_MAX_OFFSET,
         code::GET_MIN_OFFSET,
@@ -1231,8 +1263,8 @@ mod tests {
         code::QUERY_MESSAGE,
     ];
 
-    /// The requests that `Sub` allows although no stock consumer needs them. They reveal only
-    /// messages that the user may consume.
+    /// The requests that the action `Sub` allows although no stock consumer needs them. They reveal
+    /// only messages that the user may consume.
     const ALSO_ALLOWED_TO_CONSUMERS: &[i32] = &[
         code::PEEK_MESSAGE,
         code::CONSUME_MESSAGE_DIRECTLY,

@@ -16,8 +16,8 @@ use crate::pop::send_back::{SendBackRequest, send_back};
 /// The first client version (V3_4_9) for which the broker uses the `maxReconsumeTimes` of the
 /// request.
 const VERSION_WITH_MAX_RECONSUME_TIMES: i32 = 121;
-/// The sampling rate for logging refused send-backs that get no response: at least one in this many
-/// is logged.
+/// The sampling rate for the log of send-backs that are refused without a response. At least one in
+/// this many refusals is logged.
 const REFUSALS_PER_LOG_LINE: u64 = 256;
 /// The maximum number of bytes of a refusal's remark that are logged. The limit is needed because a
 /// remark can contain text from the client.
@@ -83,10 +83,10 @@ impl RefusalPolicy {
 
     /// Like [`Self::of`], for a request whose connection is known.
     ///
-    /// Unlike Go's client, Java's client checks the response code. It also closes its connection if
-    /// it gets no response (`NettyRemotingClient.invokeSync`). If that connection is a member of
-    /// the consumer group, the consumer would leave the group and stop consuming. So such a
-    /// connection gets all refusals.
+    /// Unlike Go's client, Java's client checks the response code. Java's client also closes its
+    /// connection if it gets no response (`NettyRemotingClient.invokeSync`). If the consumer has
+    /// joined its group over that connection, it would then leave the group and stop consuming. So
+    /// all refusals are sent on such a connection.
     pub(super) fn of_connection(
         broker: &BrokerState,
         connection: &Connection,

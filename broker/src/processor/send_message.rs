@@ -6,6 +6,7 @@
 //! responses to [`crate::append::group_commit`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckPayload};
@@ -54,7 +55,10 @@ pub(super) fn send(
         .take()
         .unwrap_or_else(|| broker.metadata.topics.snapshot());
 
+    // The ack epoch changes when the log may have lost records. The response carries the epoch from
+    // before the append, so that such a loss can be detected.
     let ack_epoch = broker.pending_send_acks.epoch();
+
     let appender = MessageAppender {
         broker,
         config: &config,
@@ -101,13 +105,9 @@ pub(super) fn send(
                 .defer(broker, connection, request, delay);
         }
         Err(SendNotAppendedReason::Refused(refusal)) => {
-            // During a master election, hold the request instead of refusing it. Holding is
-            // pointless if this broker is the last master, which means that it is shutting down
-            // without a successor. `hold` returns `None` once the client has waited long enough.
+            // During a master election, hold the send and try it again, instead of refusing it.
             if refusal.is_not_master
-                && broker.node.elects_master()
-                && !broker.clients.forwarding.is_last_master()
-                && let Some(delay) = local.forwarder.hold(broker)
+                && let Some(delay) = election_hold_delay(broker, local)
             {
                 return connection.defer_request(delay);
             }
@@ -125,9 +125,25 @@ pub(super) fn send(
     }
 }
 
+/// Returns how long to hold a send while the group elects a master, instead of refusing the send.
+/// Returns `None` if no new master can be expected, or if the client has waited long enough.
+#[inline]
+fn election_hold_delay(
+    broker: &BrokerState,
+    local: &mut RemotingConnectionState,
+) -> Option<Duration> {
+    if !broker.node.elects_master() || broker.clients.forwarding.has_no_successor() {
+        return None;
+    }
+    local.forwarder.hold(broker)
+}
+
 /// Queues the response to a send whose message was stored. The response waits until the message is
 /// as durable as its acknowledgement level requires. If the name servers do not know the topic yet,
 /// the response also waits until the topic is registered with them.
+///
+/// `ack_epoch` is the epoch that was read before the append. A different epoch later means that the
+/// log may have lost the message.
 fn queue_ack(
     local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
@@ -173,9 +189,9 @@ fn queue_ack(
     }
 }
 
-/// Finishes the requests that arrived in one read from the socket. Stores the lease changes of
-/// these requests, and then passes their responses to the group commit. A response that must wait
-/// for a new topic to be registered is sent by a separate task.
+/// Finishes the requests that arrived in one read from the socket. Stores the changes that these
+/// requests made to pop leases, and then passes the responses to the group commit. If a response
+/// must wait until a new topic is registered, a separate task sends that response.
 pub(super) fn finish(
     context: &BrokerContext,
     connection: &Arc<Connection>,
@@ -191,7 +207,7 @@ pub(super) fn finish(
         for (PendingSendAck { level, ack }, topic) in local.acks_awaiting_topic_route.drain(..) {
             respond_when_registered(broker, connection, level, ack, topic);
         }
-        pop::finish(
+        pop::store_lease_changes(
             broker,
             &mut local.lease_changes,
             &mut local.pending_acks,
@@ -217,22 +233,23 @@ fn respond_when_registered(
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     runtime::task::spawn(async move {
-        // Extend the log range that the response waits for, so that it includes the topic's record.
-        // If that record could not be appended, use the response code that tells the producer that
-        // a crash may lose the message.
+        // The response must also wait until the record of the new topic is durable. That record
+        // ends at the log position `topic_end`. `None` means that the record could not be appended.
+        // A crash may then lose the message, so warn the producer with `FLUSH_DISK_TIMEOUT`.
         match wait_for_new_topic(&broker, &topic).await {
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
             None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
 
-        // If the log is already as durable as `level` requires, `wait` returns the response, and
-        // this task sends it. Otherwise `pending_send_acks` keeps the response and sends it later.
-        let reached_offset = || broker.reached(level);
-        if let Some(response) =
-            broker
-                .pending_send_acks
-                .wait(level, &connection, response, reached_offset)
-        {
+        // If the log is already as durable as `level` requires, `queue_unless_ready` hands the
+        // response back, and this task sends it. Otherwise the response is queued and sent later.
+        let reached_offset = || broker.durable_offset(level);
+        if let Some(response) = broker.pending_send_acks.queue_unless_ready(
+            level,
+            &connection,
+            response,
+            reached_offset,
+        ) {
             let mut out = BytesMut::new();
             let remark = None;
             let id_buffer = &mut String::new();
@@ -247,7 +264,7 @@ fn respond_when_registered(
             let latency = response.received_at.elapsed();
             response.record(&broker.node.metrics, response.response_code, latency);
         } else if let Some(reason) = broker.store.poisoned() {
-            // The store has failed, so the response that `wait` has just queued would wait forever.
+            // The store has failed, so the response that was just queued would wait forever.
             broker.pending_send_acks.fail_all(&reason);
         }
     });

@@ -12,8 +12,8 @@ use super::handler::{RequestError, RequestHandlerResult, ok, ok_json, ok_text};
 use crate::replication::ha;
 use crate::replication::ha::metadata_sync;
 
-/// The size of one part of the response to GET_ALL_CONSUMER_OFFSET, in bytes. The last row of a
-/// part may exceed this size.
+/// The size in bytes at which one part of the response to GET_ALL_CONSUMER_OFFSET ends. A part can
+/// be slightly larger, because its last row may cross this limit.
 const OFFSET_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 const NO_CONTROLLER_MODE: &str = "this broker has enableControllerMode=false";
@@ -43,8 +43,9 @@ pub(crate) fn get_all_consumer_offset(
     })
 }
 
-/// Handles GET_ALL_DELAY_OFFSET (45). Our own slaves also ask for a log position. Every message
-/// that the returned offsets count as delivered lies below that position.
+/// Handles GET_ALL_DELAY_OFFSET (45). Our own slaves ask for a log position in addition to the
+/// offsets. If the returned offsets count a message as delivered, that message was delivered below
+/// the returned position.
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -53,8 +54,8 @@ pub(crate) fn get_all_delay_offset(
     if request.ext(metadata_sync::DELIVERED_BELOW).is_none() {
         return Ok(response);
     }
-    // Read the log position after the offsets, so that the position lies past every delivery that
-    // the offsets count.
+    // Read the log position after reading the offsets. The position then lies past every delivered
+    // message that the offsets include.
     let delivered_below = broker.store.confirm_offset().to_string();
     Ok(response.with_ext(metadata_sync::DELIVERED_BELOW, delivered_below))
 }
@@ -90,8 +91,8 @@ pub(crate) fn get_all_message_request_mode(
 }
 
 /// NOTIFY_MIN_BROKER_ID_CHANGE (905): the smallest broker id of the group has changed. This broker
-/// registers immediately, to learn from the name servers who the master is. `acting_master` then
-/// decides how to react.
+/// registers immediately, to learn from the name servers which broker is the master. The module
+/// `acting_master` then decides how to react.
 pub(crate) fn notify_min_broker_id_change(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

@@ -2,11 +2,14 @@
 //! the group has no master.
 //!
 //! These sends are set aside, so that the connection's other requests are served in the meantime.
-//! Each topic has its own queue of waiting sends. A new send joins its topic's queue before any
-//! other check, which preserves the order even if the quota or the master changes. Only the first
-//! send in a queue is charged to the quota. So a client cannot take other clients' turns, and a
-//! rejected send uses no quota.
+//! Each topic has its own queue of waiting sends. If a topic has waiting sends, a new send joins
+//! that queue before any other check is made. This keeps the sends in order even if the quota or
+//! the master changes.
+//!
+//! Only the first send in a queue is charged to the quota. So a client cannot use up the quota
+//! ahead of other clients, and a rejected send uses no quota.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +31,8 @@ use super::{
 };
 use crate::send::quotas::{MAX_THROTTLED_BYTES, SendThrottleMode, refuse_waiting_send};
 
-/// A send that was already charged to its quota may still be stored this long after [`MAX_DELAY`]
-/// has passed, for example after a master change.
+/// The extra time that a send may wait beyond [`MAX_DELAY`] if it has already been charged to its
+/// quota. Such a send can be late after a change of the master, for example.
 const MAX_LATENESS: Duration = Duration::from_millis(250);
 /// The memory that a queued send takes in addition to its frame.
 const SEND_OVERHEAD_BYTES: usize = 256;
@@ -37,11 +40,11 @@ const SEND_OVERHEAD_BYTES: usize = 256;
 #[derive(Default)]
 pub(super) struct ThrottledSends {
     by_topic: BTreeMap<Box<str>, ThrottledSendQueue>,
-    bytes: usize,
+    queued_bytes: usize,
     /// When [`resume`] must be called next. This is `Some` as long as any send is waiting.
     due_at: Option<Instant>,
     /// The throttling state of the request that is being served.
-    current: SendAttempt,
+    current_send: SendAttempt,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -52,6 +55,15 @@ struct SendAttempt {
     is_charged: bool,
     /// How long the send has waited in its queue.
     waited_ms: u16,
+}
+
+/// Why a send joins its topic's queue.
+#[derive(Clone, Copy)]
+enum WaitReason {
+    /// The send has been charged to its quota, and must wait for `delay`.
+    ChargedToQuota { delay: Duration },
+    /// The send has not been charged yet. It only waits for the earlier sends of its topic.
+    BehindEarlierSends,
 }
 
 struct ThrottledSendQueue {
@@ -144,13 +156,13 @@ impl ThrottledSends {
     /// How the quotas treat the send that is being served.
     #[inline]
     pub(super) fn mode(&self, is_oneway: bool) -> SendThrottleMode {
-        if self.current.is_charged {
+        if self.current_send.is_charged {
             SendThrottleMode::Resumed
         } else if is_oneway {
             SendThrottleMode::Oneway
         } else {
             SendThrottleMode::Deferred {
-                waited_ms: self.current.waited_ms,
+                waited_ms: self.current_send.waited_ms,
             }
         }
     }
@@ -159,11 +171,14 @@ impl ThrottledSends {
     /// [`Self::queue_or_serve`].
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
-        self.due_at.is_none() && !self.current.is_charged
+        self.due_at.is_none() && !self.current_send.is_charged
     }
 
-    /// Serves a request, unless it is a send to a topic that already has waiting sends. Such a send
-    /// is queued behind them.
+    /// Queues `request` if it is a send to a topic for which earlier sends are waiting. Serves any
+    /// other request at once.
+    ///
+    /// A send that exceeds a quota waits in a queue for its topic. Later sends to that topic join
+    /// the queue, so that they do not overtake the waiting send.
     ///
     /// If the queue has no room, a oneway send is retried after a pause, and any other send is
     /// refused.
@@ -178,37 +193,26 @@ impl ThrottledSends {
         let broker = &dispatcher.broker_context.state;
         let throttled_sends = &mut local.throttled_sends;
 
-        // If the request is a valid send, find its topic. Qualify the topic with its namespace,
-        // because the keys of `by_topic` are qualified too.
-        let send_header = if is_send(request.header.code) {
-            SendHeader::parse(&request.header).ok()
-        } else {
-            None
-        };
-        let topic = send_header.and_then(|header| {
-            let namespace = namespace::of_request(&dispatcher.broker_context, &request).ok()?;
-            Some(match namespace {
-                Some(namespace) => namespace.qualify_topic(&header.topic, None).into(),
-                None => header.topic,
-            })
-        });
-
-        let Some(topic) = topic.filter(|topic| throttled_sends.by_topic.contains_key(&**topic))
-        else {
+        let topic = qualified_topic_of_send(dispatcher, &request);
+        let blocked_topic = topic.filter(|topic| throttled_sends.by_topic.contains_key(&**topic));
+        let Some(topic) = blocked_topic else {
             // No earlier send is in the way, so serve the request now.
-            let was_charged = throttled_sends.current.is_charged;
+            //
+            // The request may be a send that is served for the second time. That happens if the
+            // first attempt counted the send against its quota, but found no room to queue it.
+            // `defer` has then paused the connection and set `is_charged`, so that the second
+            // attempt does not count the send again. Clear the flag afterwards, because the next
+            // send must be counted.
+            let was_charged = throttled_sends.current_send.is_charged;
             dispatcher.serve(connection, local, request, out);
-            // A send that was charged to its quota but could not be queued pauses the connection
-            // and leaves `is_charged` set (see `defer`). That send has now been retried. Clear the
-            // flag, so that the next send is charged again.
             if was_charged {
-                local.throttled_sends.current.is_charged = false;
+                local.throttled_sends.current_send.is_charged = false;
             }
             return;
         };
 
-        // The send has no delay of its own. It only waits for the earlier sends.
-        let is_queued = throttled_sends.push(broker, connection, &topic, &request, None);
+        let reason = WaitReason::BehindEarlierSends;
+        let is_queued = throttled_sends.try_enqueue(broker, connection, &topic, &request, reason);
         if is_queued {
             return;
         }
@@ -224,9 +228,11 @@ impl ThrottledSends {
 
     /// Makes the current send wait for `delay`. The send has already been charged to its quota.
     ///
-    /// A new send joins its topic's queue. If there is no room for the send, the whole connection
-    /// is paused instead. A send that is already queued stays in its queue: [`serve_due_sends`]
-    /// takes the deferral from the connection and applies it there.
+    /// A new send joins its topic's queue. If the queue has no room for the send, the whole
+    /// connection is paused instead.
+    ///
+    /// A send that is already queued stays in its queue. This method then records the delay on the
+    /// connection, and [`serve_due_sends`] moves the delay from the connection to the queue.
     #[cold]
     pub(super) fn defer(
         &mut self,
@@ -235,36 +241,46 @@ impl ThrottledSends {
         request: &RemotingRequestView<'_>,
         delay: Duration,
     ) {
-        if !self.current.is_queued
+        if !self.current_send.is_queued
             && let Ok(header) = SendHeader::parse(&request.header)
-            && self.push(broker, connection, &header.topic, request, Some(delay))
+            && self.try_enqueue(
+                broker,
+                connection,
+                &header.topic,
+                request,
+                WaitReason::ChargedToQuota { delay },
+            )
         {
             return;
         }
-        self.current.is_charged = true;
+        self.current_send.is_charged = true;
         connection.defer_request(delay);
     }
 
-    /// Adds a send to its topic's queue. Returns false if there is no room.
+    /// Adds a send that has to wait to its topic's queue. Returns false if there is no room.
     ///
-    /// `delay` is `Some` for a send that was already charged to its quota, and must wait that long.
-    /// It is `None` for an uncharged send, which only waits for the earlier sends of its topic.
-    fn push(
+    /// A send is *charged* if it has already been counted against its quota, and waits only for the
+    /// delay that the quota has imposed.
+    fn try_enqueue(
         &mut self,
         broker: &BrokerState,
         connection: &Connection,
         topic: &str,
         request: &RemotingRequestView<'_>,
-        delay: Option<Duration>,
+        reason: WaitReason,
     ) -> bool {
         let is_oneway = request.header.is_oneway();
         let now = Instant::now();
         let weight = request.frame_len + SEND_OVERHEAD_BYTES;
 
+        let (is_charged, delay) = match reason {
+            WaitReason::ChargedToQuota { delay } => (true, delay),
+            WaitReason::BehindEarlierSends => (false, Duration::ZERO),
+        };
+
         // The connection's limit on queued bytes applies only to uncharged sends, because refusing
         // a charged send would waste the quota that it has used.
-        let is_charged = delay.is_some();
-        if !is_charged && self.bytes >= MAX_THROTTLED_BYTES {
+        if !is_charged && self.queued_bytes >= MAX_THROTTLED_BYTES {
             return false;
         }
 
@@ -288,7 +304,7 @@ impl ThrottledSends {
             delayed_refusal: None,
             _memory: memory,
         };
-        self.bytes += send.weight();
+        self.queued_bytes += send.weight();
 
         let queue = self
             .by_topic
@@ -296,23 +312,24 @@ impl ThrottledSends {
             .or_insert_with(|| ThrottledSendQueue {
                 sends: VecDeque::new(),
                 refusable_count: 0,
-                resume_at: now + delay.unwrap_or_default(),
+                resume_at: now + delay,
             });
+        // A oneway send gets no response, so it cannot be refused.
         queue.refusable_count += usize::from(!is_oneway);
         queue.sends.push_back(send);
 
-        // `self.due_at` says when `resume` must be called next. That must be no later than when
-        // this queue is retried, and no later than when this send expires.
+        // `self.due_at` says when `resume` must be called next. That call must come in time to
+        // retry this queue, and in time to refuse this send if it has waited for `MAX_DELAY`.
         let due_at = queue.resume_at.min(now + MAX_DELAY);
         self.due_at = Some(self.due_at.map_or(due_at, |previous| previous.min(due_at)));
         true
     }
 }
 
-/// Serves the queued sends that are due, and refuses those that have waited for [`MAX_DELAY`].
+/// Retries the queued sends that are due. Refuses the sends that have waited for [`MAX_DELAY`].
 ///
-/// If the connection has closed, only oneway sends are kept, because the client already considers
-/// all other sends failed.
+/// A send is *refusable* unless it is oneway. If the connection has closed, the refusable sends are
+/// dropped, because the client already considers them failed.
 pub(super) fn resume(
     dispatcher: &RequestDispatcher,
     connection: &Arc<Connection>,
@@ -325,9 +342,11 @@ pub(super) fn resume(
     // Take the queues out of `local`, because serving a send borrows `local` mutably.
     let mut queues = std::mem::take(&mut local.throttled_sends.by_topic);
 
-    // A send outside the queues may have paused the connection, and its state is then in `current`.
-    // Serving the queued sends overwrites `current`, so save it here and restore it at the end.
-    let saved_attempt = local.throttled_sends.current;
+    // `current_send` is the throttling state of the send that is being served. Serving the queued
+    // sends overwrites that state. But a send that has paused the connection instead of joining a
+    // queue still needs the state for its retry. So save `current_send` here, and restore it at the
+    // end.
+    let saved_current_send = local.throttled_sends.current_send;
 
     // A closed connection no longer counts toward the quotas' connection limits.
     if !connection.is_open() {
@@ -341,20 +360,22 @@ pub(super) fn resume(
         }
         freed_bytes += serve_due_sends(dispatcher, connection, local, topic, queue, now, out);
         freed_bytes += refuse_expired_sends(broker, local, topic, queue, now, out);
-        local.throttled_sends.bytes -= freed_bytes;
+        local.throttled_sends.queued_bytes -= freed_bytes;
     }
 
     queues.retain(|_, queue| !queue.sends.is_empty());
     let throttled_sends = &mut local.throttled_sends;
     throttled_sends.due_at = queues.values().map(ThrottledSendQueue::due_at).min();
     throttled_sends.by_topic = queues;
-    throttled_sends.current = saved_attempt;
+    throttled_sends.current_send = saved_current_send;
 }
 
-/// Serves the sends at the front of a topic's queue, if the queue's `resume_at` has come. Stops at
-/// the first send that has to wait again. Returns the number of bytes freed.
+/// Serves the sends that wait in `queue`, which holds one connection's throttled sends to `topic`.
+/// Returns the number of bytes that the finished sends have freed.
 ///
-/// A send that has waited too long is refused instead of served, unless it is oneway.
+/// Nothing is served before the time `queue.resume_at`. The sends are served in order, until one of
+/// them has to wait again. A send that has waited too long is refused instead of served, unless it
+/// is oneway.
 fn serve_due_sends(
     dispatcher: &RequestDispatcher,
     connection: &Arc<Connection>,
@@ -370,37 +391,27 @@ fn serve_due_sends(
     while queue.resume_at <= now
         && let Some(send) = queue.sends.front_mut()
     {
-        let wait_time = now - send.queued_at;
+        // A send is *charged* once it has been counted against its quota. Refusing such a send
+        // would waste that quota, so the send may wait a little longer.
         let max_wait = if send.is_charged {
             MAX_DELAY + MAX_LATENESS
         } else {
             MAX_DELAY
         };
-        if wait_time >= max_wait && !send.is_oneway {
-            if let Some(request) = send.request(now) {
-                refuse(broker, local, topic, &request, out);
-            }
-        } else {
-            // If a request fails authentication, its refusal is delayed and kept in
-            // `local.delayed_refusal`. Each queued send has its own such field. Swap the two fields
-            // while the send is served, so that no request gets another's refusal.
-            std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
-            local.throttled_sends.current = SendAttempt {
-                is_queued: true,
-                is_charged: send.is_charged,
-                waited_ms: u16::try_from(wait_time.as_millis()).unwrap_or(u16::MAX),
-            };
-            if let Some(request) = send.request(now) {
-                dispatcher.serve(connection, local, request, out);
-            }
-            std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
+        let wait_time = now - send.queued_at;
+        let may_be_served = wait_time < max_wait || send.is_oneway;
+        if may_be_served {
+            serve_queued_send(dispatcher, connection, local, send, now, out);
+        } else if let Some(request) = send.request(now) {
+            refuse(broker, local, topic, &request, out);
         }
 
-        // `serve` may have deferred the send again, which would pause the whole connection. Move
-        // that delay to this queue, and keep the send at the queue's front. A send that was not
-        // deferred is finished.
+        // If the send has to wait again, its handler has requested a *deferral*, which would pause
+        // the whole connection. Take the deferral back, and delay only this queue, with the send
+        // still at its front. Remember whether the handler has charged the send. If there is no
+        // deferral, the send is finished.
         if let Some(delay) = connection.take_deferral() {
-            send.is_charged = local.throttled_sends.current.is_charged;
+            send.is_charged = local.throttled_sends.current_send.is_charged;
             queue.resume_at = now + delay;
         } else {
             freed_bytes += queue.remove(0).map_or(0, |send| send.weight());
@@ -409,8 +420,53 @@ fn serve_due_sends(
     freed_bytes
 }
 
-/// Rejects the sends in a topic's queue that have waited for [`MAX_DELAY`] without being charged to
-/// the quota. Returns the number of bytes freed.
+/// Serves one send from a topic's queue. The state that was saved with the queued send is restored
+/// for the attempt.
+fn serve_queued_send(
+    dispatcher: &RequestDispatcher,
+    connection: &Arc<Connection>,
+    local: &mut RemotingConnectionState,
+    send: &mut ThrottledSend,
+    now: Instant,
+    out: &mut BytesMut,
+) {
+    let wait_time = now - send.queued_at;
+    local.throttled_sends.current_send = SendAttempt {
+        is_queued: true,
+        is_charged: send.is_charged,
+        waited_ms: u16::try_from(wait_time.as_millis()).unwrap_or(u16::MAX),
+    };
+
+    // If a request fails authentication, its refusal is delayed and kept in
+    // `local.delayed_refusal`. A queued send keeps its own refusal in `send.delayed_refusal`. Swap
+    // the two fields while the send is served, so that no request gets the refusal of another
+    // request.
+    std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
+    if let Some(request) = send.request(now) {
+        dispatcher.serve(connection, local, request, out);
+    }
+    std::mem::swap(&mut local.delayed_refusal, &mut send.delayed_refusal);
+}
+
+/// Returns the topic of a send, qualified with its namespace like the keys of
+/// [`ThrottledSends::by_topic`]. Returns `None` if the request is not a valid send.
+fn qualified_topic_of_send<'a>(
+    dispatcher: &RequestDispatcher,
+    request: &RemotingRequestView<'a>,
+) -> Option<Cow<'a, str>> {
+    if !is_send(request.header.code) {
+        return None;
+    }
+    let header = SendHeader::parse(&request.header).ok()?;
+    let namespace = namespace::namespace_of_request(&dispatcher.broker_context, request).ok()?;
+    Some(match namespace {
+        Some(namespace) => namespace.qualify_topic(&header.topic, None).into(),
+        None => header.topic,
+    })
+}
+
+/// Rejects the expired sends in a topic's queue. A send expires if it has waited for [`MAX_DELAY`]
+/// and has not been charged to the quota yet. Returns the number of bytes freed.
 fn refuse_expired_sends(
     broker: &BrokerState,
     local: &RemotingConnectionState,

@@ -191,9 +191,9 @@ pub(crate) fn update_and_create_topic_list(
 
 /// Adds the attributes that a topic gets implicitly.
 ///
-/// Some attributes are maintained by the brokers, but tools that copy a topic send them too. If the
-/// topic already exists, changes to these attributes are therefore ignored rather than rejected.
-/// Only a super user can change them.
+/// Some attributes are maintained by the brokers, and only a super user can change them. Tools that
+/// copy a topic send these attributes too. So if the topic already exists, a change to them by
+/// another user is ignored rather than rejected.
 fn add_defaults(broker: &BrokerState, config: &mut TopicConfig, is_super_user: bool) {
     let old_topic = broker.metadata.topics.get(&config.topic_name);
     if !is_super_user && let Some(topic) = &old_topic {
@@ -238,8 +238,8 @@ fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError
 /// DELETE_TOPIC_IN_BROKER (215). Removes files, so it may block.
 ///
 /// A slave with a fixed role accepts this request but does nothing, because it copies the deletion
-/// from its master. It must not return an error: `mqadmin deleteSubGroup` of 5.x deletes the
-/// group's topics at every address of the cluster, and stops at the first error.
+/// from its master. The slave must not return an error. In 5.x, `mqadmin deleteSubGroup` deletes a
+/// consumer group's topics on every broker of the cluster, and stops at the first error.
 pub(crate) fn delete_topic(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -264,8 +264,8 @@ pub(crate) fn delete_topic_list(
     delete_named_topics(broker, request, &list.topic_list)
 }
 
-/// Deletes the topics `names`, together with the retry topics of the groups that pop them. Blocks
-/// the calling thread.
+/// Deletes the topics `names`. Also deletes the retry topics that consumer groups in pop mode have
+/// for these topics. Blocks the calling thread.
 ///
 /// A slave with a fixed role reports success without doing anything, because it copies the deletion
 /// from its master.
@@ -285,11 +285,13 @@ fn delete_named_topics(
     // Check all topics before deleting any.
     for name in names {
         check_topic_name(broker, name)?;
-        // A deletion leaves no configuration, so it also removes the topic's quota.
+        // Deleting a topic also removes its quota, so the sender needs the right to change that
+        // quota.
         let new_config = None;
         check_quota(broker, request, name, new_config)?;
     }
 
+    // Pop leases that are still being loaded would survive the deletion, so wait for the load.
     leases::block_until_loaded(broker)?;
     for name in names {
         let groups = broker.metadata.offsets.groups_of_topic(name);
@@ -364,7 +366,8 @@ pub(crate) fn get_topic_config(
     }
 }
 
-/// GET_ORDER_QUEUES (20202), from the master of another group.
+/// GET_ORDER_QUEUES (20202): returns this broker group's queue counts for ordered topics. The
+/// master of another broker group sends this request.
 pub(crate) fn get_order_queues(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

@@ -26,8 +26,8 @@ use crate::transaction::half_queue;
 /// If the half message is in memory, as it usually is, the request is served at once. Otherwise it
 /// is served on a thread that may block.
 ///
-/// As with a send, the response is deferred until the log is durable. So `out` receives only the
-/// errors that are known at once.
+/// As with a send, the response is deferred until the log is durable. So only an immediate error is
+/// written to `out`.
 pub(super) fn end_transaction(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -77,8 +77,8 @@ pub(super) fn end_transaction(
     }
 }
 
-/// Ends a transaction whose half message must be read from disk. Returns false if too many requests
-/// are already waiting for a thread.
+/// Ends a transaction on a blocking thread, because its half message must be read from disk.
+/// Returns false if too many requests are already waiting for such a thread.
 fn end_on_blocking_thread(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,

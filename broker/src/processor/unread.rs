@@ -14,7 +14,7 @@ use store::{LIGHT_QUEUE_PREFIX, TIMER_TOPIC};
 
 use super::handler::{RequestError, RequestHandlerResult, ok_json};
 use crate::group_topics::{ConsumerGroupTopics, popped_topic};
-use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_messages};
+use crate::pop::lite_lag::{LiteConsumerGroupLag, unclaimed_in_lite_topics};
 
 /// Serves GET_UNREAD_MESSAGES. The response counts four kinds of messages: delayed messages, half
 /// messages of open transactions, the unread messages of each consumer group, and *unclaimed*
@@ -60,9 +60,9 @@ pub(crate) fn get_unread_messages(
         unclaimed_counts.insert(TIMER_TOPIC.to_owned(), timers_end - first_timer);
     }
 
-    // `quiet_ms` is the time since the broker last stored a message. Read it after all counts: if a
-    // message, such as a retry, was stored in a queue that had already been counted, the small
-    // value warns the caller that the counts may be too low.
+    // `quiet_ms` is the time since the broker last stored a message. The counts above miss a
+    // message, such as a retry, that was stored in a queue after that queue was counted. So
+    // `quiet_ms` is read last: a small value then warns the caller that the counts may be too low.
     ok_json(&UnreadMessages {
         quiet_ms: broker.node.stats.idle_ms(),
         delayed: level_delayed_count + timer_delayed_count,
@@ -74,13 +74,14 @@ pub(crate) fn get_unread_messages(
 
 type TopicsByConsumerGroup = BTreeMap<String, BTreeSet<String>>;
 
-/// The topics that each consumer group reads, including retry topics in which it has no offset yet.
-/// The system groups of tools and brokers are omitted, because nobody waits for their progress.
+/// Returns the topics that each consumer group reads. They include retry topics in which the group
+/// has no offset yet. The system groups of tools and brokers are omitted, because nobody waits for
+/// their progress.
 fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     let mut groups = BTreeSet::from_iter(broker.metadata.groups.names());
     groups.extend(broker.clients.consumers.all().into_keys());
-    // A consumer group whose name has the form of a light queue's name is not in the table of
-    // groups. Find such groups through their committed offsets.
+    // The table of consumer groups does not contain groups that are named like a light queue. Find
+    // such groups through their committed offsets.
     let groups_with_offsets = broker.metadata.offsets.groups().into_iter();
     groups.extend(groups_with_offsets.filter(|group| store::is_light_queue(group)));
 
@@ -95,7 +96,8 @@ fn topics_by_group(broker: &BrokerState) -> TopicsByConsumerGroup {
     group_topics
 }
 
-/// Adds each retry topic of this broker to the topics of the group that reads it.
+/// Finds the consumer group that reads each retry topic of this broker, and adds the topic to that
+/// group's entry in `group_topics`.
 fn add_retry_topics(broker: &BrokerState, group_topics: &mut TopicsByConsumerGroup) {
     let assigned_topics: BTreeSet<String> = group_topics.values().flatten().cloned().collect();
 
@@ -105,8 +107,8 @@ fn add_retry_topics(broker: &BrokerState, group_topics: &mut TopicsByConsumerGro
             continue;
         };
 
-        // Find the group that owns the retry topic. The suffix is the name of that group, except in
-        // a retry topic for POP, whose suffix also contains the original topic.
+        // Find the group that owns the retry topic. Normally, `suffix` is the name of that group.
+        // In a retry topic for POP, `suffix` also contains the name of the original topic.
         let group = if group_topics.contains_key(suffix) {
             suffix
         } else if assigned_topics.contains(name) {
@@ -125,7 +127,8 @@ fn add_retry_topics(broker: &BrokerState, group_topics: &mut TopicsByConsumerGro
     }
 }
 
-/// The consumer groups that have unread messages, each with its message count.
+/// Returns the consumer groups that have unread messages, each with its message count.
+/// `group_topics` has the subscribed topics of each group.
 fn unread_by_group(
     broker: &BrokerState,
     group_topics: &TopicsByConsumerGroup,
@@ -146,8 +149,9 @@ fn unread_by_group(
             broker.store.is_light_queue(topic) || broker.metadata.topics.get(topic).is_some()
         });
 
-        // A group that is bound to a parent topic also has unread messages in that topic's lite
-        // topics. Only their total is needed, not a ranking of the lite topics.
+        // A group may be bound to a parent of lite topics, and then also has unread messages in
+        // those lite topics. `LiteConsumerGroupLag` can rank the lite topics by their lag, but only
+        // the total is needed here.
         let ranking_len = 0;
         let lite_count = LiteConsumerGroupLag::of(broker, group, ranking_len)
             .map(|lag| lag.unacked_message_count);
@@ -167,8 +171,8 @@ fn unread_by_group(
     unread_groups
 }
 
-/// The number of messages in a topic that a group has not consumed. Messages that were pulled or
-/// popped are included until the committed offset has passed them.
+/// The number of messages in a topic that a group has not consumed. A message that was pulled or
+/// popped still counts as unconsumed until the group's committed offset has passed it.
 fn unread_count(broker: &BrokerState, group: &str, topic: &str) -> i64 {
     let unread_in_queue = |queue_id| {
         let (min, max) = offset_range(broker, topic, queue_id);
@@ -178,16 +182,16 @@ fn unread_count(broker: &BrokerState, group: &str, topic: &str) -> i64 {
     queue_ids(broker, topic).map(unread_in_queue).sum()
 }
 
-/// Returns the number of *unclaimed* messages in each topic that has any. Unclaimed messages are
-/// still needed, or were never consumed, but no current consumer group is responsible for them.
-/// System topics are omitted.
+/// Returns the number of *unclaimed* messages in each topic that has any. These are messages that
+/// someone may still need, but that count as unread for no current consumer group. System topics
+/// are omitted.
 ///
 /// - In a topic that no group reads, the unclaimed messages are those that the slowest former
 ///   reader has not consumed. If the topic never had a reader, all messages are unclaimed.
 /// - In a compacted topic, all messages are unclaimed, because they hold state that future
 ///   consumers need.
 /// - In a parent of lite topics, the unclaimed messages are those in lite topics that no group
-///   consumes (see [`unclaimed_messages`]).
+///   consumes (see [`unclaimed_in_lite_topics`]).
 fn unclaimed_by_topic(
     broker: &BrokerState,
     group_topics: &TopicsByConsumerGroup,
@@ -198,23 +202,20 @@ fn unclaimed_by_topic(
 
     for topic in topics.table().iter() {
         let name = topic.name().to_owned();
-        // A group that reads a topic claims its messages, unless the topic is compacted or is a
-        // parent of lite topics. Reading a parent as an ordinary topic does not acknowledge the
-        // messages in its lite topics.
-        let is_lite_parent = lite::is_parent(&topic.config.attributes);
-        let is_claimed =
-            topics_with_readers.contains(&name) && !topic.is_compacted && !is_lite_parent;
-        if topics.is_system_topic(&name) || is_claimed {
+        if topics.is_system_topic(&name) {
             continue;
         }
 
-        let unclaimed_count = if is_lite_parent {
-            unclaimed_messages(broker, &name)
+        let unclaimed_count = if lite::is_parent(&topic.config.attributes) {
+            // A group may read the parent as an ordinary topic. Such a group does not acknowledge
+            // the messages in the lite topics, so `topics_with_readers` is irrelevant here.
+            unclaimed_in_lite_topics(broker, &name)
+        } else if topic.is_compacted {
+            stored_count(broker, &name)
+        } else if topics_with_readers.contains(&name) {
+            0
         } else {
-            match unread_by_slowest_group(broker, &name) {
-                Some(count) if !topic.is_compacted => count,
-                _ => stored_count(broker, &name),
-            }
+            unread_by_slowest_group(broker, &name).unwrap_or_else(|| stored_count(broker, &name))
         };
         if unclaimed_count > 0 {
             unclaimed_counts.insert(name, unclaimed_count);
@@ -245,9 +246,9 @@ fn stored_count(broker: &BrokerState, topic: &str) -> i64 {
         .sum()
 }
 
-/// Counts the messages in the light queues that no consumer group currently reads. A message is not
-/// counted if all former readers of its queue have consumed it. There may be millions of such
-/// queues, so only the total is reported.
+/// Counts the messages in abandoned light queues, which no consumer group currently reads. A
+/// message is not counted if all former readers of its queue have consumed the message. There may
+/// be millions of such queues, so only the total is reported.
 fn unclaimed_in_light_queues(broker: &BrokerState, group_topics: &TopicsByConsumerGroup) -> i64 {
     let read_topics: BTreeSet<&String> = group_topics.values().flatten().collect();
 

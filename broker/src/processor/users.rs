@@ -25,8 +25,9 @@ use crate::replication::ha::{metadata_sync, peer};
 /// take the page beyond this size.
 const USER_PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// How long a slave that does not know its master's address yet waits for that address before it
-/// rejects a request to change a user. Such a slave asks the name servers every second.
+/// How long a slave waits to learn its master's address when it receives a request to change a
+/// user. After this time, the slave rejects the request. A slave that knows no master asks the name
+/// servers every second.
 const MASTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<AclUserChangeError> for RequestError {
@@ -55,8 +56,9 @@ pub(super) async fn change(
     request: RemotingCommand,
     apply: fn(&BrokerState, SocketAddr, &RemotingCommand) -> RequestHandlerResult,
 ) -> RequestHandlerResult {
-    // With `haMasterAddress`, a slave is ready before it has learned its master from a name server,
-    // so wait briefly for the address. If the wait times out, the request is rejected below.
+    // If `haMasterAddress` is set, a slave becomes ready before a name server has told it the
+    // master's client address. So wait briefly for that address. If the wait times out, the request
+    // is rejected below.
     let mut roles = broker.node.role.subscribe();
     let knows_master =
         roles.wait_for(|role| role.role != ReplicaRole::Slave || role.master.address.is_some());
@@ -210,8 +212,8 @@ pub(super) fn has_super_user_rights(broker: &BrokerState, request: &RemotingComm
 }
 
 /// Rejects a request that sets, changes or removes a quota, unless the request [has super user
-/// rights](has_super_user_rights). Permissions on a topic or on users are not enough. With
-/// `plain_acl.yml`, only administrators reach this check.
+/// rights](has_super_user_rights). Permission to manage topics or users is not enough. If
+/// `plain_acl.yml` is in use, only the requests of administrators reach this check.
 pub(super) fn check_quota_change(
     broker: &BrokerState,
     request: &RemotingCommand,
@@ -340,7 +342,7 @@ fn edit(
     ok()
 }
 
-/// AUTH_GET_USER (3004). The response to an unknown name has no body. Only super users see
+/// AUTH_GET_USER (3004). If the user does not exist, the response has no body. Only super users see
 /// passwords.
 pub(super) fn get_user(
     broker: &Arc<BrokerState>,

@@ -38,9 +38,10 @@ impl Consumer<'_> {
     ) -> Option<Box<ForkAhead>> {
         let (consumer, fork) = self.uncrossed_fork(broker, offset)?;
 
-        // When a push consumer is rewound, it drops the messages that it has not processed yet. So
-        // if its commit offset lies before the fork, rewind it to the commit offset. It then
-        // receives the dropped messages again.
+        // When a push consumer is rewound, it drops the messages that it has not processed yet.
+        // These messages start at its commit offset. So if the commit offset lies before the fork,
+        // rewind the consumer to the commit offset instead of the fork. The consumer then receives
+        // the dropped messages again.
         let members = broker.clients.consumers.group(self.group);
         let is_clustering_push =
             members.is_some_and(|members| !members.is_pull() && !members.is_broadcasting());
@@ -82,60 +83,43 @@ impl Consumer<'_> {
         offset.min(fork.end_offset)
     }
 
-    /// Identifies the consumer, and finds the oldest fork that the consumer has not crossed.
-    /// Returns `None` if the consumer has crossed all forks, or belongs to a system group.
+    /// Finds out whether a consumer may have read messages that the log has since lost. `offset` is
+    /// the queue offset from which the consumer wants to read.
     ///
     /// A *fork* is a point at which the log may have lost its tail. A consumer has *crossed* a fork
-    /// once its offset can no longer come from the lost messages.
+    /// once the consumer's offset can no longer come from the lost messages.
     ///
-    /// Also records the crossings that it discovers. `offset` is the offset from which the consumer
-    /// wants to read.
+    /// Returns the consumer's identity, and the oldest fork that the consumer has not crossed.
+    /// Returns `None` if the consumer has crossed all forks, or belongs to a system group. If the
+    /// function discovers a new crossing, it records the crossing in the state log.
     fn uncrossed_fork(
         &self,
         broker: &BrokerState,
         offset: i64,
     ) -> Option<(ConsumerIdentity, UncrossedFork)> {
-        // System groups are never rewound: they belong to tools, which read single messages at
-        // offsets that they have just looked up.
+        // Forks do not apply to system groups. These groups belong to tools, which read single
+        // messages at offsets that they have just looked up.
         if is_system_group(self.group) {
             return None;
         }
 
-        // A broadcasting member keeps its own offsets, so its crossings are tracked by its client
-        // id. The client id is unknown until the member has sent a heartbeat.
-        let group = QueueReader::of_group(self.group, self.topic, self.queue_id);
-        let members = broker.clients.consumers.group(self.group);
-        let client_id = members
-            .as_ref()
-            .and_then(|members| members.client_id(self.connection_id));
-        let is_broadcasting = members.is_some_and(|members| members.is_broadcasting());
-        let membership = match client_id {
-            Some(client_id) if is_broadcasting => {
-                Membership::Broadcasting(group.member(&client_id))
-            }
-            Some(_) => Membership::Clustering,
-            None => Membership::Unknown,
-        };
-        let consumer = ConsumerIdentity {
-            group,
-            address: self.address,
-            membership,
-        };
+        let (consumer, is_broadcasting) = self.identify(broker);
 
-        // If a broadcasting member crossed a fork before its first heartbeat, record that crossing
-        // under its client id now.
+        // The crossings of a broadcasting consumer are recorded under its client id. But the broker
+        // learns that id only from the first heartbeat, so it has recorded any earlier crossing
+        // under the consumer's connection. Copy such a crossing to the client id.
         let state_log = &broker.state_log;
         let forks = state_log.forks();
-        if let Some(fork) = forks.anonymous_crossing(&consumer) {
+        if let Some(fork) = forks.crossing_before_first_heartbeat(&consumer) {
             state_log.cross_fork(&consumer, fork);
         }
 
-        // The group's committed offset is relevant only under two conditions. The consumer must use
-        // that offset, which a broadcasting member does not. And the broker must already have
-        // checked that the offset is not past the end of the queue.
+        // The group's committed offset can prove a crossing. Ignore that offset in two cases:
+        // - The consumer is broadcasting, so it does not use the group's offset.
+        // - The offset may be past the end of the queue, because the broker has yet to clamp it.
         let offsets = &broker.metadata.offsets;
         let uses_committed_offset =
-            !is_broadcasting && !offsets.is_unchecked(self.topic, self.queue_id);
+            !is_broadcasting && !offsets.awaits_clamping(self.topic, self.queue_id);
         let committed_offset = if uses_committed_offset {
             offsets.query(self.group, self.topic, self.queue_id)
         } else {
@@ -145,24 +129,53 @@ impl Consumer<'_> {
         // If the topic was deleted after a fork, ignore that fork, because the topic's offsets have
         // started again from 0.
         let now = broker.node.clock.monotonic();
-        let has_same_topic =
-            |position: u64| !state_log.is_deleted(self.topic, position.cast_signed());
-        let fork = forks.first_uncrossed(&consumer, committed_offset, now, has_same_topic)?;
+        let has_topic_survived =
+            |fork_position: u64| !state_log.is_deleted(self.topic, fork_position.cast_signed());
+        let fork = forks.first_uncrossed(&consumer, committed_offset, now, has_topic_survived)?;
 
-        // This broker may itself have offered `offset` to the consumer since the newest fork, for
-        // example as the end of the queue. Such an offset cannot come from lost messages. If it is
-        // at or past the fork, the consumer has crossed all forks.
+        // Since the log's newest fork, this broker may itself have offered `offset` to the
+        // consumer, for example as the end of the queue. Such an offset cannot come from lost
+        // messages. If it is also at or past `fork`, the consumer has crossed all forks.
         let was_offered = forks.was_offered(self.address, self.topic, self.queue_id, offset);
         if was_offered && offset >= fork.end_offset {
-            state_log.cross_fork(&consumer, fork.newest);
+            // Besides its own offset, an `UncrossedFork` carries the id of the log's newest fork.
+            let newest_fork_of_log = fork.newest;
+            state_log.cross_fork(&consumer, newest_fork_of_log);
             return None;
         }
         Some((consumer, fork))
     }
+
+    /// Returns the identity under which the broker tracks the forks that this consumer has crossed.
+    /// Also returns whether the consumer's group is broadcasting.
+    fn identify(&self, broker: &BrokerState) -> (ConsumerIdentity, bool) {
+        let group = QueueReader::of_group(self.group, self.topic, self.queue_id);
+        let members = broker.clients.consumers.group(self.group);
+        let client_id = members
+            .as_ref()
+            .and_then(|members| members.client_id(self.connection_id));
+        let is_broadcasting = members.is_some_and(|members| members.is_broadcasting());
+
+        // A broadcasting member keeps its own offsets, so the forks that it has crossed are tracked
+        // under its client id. The client id is unknown until the member has sent a heartbeat.
+        let membership = match client_id {
+            Some(client_id) if is_broadcasting => {
+                Membership::Broadcasting(group.member(&client_id))
+            }
+            Some(_) => Membership::Clustering,
+            None => Membership::Unknown,
+        };
+        let identity = ConsumerIdentity {
+            group,
+            address: self.address,
+            membership,
+        };
+        (identity, is_broadcasting)
+    }
 }
 
-/// The offset to which the consumer of a pull must be rewound, if its own offset may refer to lost
-/// messages.
+/// Returns the offset to which the consumer that sent this pull must be rewound. A rewind is needed
+/// if the offset of the pull may refer to lost messages.
 #[inline]
 pub(super) fn resume_offset(job: &ValidatedPullRequest) -> Option<i64> {
     let ahead = job.fork.as_ref()?;
@@ -183,11 +196,12 @@ pub(super) fn resume_offset(job: &ValidatedPullRequest) -> Option<i64> {
     Some(resume_offset)
 }
 
-/// Records that the consumer has crossed its fork, if `next_offset` is at or past that fork.
-/// `next_offset` is where the response to the pull tells the consumer to continue. Reaching the
-/// fork counts as crossing it, even if the queue has no message after the fork yet.
+/// If the consumer has a fork ahead and `next_offset` is at or past that fork, records that the
+/// consumer has crossed the fork. `next_offset` is the offset that the pull response gives the
+/// consumer for its next pull. Reaching the fork counts as crossing it, even if the queue has no
+/// message after the fork yet.
 #[inline]
-pub(super) fn advance(broker: &BrokerState, job: &ValidatedPullRequest, next_offset: i64) {
+pub(super) fn cross_if_reached(broker: &BrokerState, job: &ValidatedPullRequest, next_offset: i64) {
     if let Some(ahead) = &job.fork
         && next_offset >= ahead.fork.end_offset
     {

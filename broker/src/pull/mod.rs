@@ -41,11 +41,12 @@ use crate::request_error::RequestError;
 /// How long a pull is delayed if its group has read too much cold data (the old part of the log).
 const COLD_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a pull waits for memory. Stock push consumers give up after 30 s.
+/// The longest time that a pull waits for memory for its response. It is shorter than the 30 s
+/// after which stock push consumers give up on a pull.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
-/// The resources that a large response needs: a turn to write on the connection, and a memory
-/// reservation. A pull obtains both in [`wait_for_room`].
+/// The resources that a pull needs to send a large response: its turn to write to the connection,
+/// and a memory reservation. A pull obtains both in [`wait_for_room`].
 struct ResponseRoom {
     large_response_permit: LargeResponsePermit,
     memory: MemoryReservation,
@@ -58,7 +59,7 @@ enum PullAttemptOutcome {
     /// There are no new messages, and the pull may wait for some.
     Wait(ValidatedPullRequest),
     /// The pull must be answered on a thread that may block, usually to read from disk.
-    Cold(ValidatedPullRequest),
+    MustBlock(ValidatedPullRequest),
 }
 
 thread_local! {
@@ -89,9 +90,9 @@ fn variable_digits(opaque: i32, offsets: [i64; 3]) -> usize {
 
 /// A response whose records are copied into the output buffer before its header is known.
 ///
-/// Space for the header is left in front of the records. Its size is predicted from the previous
-/// header, assuming that the pull gets all the messages that it asks for. The prediction is nearly
-/// always right. If it is wrong, the records are moved.
+/// The draft leaves space for the header in front of the records. The header's size is predicted
+/// from the previous header, assuming that the pull gets all the messages that it asks for. The
+/// prediction is nearly always right. If it is wrong, the records are moved.
 struct ResponseDraft<'o> {
     out: &'o mut BytesMut,
     frame_start: usize,
@@ -187,7 +188,7 @@ pub(crate) fn serve(
 ) {
     match try_from_memory(broker, connection, job, out, true) {
         PullAttemptOutcome::Answered => {}
-        PullAttemptOutcome::Cold(job) => read_cold(broker, connection, job),
+        PullAttemptOutcome::MustBlock(job) => read_cold(broker, connection, job),
         PullAttemptOutcome::Wait(mut job) => {
             if let Err(exceeded) = job.admit_waiting() {
                 let refusal = RemotingCommand::from(RequestError::from(exceeded));
@@ -199,7 +200,7 @@ pub(crate) fn serve(
             if let Some(job) = broker.suspended_polls.hold(connection, job, deadline) {
                 // The pull was not suspended, because a message arrived meanwhile or the connection
                 // is closed. Try once more, without waiting.
-                if let PullAttemptOutcome::Cold(job) =
+                if let PullAttemptOutcome::MustBlock(job) =
                     try_from_memory(broker, connection, job, out, false)
                 {
                     read_cold(broker, connection, job);
@@ -237,7 +238,7 @@ pub(crate) fn resume(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
             PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
                 pull.connection.send_encoded(&out);
             }
-            PullAttemptOutcome::Cold(job) => read_cold(broker, &pull.connection, job),
+            PullAttemptOutcome::MustBlock(job) => read_cold(broker, &pull.connection, job),
         }
     }
 
@@ -246,7 +247,7 @@ pub(crate) fn resume(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
     }
 }
 
-/// The limits of reads from the old part of the log.
+/// Returns the configured limits for cold reads, which are reads from the old part of the log.
 pub(crate) fn cold_read_limits(config: &BrokerConfig) -> ColdReadLimits {
     ColdReadLimits {
         group_bytes: config.cg_cold_read_threshold,
@@ -269,12 +270,12 @@ fn exceeds_cold_read_limit(broker: &BrokerState, job: &ValidatedPullRequest) -> 
             .is_ok_and(|is_in_memory| is_in_memory == Some(false))
 }
 
-/// Slows down a consumer group that has read too much *cold* data, which is the old part of the
-/// log.
+/// Slows down a pull of a consumer group that has read too much *cold* data. Cold data is the old
+/// part of the log.
 ///
 /// A push consumer gets SYSTEM_BUSY and retries later. A pull consumer might not retry, so its
-/// request is delayed and then answered with one message. If too many requests are already delayed,
-/// a pull consumer gets SYSTEM_BUSY too.
+/// request is delayed and then answered with one message. Each delayed request holds a permit. If
+/// no permit is left, a pull consumer gets SYSTEM_BUSY too.
 fn throttle(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -313,8 +314,9 @@ fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: Valid
     read_from_disk(broker, connection, job, false, None);
 }
 
-/// Waits in a new task for *room* for a response of `bytes`, and then reads the messages of the
-/// pull again. Room is the response's turn on the connection, plus its memory.
+/// A large response needs *room*: its turn to write to the connection, and a reservation of memory.
+/// This function waits in a new task until there is room for a response of `bytes`. The task then
+/// reads the messages of the pull `job`, and responds.
 ///
 /// Responds with SYSTEM_BUSY if too many pulls are already waiting, or if there is no room within
 /// [`MAX_MEMORY_WAIT`].
@@ -353,8 +355,9 @@ fn wait_for_room(
     });
 }
 
-/// Builds the store request for a pull. Under memory pressure, the request is limited to a batch so
-/// small that it needs no memory reservation, or to a single message if that message is larger.
+/// Builds the store request for a pull. Under memory pressure, the request asks for so few bytes
+/// that the response needs no memory reservation. If the first message alone is larger than that,
+/// only that message is read.
 fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> GetMessageRequest<'j> {
     let mut request = job.request();
     if broker.node.memory.responses.is_under_pressure() {
@@ -420,9 +423,11 @@ fn read_from_disk(
 /// The part of [`read_from_disk`] that runs on the blocking thread: reads the messages of a pull,
 /// and sends the response.
 ///
-/// If the pull must first be throttled, or must wait for room (the resources for a large response),
-/// the read is postponed. `has_waited` means that the pull has already been delayed, so it is not
-/// throttled again. `room` is set if the pull has already obtained its room.
+/// The read is postponed in two cases:
+/// - The group has read too much *cold* data, which is the old part of the log. The pull is then
+///   throttled, unless `has_waited` says that it has already been delayed.
+/// - The response is large, and so needs *room*: memory, and its turn on the connection. The pull
+///   then waits for room, unless `room` is already set.
 #[inline]
 fn read_blocking(
     broker: &Arc<BrokerState>,
@@ -451,14 +456,17 @@ fn read_blocking(
     let elapsed_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     broker.node.stats.record_get_time(elapsed_ms);
 
+    // Count the read against the group's limit for cold data.
     record_cold_read(broker, &job, &result);
+
+    // If the consumer has read messages that were lost in a failover, let it continue with the
+    // first message that was stored after the failover.
     if has_read_lost_messages(&job, &result) {
         rewind_to_promotion(broker, &job, &mut result);
     }
 
-    // `answer` leaves a small response in `out`, to be sent here. It sends a large response itself,
-    // and leaves `out` empty.
-    answer(broker, connection, job, &result, draft, room);
+    // A small response is left in `out`, and is sent here. After a large response, `out` is empty.
+    finish_or_send_response(broker, connection, job, &result, draft, room);
     connection.send_encoded(&out);
 }
 
@@ -476,9 +484,9 @@ fn record_cold_read(broker: &BrokerState, job: &ValidatedPullRequest, result: &G
     }
 }
 
-/// Rewinds a consumer that has read messages which were later lost. Changes `result` so that the
-/// consumer continues with the first message stored since this broker became master. May read from
-/// disk.
+/// Rewinds a consumer that has read messages which the log later lost in a failover. Changes
+/// `result` so that the consumer continues with the first message that was stored after this broker
+/// became master. May read from disk.
 #[cold]
 fn rewind_to_promotion(
     broker: &BrokerState,
@@ -509,9 +517,11 @@ fn rewind_to_promotion(
 }
 
 /// Tries to answer the pull `job` from memory, without blocking. A small response is written to
-/// `out`. If the pull is not answered, the outcome hands `job` back to the caller.
+/// `out`, and a large response is sent on `connection`.
 ///
-/// The outcome is [`PullAttemptOutcome::Wait`] only if `may_wait` is set.
+/// An unanswered `job` is handed back to the caller in the outcome:
+/// - `MustBlock` if the pull needs a read from disk.
+/// - `Wait` if there are no messages yet. This happens only if `may_wait` is set.
 fn try_from_memory(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -519,8 +529,9 @@ fn try_from_memory(
     out: &mut BytesMut,
     may_wait: bool,
 ) -> PullAttemptOutcome {
-    // A consumer whose offset was reset or rewound gets its new offset instead of messages.
-    if let Some(new_offset) = moved_offset(broker, &job) {
+    // The consumer gets a new offset instead of messages if its offset was reset, or must be
+    // rewound because the log has lost its tail.
+    if let Some(new_offset) = reset_or_rewound_offset(broker, &job) {
         let (_, default_broker_id) = job.suggested_broker_ids;
         let min_offset = job.queue.min_offset();
         let max_offset = job.queue.max_offset();
@@ -541,12 +552,13 @@ fn try_from_memory(
         .get_message(Some(&job.queue), &request, draft.out)
     {
         NonBlockingGetOutcome::Done(result) if !has_read_lost_messages(&job, &result) => result,
-        // `Cold` means that the messages are not in memory. `Done` means here that the consumer has
-        // read messages that this master has since lost, and needs a new offset. Both cases may
-        // require a read from disk.
+        // Two cases are left to the blocking path:
+        // - `Done`: the consumer has read messages that this master has since lost. The consumer
+        //   needs a new offset, and finding that offset may require a read from disk.
+        // - `Cold`: the messages are not in memory.
         NonBlockingGetOutcome::Done(_) | NonBlockingGetOutcome::Cold => {
             draft.discard();
-            return PullAttemptOutcome::Cold(job);
+            return PullAttemptOutcome::MustBlock(job);
         }
     };
 
@@ -560,24 +572,27 @@ fn try_from_memory(
         return PullAttemptOutcome::Wait(job);
     }
 
-    // The pull has not waited for room, which only a large response needs.
+    // A large response needs *room*: memory, and its turn on the connection. This pull has not
+    // reserved any in advance.
     let reserved_room = None;
-    answer(broker, connection, job, &result, draft, reserved_room);
+    finish_or_send_response(broker, connection, job, &result, draft, reserved_room);
     PullAttemptOutcome::Answered
 }
 
-/// Returns the offset to which the consumer must move, if this pull must not read at the requested
-/// offset. That is the case if the consumer's offset was reset, or lies past a fork of the log.
-/// This call consumes a pending reset.
+/// Returns the offset to which the consumer must move, or `None` if the pull may read at the
+/// requested offset. The consumer must move in two cases: if its offset was reset, or if its offset
+/// lies past a fork of the log and may therefore refer to lost messages.
+///
+/// This call clears a pending reset, so each reset is applied only once.
 #[inline]
-fn moved_offset(broker: &BrokerState, job: &ValidatedPullRequest) -> Option<i64> {
+fn reset_or_rewound_offset(broker: &BrokerState, job: &ValidatedPullRequest) -> Option<i64> {
     let offsets = &broker.metadata.offsets;
     let Some(target) = offsets.take_reset(&job.group, job.topic.name(), job.queue.queue_id())
     else {
         return forks::resume_offset(job);
     };
 
-    forks::advance(broker, job, target);
+    forks::cross_if_reached(broker, job, target);
     // A consumer that started after the reset already pulls at the target, and need not move.
     (target != job.request().offset).then_some(target)
 }
@@ -662,9 +677,11 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // The verdict would move the consumer back, but the consumer may have read newer messages
-        // from another broker of this group. Its offset must then be kept. So respond like a slave
-        // that cannot reach its master.
+        // This broker is not a slave, and the consumer's offset is past the end of the queue, so
+        // the verdict would move the consumer back. But the offset may be right. The consumer may
+        // have read from a new master that has replaced this broker, or from a follower that makes
+        // messages visible sooner. To keep the offset, respond like a slave that cannot reach its
+        // master.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {
@@ -682,9 +699,9 @@ fn verdict(
     }
 }
 
-/// Whether a consumer may legitimately be ahead of this master. The consumer may have read from
-/// this master's successor, or from a follower that exposes committed messages sooner than the
-/// master does.
+/// Whether a consumer's offset may be past the end of this master's queue although no message was
+/// lost. The consumer may have read from a new master that has replaced this broker. It may also
+/// have read from a follower that makes committed messages visible sooner than this master does.
 #[cold]
 fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     crate::forward::may_be_replaced(broker) || job.queue_offset <= job.queue.end_offset()
@@ -757,7 +774,7 @@ fn adapt_for_slave(
 /// A large response needs *room*: its turn on the connection, and memory. If there is no room now,
 /// the draft is discarded, and the pull waits for room and reads again. On that second attempt,
 /// `room` is set.
-fn answer(
+fn finish_or_send_response(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
     job: ValidatedPullRequest,
@@ -773,34 +790,31 @@ fn answer(
     }
     let bytes = draft.records_len();
 
-    // A small response stays in the output buffer. Under memory pressure, the size limit is lower.
-    // If the connection is congested as well, only an empty response counts as small.
-    let memory_pool = &broker.node.memory.responses;
-    let is_small = if memory_pool.is_under_pressure() {
-        bytes == 0 || (bytes <= SMALL_BYTES && !connection.is_congested())
-    } else {
-        bytes <= LARGE_BYTES
-    };
-    if is_small && room.is_none() {
-        return draft.finish(&record_delivery(broker, &job, result, bytes));
+    if is_small_response(broker, connection, bytes) && room.is_none() {
+        let header = record_delivery_and_build_header(broker, &job, result, bytes);
+        return draft.finish(&header);
     }
 
     // A large response needs its turn on the connection.
-    let (turn, reserved_memory) = room
-        .map(|room| (room.large_response_permit, room.memory))
-        .unzip();
-    let Some(_turn) = turn.or_else(|| connection.try_response_turn()) else {
+    let (reserved_turn, reserved_memory) = match room {
+        Some(room) => (Some(room.large_response_permit), Some(room.memory)),
+        None => (None, None),
+    };
+    let Some(_turn) = reserved_turn.or_else(|| connection.try_response_turn()) else {
         draft.discard();
         return wait_for_room(broker, connection, job, stored_bytes);
     };
 
-    // Share the records of an identical response, or else reserve memory for these records.
-    // Identical responses end at the same offset of the same queue.
+    // Look for a buffer that already holds the same records. Responses with identical records end
+    // at the same offset of the same queue, so the queue and that offset form the key. The queue is
+    // identified by its address in memory.
     let shared_buffers = &broker.pools.shared_response_buffers;
     let records_key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
-    let records = if let Some(records) =
-        shared_buffers.find(&records_key, &draft.out[draft.records_start..])
-    {
+    let identical_records = shared_buffers.find(&records_key, &draft.out[draft.records_start..]);
+
+    // Reuse the records of an identical response. Otherwise these records need memory of their own.
+    let memory_pool = &broker.node.memory.responses;
+    let records = if let Some(records) = identical_records {
         draft.discard();
         records
     } else if let Some(memory) = reserved_memory.or_else(|| memory_pool.try_reserve(bytes)) {
@@ -810,19 +824,28 @@ fn answer(
         return wait_for_room(broker, connection, job, stored_bytes);
     };
 
-    let mut head = BytesMut::new();
-    encode_pull_response(
-        &mut head,
-        &record_delivery(broker, &job, result, bytes),
-        bytes,
-    );
-    connection.send_with_body(&head, records);
+    let header = record_delivery_and_build_header(broker, &job, result, bytes);
+    let mut encoded_header = BytesMut::new();
+    encode_pull_response(&mut encoded_header, &header, bytes);
+    connection.send_with_body(&encoded_header, records);
+}
+
+/// Whether a response with `bytes` of records is small enough to stay in the output buffer. Under
+/// memory pressure, the size limit is lower. If there is memory pressure and the connection is
+/// congested, only an empty response counts as small.
+#[inline]
+fn is_small_response(broker: &BrokerState, connection: &Connection, bytes: usize) -> bool {
+    if broker.node.memory.responses.is_under_pressure() {
+        bytes == 0 || (bytes <= SMALL_BYTES && !connection.is_congested())
+    } else {
+        bytes <= LARGE_BYTES
+    }
 }
 
 /// Records that a response delivers `bytes` of records: updates the statistics, the quotas and the
 /// pull offset. A result without messages is counted as an empty pull. Returns the header of the
 /// response.
-fn record_delivery(
+fn record_delivery_and_build_header(
     broker: &BrokerState,
     job: &ValidatedPullRequest,
     result: &GetMessageResult,
@@ -835,13 +858,13 @@ fn record_delivery(
         next_begin_offset,
     } = verdict(broker, job, result);
 
-    // A *fork* is a point after which the log has lost messages. If the response takes the consumer
-    // up to a fork, record that the consumer has crossed it.
-    forks::advance(broker, job, next_begin_offset);
+    // A *fork* is a point at which the log lost its tail, so that new messages reuse the offsets of
+    // lost ones. Consumers are sent back to a fork until they have *crossed* it. If this response
+    // takes the consumer to a fork or past it, record that crossing.
+    forks::cross_if_reached(broker, job, next_begin_offset);
 
     if result.message_count > 0 {
-        // `stats.get` counts delivered messages, which upstream calls "gets".
-        broker.node.stats.get(
+        broker.node.stats.record_get(
             &job.topic.group_stats(&broker.node.stats, &job.group),
             u64::from(result.message_count),
             bytes as u64,

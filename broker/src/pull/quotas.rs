@@ -33,6 +33,10 @@ pub(crate) fn serve_pull(
 
     if !quotas.is_empty() {
         quotas.admit_connection(connection_permits)?;
+
+        // The delay must not outlast the client's timeout. That timeout is at least
+        // `suspend_timeout`, the time for which the pull may wait for new messages. If
+        // `suspend_timeout` is missing or short, assume a timeout of `MAX_DELAY`.
         let max_delay = job.suspend_timeout.unwrap_or_default().max(MAX_DELAY);
         delay = quotas.admit_poll(max_delay, broker.node.clock.monotonic())?;
 

@@ -36,11 +36,14 @@ const TAG: &str = "TAG";
 const SQL92: &str = "SQL92";
 /// Longest wait that a pull may ask for; clients ask for 15 to 20 s and give up after 30 s.
 const MAX_SUSPEND: Duration = Duration::from_secs(120);
-/// The longest wait for a pull whose offset is ahead of the committed offset because a filter
-/// skipped messages. A push consumer commits past skipped messages only after a pull returns
-/// nothing. Until then, the skipped messages look like a backlog, so the pull should return soon.
+/// The longest time for which a pull waits if its filter may have skipped messages. The offset of
+/// such a pull is ahead of the committed offset.
+///
+/// A push consumer commits past skipped messages only after a pull returns nothing. Until then, the
+/// skipped messages look like a backlog, so the pull should return soon.
 const MAX_SUSPEND_AFTER_SKIPPED: Duration = Duration::from_secs(1);
-/// The bit in a group's forbidden table that forbids reading (upstream `PermName.INDEX_PERM_READ`).
+/// The bit that forbids a consumer group to read a topic, in the group's `forbiddenTable` entry for
+/// that topic (upstream `PermName.INDEX_PERM_READ`).
 pub(crate) const READ_FORBIDDEN_BIT: u32 = 2;
 
 struct PullRequest<'a> {
@@ -101,6 +104,7 @@ pub(crate) fn check(
         ));
     }
 
+    // Fail if the group has no offsets for this topic yet, and the table of offsets is full.
     broker
         .metadata
         .offsets
@@ -108,13 +112,16 @@ pub(crate) fn check(
     let filter = subscription(broker, connection, header, config)?;
     let queue = open_queue(broker, &topic, queue_id)?;
 
-    // Only a master commits the consumer offset in the request.
+    // Only a master commits the consumer offset in the request. An offset past the end of the queue
+    // may show that the consumer has read messages that were since lost. The later read uses that
+    // hint.
     let should_commit = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
     let has_committed_past_end = should_commit && header.commit_offset > queue.max_offset();
 
-    // The log has a fork where messages were lost and their offsets were used again. If the
-    // consumer has yet to cross a fork, its offset may refer to the lost messages. So commit at
-    // most the offset of the fork.
+    // A *fork* is a point at which the log lost its tail, so that new messages reuse the queue
+    // offsets of lost ones. `fork` is set if the consumer has not yet crossed such a point. The
+    // consumer's offset may then count lost messages, and committing it would skip new messages. So
+    // commit at most the offset at which the queue ended at the fork.
     let fork = fork_ahead(broker, connection, principal, header, queue_id);
     if should_commit {
         let fork_offset = fork
@@ -128,6 +135,8 @@ pub(crate) fn check(
     }
 
     let suspend_timeout = suspend_timeout(broker, config, header, &filter);
+    // The response suggests the broker for the next pull: one id for a consumer that is far behind,
+    // and one for any other consumer.
     let suggested_broker_ids = if config.slave_read_enable {
         let id_for_slow_consumer = group_config.which_broker_when_consume_slowly;
         (id_for_slow_consumer, group_config.broker_id)
@@ -382,8 +391,9 @@ pub(crate) fn tag_filter(
     registered_tag_filter(broker, subscription).ok()
 }
 
-/// Prepares a pull for forwarding to the master. If this broker would accept the pull, adds the
-/// subscription that the consumer's heartbeats have registered here.
+/// Prepares a pull for forwarding to the master, by adding the consumer's subscription to the
+/// request. The subscription is the one that the consumer's heartbeats have registered on this
+/// broker. It is added only if this broker would accept the pull.
 ///
 /// A master that has just started may get no heartbeat for 30 s. Until the first heartbeat arrives,
 /// the master would reject any pull that carries no subscription.
@@ -471,8 +481,10 @@ fn registered_filter(
         ));
     };
 
-    // The pull carries the version of the consumer's subscription. The registered subscription is
-    // stale if that version is newer, and no heartbeat on this connection has reported it yet.
+    // The pull carries the version of the consumer's subscription. If the registered subscription
+    // has a lower version, it is stale. The exception is that a heartbeat on this connection has
+    // already reported the pull's version. The lower version may then come from another member
+    // whose clock is behind.
     let is_stale = subscription.sub_version < header.sub_version
         && !members.has_reported_version(connection.id(), &header.topic, header.sub_version);
     if is_stale {

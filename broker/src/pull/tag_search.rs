@@ -15,10 +15,10 @@ use crate::append::properties::tags_code;
 /// The number of queue entries (*units*) that are read together.
 const BATCH_UNITS: i64 = 4_096;
 /// The maximum number of queue entries that one search reads. This many entries take up 200 MB.
-/// Reading them takes much less time than the 9 s for which the Java tools wait.
+/// Reading them takes much less than 9 s, which is the timeout of the Java tools.
 pub(crate) const MAX_UNITS: i64 = 10_000_000;
-/// The maximum total size of the records that one search returns, as in a search by key. The first
-/// record may exceed it.
+/// The maximum total size of the records that one search returns. A search by key has the same
+/// limit. The first record is returned even if it exceeds the limit.
 const MAX_BYTES: usize = 8 << 20;
 
 pub(crate) struct MessageQueryByTag<'a> {
@@ -35,12 +35,16 @@ struct TagSearchCursor {
     queue_id: i32,
     unscanned_queue_offsets: Range<i64>,
     /// The records of all unscanned entries lie before this position of the log.
-    end_phy_offset: i64,
+    lowest_scanned_position: i64,
 }
 
 impl MessageQueryByTag<'_> {
-    /// Returns `None` if the search gives up, because [`MAX_UNITS`] consume queue entries had no
-    /// match. Blocks.
+    /// Returns the topic's newest records that have the tag, newest first. The result has at most
+    /// `max_count` records. It has at most `MAX_BYTES`, unless its first record alone is larger.
+    /// Blocks.
+    ///
+    /// The search gives up after scanning [`MAX_UNITS`] consume queue entries. It then returns the
+    /// records found so far, or `None` if it has found none.
     ///
     /// Each queue is scanned backwards in batches. The queues are merged by log position, because a
     /// newer record has a higher position.
@@ -54,17 +58,19 @@ impl MessageQueryByTag<'_> {
         let mut scanned_count = 0;
 
         loop {
-            // Choose the queue whose unscanned entries may reach furthest into the log.
+            // Each queue has a cursor. The queue's unscanned records all lie before the cursor's
+            // `lowest_scanned_position`. So the cursor with the highest value may have the newest
+            // unscanned record.
             cursors.retain(|cursor| !cursor.unscanned_queue_offsets.is_empty());
             let newest_cursor = cursors
                 .iter_mut()
-                .max_by_key(|cursor| cursor.end_phy_offset);
+                .max_by_key(|cursor| cursor.lowest_scanned_position);
 
             // Read the candidates that are newer than every unscanned entry. Their place in the
             // result is final, because later batches can find only older records.
             let unscanned_end = newest_cursor
                 .as_ref()
-                .map_or(0, |cursor| cursor.end_phy_offset);
+                .map_or(0, |cursor| cursor.lowest_scanned_position);
             while let Some(&position) = candidates.peek()
                 && position >= unscanned_end
             {
@@ -88,16 +94,18 @@ impl MessageQueryByTag<'_> {
                 return Ok(Some(records));
             };
             if scanned_count >= MAX_UNITS {
-                // Giving up is reported as `None` only if nothing has been found.
-                return Ok((!records.is_empty()).then_some(records));
+                // Give up. `None` tells the caller that a match may still exist further back.
+                let has_found_any = !records.is_empty();
+                return Ok(has_found_any.then_some(records));
             }
             scanned_count += self.scan_batch(store, cursor, &mut candidates)?;
         }
     }
 
-    /// Scans the newest [`BATCH_UNITS`] consume queue entries (*units*) that `cursor` has not
-    /// scanned yet. If an entry's tag hash matches, adds the log position of its record to
-    /// `candidates`. Returns the number of scanned entries.
+    /// Scans the next batch of one queue, which is searched backwards. The batch has the newest
+    /// [`BATCH_UNITS`] consume queue entries (*units*) that `cursor` has not scanned yet. If an
+    /// entry's tag hash matches, adds the log position of its record to `candidates`. Returns the
+    /// number of scanned entries.
     fn scan_batch(
         &self,
         store: &MessageStore,
@@ -113,19 +121,19 @@ impl MessageQueryByTag<'_> {
         unscanned.end = first_offset;
 
         let tag_hash = tags_code(self.tag);
-        let previous_end = cursor.end_phy_offset;
+        let previous_batch_start = cursor.lowest_scanned_position;
         for (position, _, unit_hash) in units {
             // If retention has deleted the start of the queue, the batch begins later than
             // requested, and may overlap the previous batch. Skip the entries that the previous
             // batch has covered.
-            if position >= previous_end {
+            if position >= previous_batch_start {
                 continue;
             }
 
-            // Move the cursor back to this entry. An entry with position 0 only fills a gap in the
-            // queue, and has no record.
+            // Move the cursor back to this entry, unless the position is 0. Position 0 marks an
+            // entry that only fills a gap in the queue, and has no record.
             if position > 0 {
-                cursor.end_phy_offset = cursor.end_phy_offset.min(position);
+                cursor.lowest_scanned_position = cursor.lowest_scanned_position.min(position);
             }
 
             // The search returns only records before `self.end_phy_offset`.
@@ -146,7 +154,7 @@ impl MessageQueryByTag<'_> {
                 queue_id,
                 unscanned_queue_offsets: offset(*self.store_time_ms.start())?
                     ..offset(self.store_time_ms.end().saturating_add(1))?,
-                end_phy_offset: i64::MAX,
+                lowest_scanned_position: i64::MAX,
             })
         };
         let queues = store.queues_of(self.topic);
@@ -154,9 +162,10 @@ impl MessageQueryByTag<'_> {
     }
 
     /// Reads the record at this position of the log. Returns `None` if the record is gone, or if
-    /// its tag only has the same hash as the wanted tag.
+    /// its tag differs from the wanted tag although their hashes are equal.
     fn read(&self, store: &MessageStore, position: i64) -> Result<Option<Bytes>, ReadError> {
-        let bytes = u64::try_from(position).map_or(Ok(None), |at| store.record_at_known(at))?;
+        let bytes =
+            u64::try_from(position).map_or(Ok(None), |at| store.record_at_known_position(at))?;
         Ok(bytes.filter(|bytes| {
             MessageRecordView::parse(bytes).is_ok_and(|record| {
                 record.topic == self.topic.as_bytes()

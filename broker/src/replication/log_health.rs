@@ -16,7 +16,8 @@ const FLUSH_STALL: Duration = Duration::from_secs(30);
 pub(crate) struct CommitLogHealthSample {
     /// False while the disk is full.
     pub(crate) writable: bool,
-    /// Whether the log is below its own limits and accepts appends.
+    /// Whether the log has capacity for another append. This is false, for example, while too many
+    /// bytes are waiting to be written.
     pub(crate) is_below_append_limits: bool,
     pub(crate) written_offset: u64,
     pub(crate) flushed_offset: u64,

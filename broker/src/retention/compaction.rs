@@ -1,9 +1,10 @@
 //! Compacted topics (`cleanup.policy=COMPACTION`): the newest record of each key is kept even
 //! though old log files are deleted.
 //!
-//! Before the oldest log file may be deleted, the master copies the records that are still the
-//! newest of their key to the end of the log. Slaves and followers receive the copies through
-//! replication, like any message. They keep the old file until the copies have arrived.
+//! Before the oldest log file may be deleted, the master looks in that file for records that are
+//! still the newest of their key. It appends copies of these records to the log. Slaves and
+//! followers receive the copies through replication, like any message. They keep the old file until
+//! the copies have arrived.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -32,13 +33,13 @@ const TRIES: usize = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for the log to be flushed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// While the disk usage is below this ratio, a quarter of the log is prepared for deletion at a
-/// time, instead of one file. The compacted topics then have to be scanned less often.
+/// While the disk usage is below this ratio, each round of compaction prepares a quarter of the log
+/// for deletion, instead of a single file. The compacted topics then have to be scanned less often.
 const LOW_DISK_USAGE: f64 = 0.7;
 
-/// How long compaction pauses after it has gone through the whole log and freed little space.
-/// Without the pause, records would be copied endlessly if the newest records of compacted topics
-/// alone fill the disk.
+/// How long compaction pauses after it has gone through the whole log and freed little space. This
+/// happens if the records that compacted topics must keep are enough to fill the disk. Without the
+/// pause, these records would be copied endlessly.
 const PAUSE_IF_FULL: Duration = Duration::from_mins(10);
 
 /// Why a log file cannot be deleted yet.
@@ -62,13 +63,21 @@ enum CompactionError {
     Store(#[from] store::StoreError),
 }
 
+/// Says which of the scanned records are superseded by a newer record with the same key. A
+/// superseded record may be deleted.
+enum SupersededRecords {
+    All,
+    /// Only the records before this log position are superseded.
+    Before(u64),
+}
+
 /// The part of the log that may be deleted.
 #[derive(Clone, Copy, Debug, Default)]
 struct DeletableLogPrefix {
     end_phy_offset: u64,
-    /// The value of `MessageStore::truncation_count` when this prefix was determined. A later
-    /// truncation invalidates the prefix, because it may have removed the newer records of some
-    /// keys.
+    /// The value of `MessageStore::truncation_count` when this prefix was determined. If the log is
+    /// truncated later, the prefix becomes invalid. The truncation may have removed the newer
+    /// records that supersede the records in the prefix.
     store_truncation_count: u64,
 }
 
@@ -130,8 +139,9 @@ impl Service for CompactionWorker {
 
     fn step(&mut self) -> NextStep {
         self.0.step();
-        // On a slave, `wait_for_master` may have consumed the wake-up that announced a new request
-        // from retention. So check for such a request instead of relying on the signal.
+        // On a slave, `wait_for_master` waits on the same signal with which retention announces a
+        // new request, and may have consumed that wake-up. So check for a pending request instead
+        // of relying on the signal.
         match self.0.progress.lock().expiring_file_end_phy_offset {
             Some(_) => NextStep::Again,
             None => NextStep::Idle,
@@ -154,9 +164,10 @@ impl CompactionService {
         CompactionWorker(Arc::clone(self))
     }
 
-    /// Returns whether the range `log` may be deleted, because it holds no record that a compacted
-    /// topic must keep. If that is not known yet, returns false and wakes the compaction thread.
-    /// That thread triggers the deletion again when it has finished.
+    /// Returns whether the range `log` may be deleted. It may be deleted if it holds no record that
+    /// a compacted topic must keep. If the answer is not known yet, returns false and wakes the
+    /// compaction thread. When that thread has finished, it triggers another attempt to delete the
+    /// range.
     pub(crate) fn can_release(&self, log: &Range<u64>) -> bool {
         let table = self.state.metadata.topics.table();
         if !table.iter().any(|topic| topic.is_compacted) {
@@ -186,7 +197,7 @@ impl CompactionService {
         let Some(file_end) = self.progress.lock().expiring_file_end_phy_offset.take() else {
             return;
         };
-        match self.release(file_end) {
+        match self.prepare_prefix_for_deletion(file_end) {
             Ok(released) => {
                 self.progress.lock().deletable = released;
                 self.state.store.delete_expired_now();
@@ -201,16 +212,19 @@ impl CompactionService {
         }
     }
 
-    /// Prepares a prefix of the log for deletion. The prefix reaches at least to the position
-    /// `min_end`.
+    /// Prepares a prefix of the log for deletion, and returns that prefix. The prefix reaches at
+    /// least to the position `min_end`.
     ///
-    /// Compacted topics must keep the newest record of each key, so such records are copied to the
-    /// end of the log. Afterwards, every key in the prefix has a newer record after the prefix, or
-    /// is a deleted key.
+    /// Compacted topics must keep the newest record of each key. So if such a record lies in the
+    /// prefix, it is copied to the end of the log, unless the key has been deleted. A master makes
+    /// the copies itself, and a slave waits for its master's copies.
     ///
     /// On a nearly full disk, compaction pauses if it frees too little space. During such a pause,
     /// this fails with [`CompactionError::Full`].
-    fn release(&self, min_end: u64) -> Result<DeletableLogPrefix, CompactionError> {
+    fn prepare_prefix_for_deletion(
+        &self,
+        min_end: u64,
+    ) -> Result<DeletableLogPrefix, CompactionError> {
         let BrokerState {
             store,
             metadata,
@@ -222,8 +236,8 @@ impl CompactionService {
         let log_bytes = store.confirm_offset().saturating_sub(log_start);
         let copied_before = self.copied_bytes.load(Ordering::Relaxed);
 
-        let has_disk_room = store.stats().commit_log_disk_ratio < LOW_DISK_USAGE;
-        if !has_disk_room
+        let is_disk_nearly_full = store.stats().commit_log_disk_ratio >= LOW_DISK_USAGE;
+        if is_disk_nearly_full
             && self
                 .low_yield_backoff
                 .lock()
@@ -232,27 +246,30 @@ impl CompactionService {
             return Err(CompactionError::Full);
         }
 
-        // If the disk has room for the copies, extend the prefix to a quarter of the log, rounded
-        // down to whole files. A longer prefix means that the topics are scanned less often.
-        let mut end_phy_offset = if has_disk_room {
+        // Choose the end of the prefix. If the disk has room for the copies, go beyond `min_end` to
+        // cover a quarter of the log, rounded down to whole files. With a longer prefix, the topics
+        // are scanned less often.
+        let mut end_phy_offset = if is_disk_nearly_full {
+            min_end
+        } else {
             let quarter_end = log_start + log_bytes / 4;
             min_end.max(quarter_end - quarter_end % store.segment_size())
-        } else {
-            min_end
         };
 
-        // A queue that cannot release the whole prefix yet shortens it, but not below `min_end`.
+        // Prepare each queue of the compacted topics. On a slave, the master's copies may not cover
+        // the whole prefix yet. The prefix then becomes shorter, but still reaches `min_end`.
         let topics = metadata.topics.snapshot();
         for topic in topics.iter().filter(|topic| topic.is_compacted) {
             for queue_id in store.queues_of(topic.name()) {
                 let queue = store.queue(topic.name(), queue_id)?;
-                end_phy_offset = self.release_queue(&queue, min_end, end_phy_offset)?;
+                end_phy_offset =
+                    self.prepare_queue_for_deletion(&queue, min_end, end_phy_offset)?;
             }
         }
 
         // On a nearly full disk, record how much the copying has freed. That decides whether
         // compaction pauses.
-        if !has_disk_room {
+        if is_disk_nearly_full {
             let copied_bytes = self.copied_bytes.load(Ordering::Relaxed) - copied_before;
             let deletable_bytes = end_phy_offset.saturating_sub(log_start);
             let now = node.clock.monotonic();
@@ -261,7 +278,9 @@ impl CompactionService {
                 .record(deletable_bytes, copied_bytes, log_bytes, now);
         }
 
-        // The newer records must be on disk before the older ones are deleted.
+        // The copies must be on disk before the originals are deleted. The result includes
+        // `truncation_count`, because a later truncation of the log may remove the copies and so
+        // invalidate the prefix.
         if store.wait_flushed(store.confirm_offset(), SYNC_TIMEOUT) {
             Ok(DeletableLogPrefix {
                 end_phy_offset,
@@ -272,13 +291,14 @@ impl CompactionService {
         }
     }
 
-    /// Makes sure that this queue no longer needs the log before the position `target_end`. Returns
-    /// the position up to which the queue allows the log to be deleted.
+    /// Makes sure that the compacted `queue` no longer needs the log before the position
+    /// `target_end`. Returns the position up to which the queue allows the log to be deleted.
     ///
     /// The newest record of each key must be kept. A master copies such records to the end of the
-    /// log. A slave waits for its master's copies. The slave stops waiting as soon as the log may
-    /// be deleted up to `min_end`, so its result may be below `target_end`.
-    fn release_queue(
+    /// log, and returns `target_end`. A slave waits for its master's copies. It may stop waiting
+    /// once the log can be deleted up to `min_end`, the least that the caller needs. So a slave may
+    /// return less than `target_end`.
+    fn prepare_queue_for_deletion(
         &self,
         queue: &Arc<ConsumeQueue>,
         min_end: u64,
@@ -290,13 +310,15 @@ impl CompactionService {
             ..
         } = &*self.state;
 
-        // A scan holds a limited number of keys, so the outer loop goes through the queue in parts,
-        // with one scan per part.
+        // A scan holds a limited number of keys, so go through the queue in parts, with one scan per
+        // part.
         let mut part_start_offset = queue.min_offset();
         loop {
+            // The epoch changes whenever recent appends may have been lost. Note it before the
+            // scan, so that such a loss during or after the scan is detected.
             let ack_epoch = acks.epoch();
             let mut scan = store
-                .newest_records(
+                .scan_newest_records(
                     queue,
                     part_start_offset,
                     target_end,
@@ -304,41 +326,69 @@ impl CompactionService {
                 )
                 .map_err(|error| self.scan_error(error))?;
 
-            // Repeat until every key of this part has a record after `target_end`.
-            loop {
-                let is_master = self.state.node.is_master();
-                // `catch_up` drops the keys that have a newer record from the scan. It sees only
-                // records that have been written, so a master first waits for its pending appends.
-                // Otherwise the master could copy a record that is already superseded.
-                if is_master && !self.state.wait_written(store.appended_offset(), ack_epoch) {
-                    return Err(CompactionError::InDoubt);
-                }
-                let uncopied_key_count = scan
-                    .catch_up(self.signal.stop_flag())
-                    .map_err(|error| self.scan_error(error))?;
-                if uncopied_key_count == 0 {
-                    break;
-                }
-
-                if is_master {
-                    self.copy(queue, &scan, ack_epoch)?;
-                    continue;
-                }
-
-                // A slave may delete the files before the oldest record that still lacks a copy.
-                let oldest_uncopied = scan.min_phy_offset().unwrap_or(target_end);
-                let deletable_end = oldest_uncopied - oldest_uncopied % store.segment_size();
-                if deletable_end >= min_end {
-                    return Ok(deletable_end);
-                }
-                if !self.wait_for_master() {
-                    return Err(CompactionError::Stopped);
-                }
+            match self
+                .supersede_scanned_records(queue, &mut scan, min_end, target_end, ack_epoch)?
+            {
+                SupersededRecords::All => {}
+                SupersededRecords::Before(deletable_end) => return Ok(deletable_end),
             }
 
             match scan.next_part_offset() {
                 Some(next) => part_start_offset = next,
                 None => return Ok(target_end),
+            }
+        }
+    }
+
+    /// Makes the records in `scan` unnecessary, so that the log before `target_end` can be deleted.
+    /// `scan` has the newest record of each key in a part of `queue`. Such a record may be deleted
+    /// only once it is *superseded*, which means that a later record has the same key.
+    ///
+    /// A master supersedes the records by appending copies of them. A slave waits until its
+    /// master's copies arrive. The slave stops waiting early once the log may be deleted up to
+    /// `min_end`. The result says which records are superseded.
+    ///
+    /// `ack_epoch` is the ack epoch at the start of the scan. The ack epoch is a counter that grows
+    /// whenever recent appends may have been lost. If it has grown, a master fails with `InDoubt`.
+    fn supersede_scanned_records(
+        &self,
+        queue: &Arc<ConsumeQueue>,
+        scan: &mut CompactionScan<'_>,
+        min_end: u64,
+        target_end: u64,
+        ack_epoch: u64,
+    ) -> Result<SupersededRecords, CompactionError> {
+        let store = &self.state.store;
+        loop {
+            // The scan sees only records that have been written, so a master first waits for its
+            // pending appends. Otherwise it could copy a record that is already superseded.
+            let is_master = self.state.node.is_master();
+            if is_master && !self.state.wait_written(store.appended_offset(), ack_epoch) {
+                return Err(CompactionError::InDoubt);
+            }
+
+            // Remove the superseded records from `scan`. Each key that remains still needs a copy.
+            let uncopied_key_count = scan
+                .drop_superseded_keys(self.signal.stop_flag())
+                .map_err(|error| self.scan_error(error))?;
+            if uncopied_key_count == 0 {
+                return Ok(SupersededRecords::All);
+            }
+
+            if is_master {
+                self.copy_newest_records(queue, scan, ack_epoch)?;
+                continue;
+            }
+
+            // This broker is a slave. The log is deleted in whole segments, so the slave may delete
+            // the segments before the oldest record that still lacks a copy.
+            let oldest_uncopied = scan.min_phy_offset().unwrap_or(target_end);
+            let deletable_end = oldest_uncopied - oldest_uncopied % store.segment_size();
+            if deletable_end >= min_end {
+                return Ok(SupersededRecords::Before(deletable_end));
+            }
+            if !self.wait_for_master() {
+                return Err(CompactionError::Stopped);
             }
         }
     }
@@ -368,10 +418,10 @@ impl CompactionService {
     /// Appends, in batches, a copy of each record in `scan` that is still the newest of its key.
     /// Damaged records are dropped.
     ///
-    /// `ack_epoch` is the ack epoch at the start of the scan. That epoch changes whenever the
-    /// outcome of pending appends becomes unknown. After such a change the copies may be lost, so
-    /// this function fails.
-    fn copy(
+    /// `ack_epoch` is the ack epoch at the start of the scan. The ack epoch is a counter that grows
+    /// whenever recent appends may have been lost. If it has grown, the copies may be among the
+    /// lost appends, so this function fails with `InDoubt`.
+    fn copy_newest_records(
         &self,
         queue: &Arc<ConsumeQueue>,
         scan: &CompactionScan<'_>,
@@ -413,7 +463,7 @@ impl CompactionService {
                 }
             }
 
-            let log_end = self.append(queue, scan, readable_records)?;
+            let log_end = self.append_copies(queue, scan, readable_records)?;
             if !self.state.wait_written(log_end, ack_epoch) {
                 return Err(CompactionError::InDoubt);
             }
@@ -424,10 +474,11 @@ impl CompactionService {
     /// Appends a copy of each of `records` that is still the newest record of its key. Returns the
     /// position at which the log ends afterwards.
     ///
-    /// The store responds with `Busy` if it has no capacity, or if a producer has superseded one of
-    /// the records meanwhile. The append is then retried, and each attempt first drops the
-    /// superseded records.
-    fn append(
+    /// The store responds with `Busy` if it has no capacity, or if a producer has meanwhile
+    /// superseded one of the records with a newer record of the same key. The append is then
+    /// attempted again, up to `TRIES` times in all. Each attempt first drops the superseded
+    /// records.
+    fn append_copies(
         &self,
         queue: &Arc<ConsumeQueue>,
         scan: &CompactionScan<'_>,
@@ -492,8 +543,9 @@ fn batch_len(records: &[NewestKeyRecord]) -> usize {
     count.max(1)
 }
 
-/// Returns the properties for a copy of this record. They ensure that the copy is not dispatched to
-/// the light queues, which already have the original message.
+/// Returns the properties for a copy of this record. The properties are adjusted so that the copy
+/// is not dispatched to any light queue, because the light queues already have the original
+/// message.
 fn properties_for_copy<'a>(record: &MessageRecordView<'a>) -> Cow<'a, [u8]> {
     if record.property(LIGHT_QUEUE_PROPERTIES[0]).is_none() {
         return Cow::Borrowed(record.properties);

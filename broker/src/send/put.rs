@@ -51,8 +51,8 @@ use crate::authorization::{
 use crate::forward::is_serving_master;
 use crate::request_error::RequestError;
 
-/// The maximum size of a message's properties. It is upstream's limit, which stores the length of
-/// the properties as a signed 16-bit integer.
+/// The maximum size of a message's properties, in bytes. The limit comes from upstream, which
+/// stores the length of the properties as a signed 16-bit integer.
 pub(crate) const MAX_PROPERTIES_BYTES: usize = 32_767;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
@@ -71,7 +71,7 @@ pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) body: &'a [u8],
     /// Whether the body is a batch.
     pub(crate) is_batch: bool,
-    /// Whether the `maxReconsumeTimes` of the header is used.
+    /// Whether the header's `maxReconsumeTimes` overrides the retry limit of the consumer group.
     pub(crate) uses_max_reconsume_times: bool,
     /// The total size of this connection's requests that are not answered yet.
     pub(crate) connection_in_flight_bytes: usize,
@@ -94,8 +94,9 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
 /// file yet.
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
-    /// Whether the name servers knew the topic before the append. If not, the topic is new, and the
-    /// state record that creates it may come after the message in the log.
+    /// Whether the name servers knew the topic before the message was appended. If not, the topic
+    /// is new. The state log record that creates the topic may then come after the message in the
+    /// log.
     pub(crate) was_topic_known_to_namesrv: bool,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
@@ -105,8 +106,8 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) response_code: i32,
     /// The handle with which the producer can later commit, roll back or recall the message.
     pub(crate) handle: Option<ProducerHandle>,
-    /// How long the response must be delayed because of a quota. This applies in the mode
-    /// [`SendThrottleMode::DelayedResponse`].
+    /// How long the response must be delayed because of a quota. Responses are delayed only in the
+    /// throttle mode [`SendThrottleMode::DelayedResponse`].
     pub(crate) quota_delay: Duration,
 }
 
@@ -225,8 +226,8 @@ impl<'a> MessageAppender<'a> {
         };
 
         stored.quota_delay = delay;
-        // Check `stored.topic` too. It differs from the requested topic if a retried message went
-        // to the dead-letter topic.
+        // Also check the topic in which the message was stored. That topic differs from the
+        // requested topic if a retried message went to the dead-letter topic.
         stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
         Ok(stored)
     }
@@ -242,9 +243,11 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<(ResolvedTopic<'a>, i32), RequestError> {
         let header = request.header;
         if let Err(error) = self.broker.accepts_sends() {
-            // With `is_not_master` set, the send may wait until a new master is elected. The flag
-            // stays false on a master that merely has too few slaves, so that clients are rejected
-            // at once and use other broker groups.
+            // This broker accepts no sends now, for one of two reasons:
+            // - The broker is not a running master. Then `is_not_master` is set, and the send may
+            //   wait until a new master is elected.
+            // - The broker is a master with too few slaves. Then the send is rejected at once, so
+            //   that the client uses another broker group.
             return Err(RequestError {
                 is_not_master: !is_serving_master(self.broker),
                 ..error.into()
@@ -268,7 +271,7 @@ impl<'a> MessageAppender<'a> {
             )));
         }
 
-        let topic = self.destination(request)?;
+        let topic = self.resolve_topic(request)?;
         let queue_count = topic
             .config
             .read_queue_nums
@@ -316,11 +319,13 @@ impl<'a> MessageAppender<'a> {
 
         // Copy the properties to the scratch buffer, and scan them. `scanned` holds flags such as
         // `has_invalid_delay`, and the byte ranges of the tags, the keys and the unique key.
+        // Messages whose properties are laid out alike share a `layout_id`, which is the key of the
+        // scan cache.
         let properties = &mut scratch.properties;
         properties.clear();
-        let layout = header.append_properties(properties);
+        let layout_id = header.append_properties(properties);
         close_properties(properties);
-        let mut scanned = scratch.scan_cache.scan(layout, properties);
+        let mut scanned = scratch.scan_cache.scan(layout_id, properties);
         if scanned.has_invalid_delay {
             return Err(invalid_delay());
         }
@@ -329,18 +334,18 @@ impl<'a> MessageAppender<'a> {
         }
 
         // Choose the topic and the queue to which the message is finally delivered.
-        let (topic, queue_id, is_dead_letter) = match self.dead_letter(request)? {
+        let dead_letter_topic = self.dead_letter_topic_for(request)?;
+        let is_dead_letter = dead_letter_topic.is_some();
+        let (topic, queue_id) = if let Some(dead_letter_topic) = dead_letter_topic {
             // A dead-letter topic receives all messages in queue 0.
-            Some(dead_letter_topic) => (ResolvedTopic::Made(dead_letter_topic), 0, true),
+            (ResolvedTopic::Made(dead_letter_topic), 0)
+        } else if let Some(priority) = scanned.priority {
             // The priority of a message is used as its queue id, and overrides the queue that the
             // client chose (as in upstream 5.4 and newer).
-            None => match scanned.priority {
-                Some(priority) => {
-                    let highest_queue_id = topic.config.write_queue_nums - 1;
-                    (topic, priority.min(highest_queue_id).max(0), false)
-                }
-                None => (topic, queue_id, false),
-            },
+            let highest_queue_id = topic.config.write_queue_nums - 1;
+            (topic, priority.min(highest_queue_id).max(0))
+        } else {
+            (topic, queue_id)
         };
         let handling = self.choose_handling(header, &scanned, properties, is_dead_letter)?;
         let MessageHandling {
@@ -350,7 +355,8 @@ impl<'a> MessageAppender<'a> {
             ..
         } = handling;
 
-        // If the message also enters light queues, record those queues in its properties.
+        // A message can enter *light queues* in addition to the queue of its topic. If this message
+        // may do so, record those queues in its properties.
         if (scanned.is_multi_dispatch || topic.is_lite_parent) && !is_dead_letter {
             scanned = self.choose_light_queues(request, &topic, properties)?;
         }
@@ -426,22 +432,22 @@ impl<'a> MessageAppender<'a> {
 
         // In the statistics, a half message counts for the half topic now, and for its real topic only
         // when it is committed.
-        self.record_stats(
-            if is_half_message {
-                stored_topic
-            } else {
-                &topic
-            },
-            &appended,
-        );
+        let counted_topic = if is_half_message {
+            stored_topic
+        } else {
+            &*topic
+        };
+        self.record_stats(counted_topic, &appended);
 
-        // The producer of a timer message or a half message gets a handle that refers to the message.
+        // The producer of a timer message gets a handle with which it can recall the message. The
+        // producer of a half message gets a handle with which it can end the transaction.
         let handle = self.producer_handle(&topic, handling, unique_key);
         Ok(self.build_result(topic, queue_id, scanned.skips_store_wait, appended, handle))
     }
 
-    /// Decides how a single message is stored: as a half message, with a delay level, with a
-    /// delivery time (a timer slot), or as an ordinary message.
+    /// Decides how a single message is stored: as a half message, with a delay level, as a timer
+    /// message, or as an ordinary message. A timer message has a delivery time, and waits in the
+    /// *timer slot* that contains this time.
     #[inline]
     fn choose_handling(
         &self,
@@ -465,8 +471,8 @@ impl<'a> MessageAppender<'a> {
 
         // A delay level takes precedence over a delivery time.
         let timer_slot = if scanned.has_delivery_time && delay_level <= 0 {
-            // A half message gets its timer slot only after its commit. Its slot is still computed
-            // here, so that an illegal delivery time is rejected immediately.
+            // A half message gets its timer slot only after its commit. The slot is nevertheless
+            // computed here, so that an illegal delivery time is rejected immediately.
             let slot = self.timer_slot(properties)?;
             if is_half_message { None } else { slot }
         } else {
@@ -548,7 +554,8 @@ impl<'a> MessageAppender<'a> {
             let recall = RecallHandle {
                 topic: topic.name().to_owned(),
                 broker_name: self.broker.node.name().to_owned(),
-                // As in upstream, the handle contains a time within the slot, not the slot's start.
+                // As in upstream, the handle contains a time inside the message's timer slot,
+                // rather than the start time of the slot.
                 delivery_timestamp_ms: slot + 1,
                 unique_key: unique_key.to_owned(),
             };
@@ -560,13 +567,15 @@ impl<'a> MessageAppender<'a> {
             .then(|| ProducerHandle::Transaction(unique_key.into()))
     }
 
-    /// Decides which light queues a message enters, updates the list of these queues in
-    /// `properties`, and returns a new scan of the properties.
+    /// Decides which light queues a message enters, and updates the list of these queues in
+    /// `properties`. Returns a new scan of the properties.
     ///
-    /// Each lite topic is stored in a light queue, and only the broker may put such a queue on the
-    /// list. So the producer's list is dropped if it names the queue of a lite topic, or if `topic`
-    /// is a parent of lite topics. Otherwise a consumed message that is sent again would re-enter
-    /// its lite topic.
+    /// A *light queue* is a queue that a message enters in addition to the queue of its topic. A
+    /// *lite topic* is a lightweight subtopic of a *parent* topic, and is stored in a light queue.
+    ///
+    /// A producer may list light queues itself, but only the broker may list the queue of a lite
+    /// topic. Otherwise a consumed message that is sent again would re-enter its lite topic. So the
+    /// producer's list is dropped if it names such a queue, or if `topic` is a parent topic.
     #[inline(never)]
     fn choose_light_queues(
         &self,
@@ -661,8 +670,8 @@ impl<'a> MessageAppender<'a> {
         buffer.clear();
 
         // Now collect the final properties of all messages in `buffer`, one message after the
-        // other. The ranges in a message's `scanned` are relative to the start of that message's
-        // properties, not to the start of `buffer`.
+        // other. A message's `scanned` holds the byte ranges of its tags and keys. These ranges are
+        // relative to the start of that message's properties, not to the start of `buffer`.
         let mut entries: SmallVec<[BatchEntry<'_>; 16]> = SmallVec::new();
         for decoded in batch_messages(request.body) {
             let message =
@@ -675,21 +684,12 @@ impl<'a> MessageAppender<'a> {
             let mut scanned = self.check_batch_message(&topic, message.properties, message.body)?;
 
             let properties_start = buffer.len();
-            let needs_rewrite = scanned.has_reserved_property
-                || scanned.is_transactional
-                || scanned.unique_key.is_empty();
-            if needs_rewrite {
-                let rewritten = self.rewrite_batch_properties(message.properties, &scanned)?;
-                scanned = scan(&rewritten);
-                buffer.extend_from_slice(&rewritten);
-            } else {
-                buffer.extend_from_slice(message.properties);
-            }
-            close_properties(buffer);
+            self.copy_batch_properties(message.properties, &mut scanned, buffer)?;
 
             if !inherited_properties.is_empty() {
-                // Every message gets a copy of the inherited properties. Without a limit on their
-                // total size, a small request could grow to gigabytes.
+                // Every message gets a copy of the inherited properties. Limit the total size of
+                // the copies made so far, because otherwise a small request could grow to
+                // gigabytes.
                 let max_bytes = usize::try_from(self.config.max_message_size).unwrap_or(0);
                 if inherited_properties.len() * entries.len() > max_bytes {
                     return Err(self.too_large());
@@ -697,8 +697,9 @@ impl<'a> MessageAppender<'a> {
                 inherit(buffer, message.properties, &inherited_properties);
             }
 
-            // `choose_light_queues` edits the properties of a single message, so split them off the
-            // buffer and append them again afterwards.
+            // A message can enter *light queues* in addition to the queue of its topic.
+            // `choose_light_queues` records those queues in the properties of a single message. So
+            // split this message's properties off the buffer, and append them again afterwards.
             if scanned.is_multi_dispatch || topic.is_lite_parent {
                 let mut properties = buffer.split_off(properties_start);
                 scanned = self.choose_light_queues(request, &topic, &mut properties)?;
@@ -743,11 +744,39 @@ impl<'a> MessageAppender<'a> {
             });
         }
 
+        // The batch does not wait for the store if all its messages have the property `WAIT=false`.
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
         let appended = self.append(&messages)?;
         drop(messages);
         self.record_stats(&topic, &appended);
-        Ok(self.build_result(topic, queue_id, skips_store_wait, appended, None))
+
+        // Only the producer of a timer message or a half message gets a handle, and a batch has
+        // neither.
+        let no_handle = None;
+        Ok(self.build_result(topic, queue_id, skips_store_wait, appended, no_handle))
+    }
+
+    /// Appends the `properties` of one message of a batch to `buffer`. If the properties have to be
+    /// rewritten first, `scanned` is updated to describe the rewritten properties.
+    #[inline]
+    fn copy_batch_properties(
+        &self,
+        properties: &[u8],
+        scanned: &mut ScannedProperties,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
+        let needs_rewrite = scanned.has_reserved_property
+            || scanned.is_transactional
+            || scanned.unique_key.is_empty();
+        if needs_rewrite {
+            let rewritten = self.rewrite_batch_properties(properties, scanned)?;
+            *scanned = scan(&rewritten);
+            buffer.extend_from_slice(&rewritten);
+        } else {
+            buffer.extend_from_slice(properties);
+        }
+        close_properties(buffer);
+        Ok(())
     }
 
     /// Checks the request header of a batch.
@@ -792,8 +821,9 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("a message of the batch has no body"));
         }
 
-        // A delay level takes precedence over a delivery time, as for a single message. A message
-        // that has already waited, or is already due, is not delayed.
+        // As for a single message, a delay level takes precedence over a delivery time. A message
+        // does not count as delayed if it has already waited for its delay level, or if its
+        // delivery time is already due.
         let is_delayed = if scanned.delay_level > 0 {
             !has_waited(properties)
         } else {
@@ -817,12 +847,13 @@ impl<'a> MessageAppender<'a> {
         strip_broker_properties(&mut properties)?;
 
         if scanned.is_transactional {
-            // Remove `TRAN_MSG`. Otherwise it would begin a transaction when a consumer sends the
-            // message again.
+            // Remove `TRAN_MSG`. If a consumer later resent this message, the property would begin
+            // a transaction.
             remove_property(&mut properties, property::TRAN_MSG);
         }
 
-        // The delay has already passed, or `check_batch_message` would have rejected the message.
+        // Remove the delay properties. Any delay has already passed, because `check_batch_message`
+        // rejects messages that still have to wait.
         if scanned.delay_level > 0 {
             remove_property(&mut properties, "DELAY");
             remove_properties(&mut properties, TIMER_PROPERTIES);
@@ -877,10 +908,12 @@ impl<'a> MessageAppender<'a> {
     /// The result is the first of these that applies:
     ///
     /// 1. an existing topic,
-    /// 2. a light queue,
+    /// 2. a light queue (an LMQ), which exists implicitly and is never in the topic table,
     /// 3. a new topic that is created from the request's default topic,
     /// 4. a new retry topic for an existing consumer group.
-    fn destination(
+    ///
+    /// The result is `Known` in the first case, and `Made` in the others.
+    fn resolve_topic(
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<ResolvedTopic<'a>, RequestError> {
@@ -970,7 +1003,7 @@ impl<'a> MessageAppender<'a> {
     /// Returns the consumer group's dead-letter topic if the message has been retried more often
     /// than the group allows. The topic is created if necessary. Returns `None` for any other
     /// message.
-    fn dead_letter(
+    fn dead_letter_topic_for(
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<Option<Arc<Topic>>, RequestError> {
@@ -1020,7 +1053,7 @@ impl<'a> MessageAppender<'a> {
     /// property `TRAN_MSG` or a bit of `sysFlag`. Fails if transactions are disabled, or if only
     /// `sysFlag` has the mark.
     ///
-    /// The mark can be a leftover in two cases:
+    /// The mark can be left over from an earlier transaction in two cases:
     ///
     /// - Clients before 4.6.1 keep it on messages that they send to a retry topic.
     /// - When a consumer resends a committed message, the message still has `TRAN_MSG`, and stock
@@ -1094,9 +1127,10 @@ impl<'a> MessageAppender<'a> {
 /// After a send has created a topic, waits until the topic is recorded in the log and registered
 /// with the name servers. Upstream waits too.
 ///
-/// Returns the log position at which the topic's record ends. The send response must also wait for
-/// that position. Returns `None` if the topic could not be recorded. In that case, the message is
-/// stored, but a crash could lose its topic.
+/// Returns the log position at which the topic's record ends. The response to the send must wait
+/// for the log to reach that position, in addition to the message's own position. Returns `None` if
+/// the topic could not be recorded. In that case, the message is stored, but a crash could lose its
+/// topic.
 pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic) -> Option<u64> {
     // The topic's record may come after the message in the log.
     let end = broker
@@ -1134,7 +1168,7 @@ fn invalid_delay() -> RequestError {
     RequestError::new(response_code::MESSAGE_ILLEGAL, remark)
 }
 
-/// Rejects a message without a key, which a compacted topic could not retain.
+/// Rejects a message without a key, because a compacted topic retains messages by their keys.
 #[cold]
 fn check_key(keys: &[u8]) -> Result<(), RequestError> {
     if keys.trim_ascii().is_empty() {

@@ -16,8 +16,8 @@ use super::put::ProducerSendRequest;
 use crate::authorization::{Authorized, Principal};
 use crate::request_error::{RequestError, busy};
 
-/// The limit on the total size of the sends that wait for a quota, per connection or gRPC client.
-/// Once it is reached, further sends that would have to wait are rejected.
+/// The maximum total size of the sends that wait for a quota, per connection or gRPC client. At
+/// this limit, a further send is rejected if it would have to wait.
 pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
 
 /// How the caller slows down a send that is over a quota.
@@ -73,7 +73,12 @@ pub(crate) fn refuse_waiting_send(
     refusal
 }
 
-/// Charges a send to its quotas, and slows it down as its [`SendThrottleMode`] says.
+/// Charges a send to its quotas. If the send exceeds a quota, the request's [`SendThrottleMode`]
+/// says how the send is slowed down:
+/// - `Deferred` and `Oneway`: the send is *deferred*. The caller waits, and then repeats the send
+///   in the mode `Resumed`.
+/// - `DelayedResponse`: the send proceeds, and the caller delays the response.
+/// - `RestOfBatch`: the send is not slowed down, because its batch is already admitted.
 ///
 /// Returns how long the response must be delayed. This is zero except in the mode
 /// `DelayedResponse`.
@@ -109,25 +114,36 @@ pub(super) fn admit_send(
     };
     let byte_count = request.body.len() + request.header.properties.raw().len();
 
-    // The quotas reject a send that would have to wait for longer than `max_delay`. Oneway sends
-    // and the rest of an admitted batch must not be rejected, so their delay is unlimited.
-    let max_delay = match request.throttle_mode {
-        SendThrottleMode::Oneway | SendThrottleMode::RestOfBatch => Duration::MAX,
-        SendThrottleMode::Deferred { waited_ms } => {
-            MAX_DELAY.saturating_sub(Duration::from_millis(waited_ms.into()))
-        }
-        _ => MAX_DELAY,
-    };
+    // The quotas reject a send that would have to wait for longer than `max_delay`.
+    let max_delay = request.throttle_mode.max_delay();
     let now = || broker.node.clock.monotonic();
     let delay = quotas
         .admit_send((message_count as u64, byte_count as u64), max_delay, now)
         .map_err(RequestError::from)?;
+    if delay.is_zero() {
+        return Ok(Duration::ZERO);
+    }
 
     match request.throttle_mode {
-        SendThrottleMode::Deferred { .. } | SendThrottleMode::Oneway if !delay.is_zero() => {
+        SendThrottleMode::Deferred { .. } | SendThrottleMode::Oneway => {
             Err(SendNotAppendedReason::Deferred(delay))
         }
         SendThrottleMode::DelayedResponse => Ok(delay),
-        _ => Ok(Duration::ZERO),
+        SendThrottleMode::Resumed | SendThrottleMode::RestOfBatch => Ok(Duration::ZERO),
+    }
+}
+
+impl SendThrottleMode {
+    /// The longest delay that the quotas may impose on a send before they reject it.
+    #[inline]
+    fn max_delay(self) -> Duration {
+        match self {
+            // Oneway sends and the rest of an admitted batch must not be rejected.
+            Self::Oneway | Self::RestOfBatch => Duration::MAX,
+            Self::Deferred { waited_ms } => {
+                MAX_DELAY.saturating_sub(Duration::from_millis(waited_ms.into()))
+            }
+            Self::Resumed | Self::DelayedResponse => MAX_DELAY,
+        }
     }
 }

@@ -152,7 +152,8 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
 }
 
 /// Decodes the request's recall handle, which names the message to recall. Checks that the message
-/// belongs to the request's topic and to this broker, and that the message is not due yet.
+/// belongs to the request's topic and to this broker. Also checks that the delivery time lies in
+/// the future, but less than the maximum delay ahead.
 fn validate_handle(
     broker: &Arc<BrokerState>,
     config: &BrokerConfig,

@@ -74,8 +74,8 @@ impl History {
     }
 
     /// Sends an admin request that must take effect, whatever the state of the disk and of the
-    /// slave. `event` is recorded even if the request appends nothing to the log, which happens
-    /// when it repeats an earlier request.
+    /// slave. A request that repeats an earlier one appends nothing to the log, but `event` is
+    /// recorded even then.
     fn administer(&mut self, request: RemotingCommand, event: Event) {
         let begin = self.log_end();
         if !self.submit(request, [event.clone()], ignore_response()) {
@@ -116,8 +116,8 @@ impl History {
         self.administer_leases(delete_group_request(group), Event::GroupDeleted(group));
     }
 
-    /// Sends the request for the deletion in `event` again. A deletion appends several records to
-    /// the log, and a fault may have lost some of them.
+    /// Repeats the delete request that `event` describes. A deletion appends several records to the
+    /// log, and a fault may have caused some of these records to be lost.
     pub(super) fn repeat_deletion(&mut self, event: &Event) {
         match *event {
             Event::TopicDeleted(topic) => self.delete_topic(topic),

@@ -16,9 +16,11 @@ use super::process::{BackgroundStep, SEGMENT_BYTES};
 use super::producers::{LONG_DELAY_MS, number_of};
 use crate::transaction::transaction_check;
 
-/// Work that is unfinished after this many rounds of all background steps is considered stuck.
+/// The maximum number of rounds in which background work must finish. Each round runs all
+/// background steps. Work that takes more rounds is considered stuck.
 const MAX_ROUNDS: u32 = 30;
-/// One history in this many ends with a backlog, to check that all queues are served.
+/// One in this many histories (simulation runs) ends by popping a backlog of messages, to check
+/// that no queue starves.
 const HISTORIES_PER_BACKLOG: u32 = 16;
 
 impl History {
@@ -83,8 +85,9 @@ impl History {
         }
     }
 
-    /// Checks that the broker abandons a transaction only after the last check-back with its
-    /// producer, or after `fileReservedTime`.
+    /// Checks that the broker did not abandon the transaction of `half` too early. The broker may
+    /// abandon a transaction only after the last check-back with the producer, or after
+    /// `fileReservedTime`.
     fn check_abandonment(&self, half: &MessageRecordView<'_>) {
         let config = self.master().state.node.config();
         let checks = half.property("TRANSACTION_CHECK_TIMES").unwrap_or(b"0");
@@ -96,7 +99,7 @@ impl History {
         );
     }
 
-    /// Checks that each queue has the expected offsets and all messages that have not expired.
+    /// Checks that each queue has the expected offsets, and contains all its unexpired messages.
     pub(super) fn check_queues(&self, store: &MessageStore) {
         let state = &self.model.state;
         let min = store.min_phy_offset();
@@ -145,8 +148,8 @@ impl History {
             .chain(GROUPS.map(Setting::RetriesOfGroup))
             .chain(modes.into_iter().flatten())
             .chain(subscriptions())
-            // Check the user's password only on a master, because a slave takes the users from the
-            // log only when it becomes master.
+            // Check the user's password only on a master, because a slave does not load the users
+            // from the log until it becomes master.
             .chain(
                 broker
                     .node
@@ -164,7 +167,8 @@ impl History {
         }
     }
 
-    /// Checks a master that has just started, and adopts its consumer offsets into the model.
+    /// Checks a master that has just started, and copies the master's consumer offsets into the
+    /// model.
     pub(super) fn check_recovered_state(&mut self) {
         self.check_state(&self.master().state);
         self.record(self.log_end(), Event::Restarted);
@@ -194,7 +198,8 @@ impl History {
         self.create_missing();
         self.finish_expiry();
 
-        // In half of the histories, retention runs while transactions and leases are still open.
+        // In half of the histories, run retention while some transactions are undecided and some
+        // pop leases are still held.
         if self.rng.bool() {
             self.drain(self.now_ms());
             self.check_old_decisions();
@@ -209,8 +214,9 @@ impl History {
         }
     }
 
-    /// Checks that a transaction stays decided after a restart of the master, even if the committed
-    /// offset of the op queue has already passed the op message that records the decision.
+    /// Checks that a transaction stays decided after the master restarts. An op message records the
+    /// decision. Before the restart, the committed offset of the op queue is advanced past that
+    /// message.
     fn check_old_decisions(&mut self) {
         if self.producers.decided.is_empty() {
             return;
@@ -250,8 +256,8 @@ impl History {
         while self.step_slave(BackgroundStep::Timers) {}
     }
 
-    /// Runs rounds with consumers that never fail, until they have received every message that is
-    /// due by `due_until`.
+    /// Runs simulation rounds until the consumers have received every message that is due by
+    /// `due_until`. The consumers never fail during these rounds.
     pub(super) fn drain(&mut self, due_until: i64) {
         for round in 0..MAX_ROUNDS {
             self.round(round);
@@ -307,7 +313,8 @@ impl History {
         })
     }
 
-    /// Checks that no service retains an expired file for long, whether or not the disk is full.
+    /// Checks that none of the broker's services keeps an expired log file from being deleted for
+    /// long, whether or not the disk is full.
     fn check_retention(&mut self) {
         let end = self.log_end() - self.log_end() % SEGMENT_BYTES;
         let percent = self.choose(&[0, 93]);
@@ -431,7 +438,7 @@ fn value_of(broker: &BrokerState, setting: Setting) -> Option<String> {
     })
 }
 
-/// Describes which services retain the oldest file of the log.
+/// Describes which of the broker's services keep the oldest log file from being deleted.
 fn keepers(broker: &BrokerState) -> String {
     let min = broker.store.min_phy_offset();
     let file = min..min + SEGMENT_BYTES;
@@ -451,7 +458,7 @@ fn keepers(broker: &BrokerState) -> String {
     )
 }
 
-/// Returns every combination of a topic and a consumer group that uses pop.
+/// Returns every pair of a pop consumer group and a topic.
 pub(super) fn popping_groups() -> impl Iterator<Item = (Name, Name)> {
     let groups = [POP_GROUP, ORDERED_GROUP].into_iter();
     groups.flat_map(|group| TOPICS.map(|topic| (group, topic)))

@@ -14,8 +14,8 @@ pub(super) struct Producers {
     pub(super) transactions: BTreeMap<MessageNumber, (Name, Decision)>,
     /// Half messages that their producers have not committed or rolled back yet.
     pub(super) prepared: Vec<PreparedMessage>,
-    /// The half messages for which a producer has sent a commit or a rollback. This includes the
-    /// copies of half messages that the broker's transaction checks refer to.
+    /// The half messages for which a producer has sent a commit or a rollback. The broker's
+    /// transaction checks refer to copies of half messages, and these copies are included.
     pub(super) decided: Vec<PreparedMessage>,
     /// Timer messages with their topics and recall handles.
     pub(super) recallable: Vec<(Name, MessageNumber, String)>,

@@ -1,5 +1,5 @@
-//! A remoting connection that has neither a socket nor a task. The caller's own thread runs the
-//! broker code that serves each request.
+//! A remoting connection that has neither a socket nor a task. The broker code that serves a
+//! request runs directly on the caller's thread.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::processor::{RemotingConnectionState, RequestDispatcher};
 
-/// The real time after which a missing response is treated as a deadlock.
+/// If a response has not arrived after this much real time, the simulation assumes a deadlock.
 const DEADLOCK_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(super) type ResponseFuture =
@@ -72,7 +72,8 @@ impl SimulatedConnection {
         })
     }
 
-    /// Closes the connection as a departing client does, without notifying the dispatcher yet.
+    /// Closes the connection from the client's side. The broker's request dispatcher is not
+    /// notified yet.
     pub(super) fn close(&self) {
         self.0.lock().connection.close();
     }

@@ -23,8 +23,8 @@ use super::model::{
 use super::process::{BROKER_NAME, BackgroundStep, DELAY_LEVELS_MS};
 use super::producers::{ignore_response, number_of};
 
-/// Within this many pops of a topic, a consumer must get a message from each of the topic's queues
-/// that has a backlog.
+/// The fairness bound for pops. Within this many pops of a topic, a consumer must get a message
+/// from every queue that has a backlog.
 const FAIR_POPS: usize = 24;
 
 fn offset_request(code: i32, (topic, queue_id): QueueKey) -> RemotingCommand {
@@ -34,8 +34,8 @@ fn offset_request(code: i32, (topic, queue_id): QueueKey) -> RemotingCommand {
         .with_ext("queueId", queue_id.to_string())
 }
 
-/// Returns the receipt handle of a popped message. Messages of a retry topic carry their handle;
-/// for other messages, a client builds it from the response header.
+/// Returns the receipt handle of a popped message. A message from a retry topic carries its handle.
+/// For any other message, the handle is built from the response header, as a client would do.
 fn receipt_handle(header: &PopMessageResponseHeader, record: &MessageRecordView) -> ReceiptHandle {
     if let Some(handle) = record.property(property::POP_CK) {
         return std::str::from_utf8(handle).unwrap().parse().unwrap();
@@ -227,8 +227,8 @@ impl History {
         popped
     }
 
-    /// Checks that all earlier messages of an ordered queue are consumed, or are in the same
-    /// response.
+    /// Checks the order of a message from an ordered queue. Every earlier message of the queue must
+    /// be consumed already, or be in the same response.
     pub(super) fn check_order(
         &self,
         group: Name,

@@ -22,7 +22,7 @@ use super::process::{BackgroundStep, SimulatedBroker};
 use super::producers::{PRODUCER_GROUP, number_of};
 use crate::replication::ha::metadata_sync;
 
-/// How much of the end of the log a master fault is allowed to lose.
+/// How much of the end of the log may be lost through a fault of the master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AllowedLoss {
     Nothing,
@@ -30,8 +30,9 @@ enum AllowedLoss {
     Anything,
 }
 
-/// A fake master of another broker group. It records each message that an acting slave sends to it,
-/// as the topic, the message number, and whether the message is a half message.
+/// A fake master of another broker group. A slave that acts as master sends messages to it. For
+/// each message, the fake records the topic, the message number, and whether the message is a half
+/// message.
 #[derive(Default)]
 struct OtherMaster(Mutex<Vec<(Name, MessageNumber, bool)>>);
 
@@ -60,8 +61,8 @@ impl History {
 
     /// Ends the master's process, and returns the end position of its log.
     fn end_master(&mut self) -> u64 {
-        // In a real broker, a store thread writes the records that no response is waiting for. The
-        // simulation has no such thread, so write these records here.
+        // In a real broker, a store thread writes those records to the log for which no request is
+        // waiting. The simulation has no such thread, so write these records here.
         self.store().drive();
         let end = self.log_end();
         self.pending.clear();
@@ -91,8 +92,8 @@ impl History {
     /// log that the master has copied from its slave. The range ends at the end of the log.
     fn recover_master(&mut self, asks_slave: bool) -> Range<u64> {
         if let Some(slave) = self.slave.as_mut().filter(|_| asks_slave) {
-            // A real master takes longer to start than the interval of the slave's `StateLog` step.
-            // So a real slave would have run that step by now.
+            // A real slave runs its `StateLog` step periodically, and a real master needs longer
+            // than one such period to start. So run the step now, as a real slave would have done.
             slave.step(BackgroundStep::StateLog);
         }
         let environment = &self.environment;
@@ -177,8 +178,9 @@ impl History {
     /// part of the log was lost.
     fn forget_after(&mut self, end: u64) {
         let lost = self.model.truncate(end);
-        // The lost log positions and queue offsets will be reused. The handles that clients hold
-        // could then refer to other messages, so drop the handles.
+        // The lost log positions and queue offsets will be reused for other messages. The clients'
+        // handles for popped messages and half messages could then refer to the wrong messages, so
+        // drop the handles.
         self.popped.clear();
         self.producers.prepared.clear();
         self.producers.decided.clear();
@@ -207,8 +209,8 @@ impl History {
         let mode = self.environment.mode;
         let end = self.end_master();
         self.master_volume.cut_power(self.rng.u64(..));
-        // A synchronous master does not serve until its slave has answered, so the slave must be
-        // running.
+        // A restarted synchronous master does not serve clients until it has heard from its slave.
+        // So make sure that the slave is running.
         if mode.is_sync_pair() {
             self.start_slave();
         }
@@ -275,8 +277,9 @@ impl History {
         }
     }
 
-    /// Kills the master, and lets a fully caught-up slave send due messages to another broker
-    /// group. When the master has restarted, it must not deliver these messages again.
+    /// Kills the master. A fully caught-up slave then acts as master, and sends the messages that
+    /// become due to another broker group. When the master has restarted, it must not deliver these
+    /// messages again.
     pub(super) fn let_slave_act(&mut self) {
         if !self.environment.link.is_flowing() {
             return;
@@ -314,8 +317,9 @@ impl History {
         }
         self.start_master(end, AllowedLoss::Nothing, true);
 
-        // Let the master record in its log which messages the slave has delivered. If another fault
-        // happened before these steps, the messages would be delivered twice.
+        // Let the master record in its log which messages the slave has delivered. This must happen
+        // before the next fault, because that fault would otherwise cause the messages to be
+        // delivered twice.
         for step in [
             BackgroundStep::Timers,
             BackgroundStep::Transactions,
@@ -340,9 +344,9 @@ impl History {
         self.catch_up();
     }
 
-    /// Lets a consumer commit an offset to a slave that is cut off from its master, and has
-    /// therefore missed an offset reset or a deletion. This stale commit must not reach the master,
-    /// even if the master restarts first.
+    /// Lets a consumer commit an offset to a stale slave. The slave is cut off from its master, and
+    /// has therefore missed an offset reset or a deletion. The stale commit must not reach the
+    /// master, even if the master restarts before the slave reconnects.
     pub(super) fn commit_to_stale_slave(&mut self) {
         if !self.environment.link.is_flowing() {
             return;
@@ -430,9 +434,9 @@ impl History {
             );
         }
 
-        // Messages from an old log file may have been copied to the end of the log, and the slave
-        // may have deleted that file since. If the slave's log was then truncated, the copies may
-        // be gone as well, and the slave lacks these messages.
+        // Detect whether the slave has lost messages for good. Messages from an old log file may
+        // have been copied to the end of the log, after which the slave may have deleted the old
+        // file. If the slave's log was then truncated, the copies may be gone too.
         let min = slave.state.store.min_phy_offset();
         let lacks_files = after < before && min > self.store().min_phy_offset();
         if aligned.is_err() || lacks_files {
@@ -490,8 +494,9 @@ impl History {
         self.clean(on_master);
     }
 
-    /// Runs retention. This takes two `Clean` steps: the compaction thread handles what the first
-    /// step asks of it, and then requests the second step.
+    /// Runs retention, which takes two `Clean` steps. The first `Clean` step hands work to the
+    /// compaction thread. When that work is done, the compaction thread requests the second `Clean`
+    /// step.
     fn clean(&mut self, on_master: bool) {
         for step in [
             BackgroundStep::Store(StoreBackgroundTaskKind::Flush),

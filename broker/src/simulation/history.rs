@@ -96,11 +96,11 @@ const BACKGROUND: &[Operation] = &[
 /// Called with a response that reports success.
 pub(super) type ResponseHandler = Box<dyn FnOnce(&mut History, &RemotingCommand)>;
 
-/// A request whose response waits for the log.
+/// A request that has no response yet, because the response waits for the log to be flushed or
+/// replicated.
 pub(super) struct PendingRequest {
     response: ResponseFuture,
-    /// If the response reports success, the records up to this log position are guaranteed to be
-    /// kept.
+    /// A successful response promises that the log's records up to this position are never lost.
     promised_end: u64,
     on_success: ResponseHandler,
 }
@@ -119,7 +119,8 @@ pub(super) struct History {
     pub(super) slave: Option<SimulatedBroker>,
     pub(super) master_volume: Volume,
     pub(super) slave_volume: Volume,
-    /// The slave cannot replace the master until the slave's log has reached this position.
+    /// Set if the slave may lack messages, for example after it has lost its volume. The slave
+    /// cannot replace the master until the slave's log has reached this position.
     pub(super) slave_lacks_until: Option<u64>,
     /// The events in the part of the log that the master has lost. They are kept until the slave
     /// has also truncated that part of its log.
@@ -255,8 +256,8 @@ impl History {
         self.store().appended_offset()
     }
 
-    /// Records an event in the model. `begin` is where the log ended before the step that caused
-    /// the event.
+    /// Records in the model an event that a step has caused. `begin` is the end of the log before
+    /// that step.
     pub(super) fn record(&mut self, begin: u64, event: Event) {
         let step = begin..self.log_end();
         self.note(format_args!("{event:?} in {step:?}"));

@@ -1,4 +1,5 @@
-//! The network between a master and its slave: the stream of the log, and requests.
+//! Simulates the network between a master and its slave. It carries the replicated log and the
+//! brokers' requests to each other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use store::MessageStore;
 use super::process::{BROKER_NAME, SimulatedBroker};
 use crate::replication::ha::simulation::HaSteps;
 
-/// Returns the replication steps of `broker`. Its requests go to `peer`. If `peer` is `None`, the
-/// requests reach no broker.
+/// Returns the replication logic of `broker`, which the simulation runs step by step. Requests from
+/// `broker` are delivered to `peer`. If `peer` is `None`, the requests reach no broker.
 pub(super) fn ha_steps(broker: &SimulatedBroker, peer: Option<&SimulatedBroker>) -> HaSteps {
     // The simulated name server lists the peer only if the peer is reachable.
     let address = peer.map(|peer| (1, peer.state.node.address()));

@@ -24,9 +24,9 @@ use super::model::{
 use super::process::{BROKER_NAME, BackgroundStep, SUBSCRIPTION_TIMEOUT_MS};
 use super::producers::{ignore_response, number_of};
 
-/// The number of consecutive empty pops after which the test fails, if a message is ready. One
-/// empty pop proves nothing, because a pop also returns empty when it times out after a second of
-/// real time.
+/// The test fails if a message is ready, but this many consecutive pops return nothing. One empty
+/// pop proves nothing, because a pop also returns nothing when it times out after a second of real
+/// time.
 const EMPTY_POPS: usize = 3;
 
 pub(super) fn lite_topic_of(queue: Name) -> Name {
@@ -314,7 +314,7 @@ impl History {
             message.handle.invisible_ms = new.invisible_time;
             // Keep the new handle only if the broker responded at once and appended a record. If
             // the response was delayed, an offset reset may have happened in the meantime. If no
-            // record was appended, there is no lease.
+            // record was appended, the broker has granted no new lease.
             if history.log_end() > begin && history.now_ms() + new.invisible_time == until {
                 history.popped.push(message);
             }

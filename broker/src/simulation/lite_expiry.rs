@@ -60,8 +60,8 @@ impl History {
         }
     }
 
-    /// Kills the master between the two steps of a lite topic expiry. Then lets the next master log
-    /// a few messages at most, and kills that master too.
+    /// Kills the master between the two steps of a lite topic expiry. Then sends at most a few
+    /// messages to the next master, and kills that master too.
     pub(super) fn interrupt_expiry(&mut self) {
         self.load_leases();
         self.step_master(BackgroundStep::StateLog);

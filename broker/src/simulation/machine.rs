@@ -30,8 +30,8 @@ impl SimulatedTime {
         self.latest_ms() - self.set_back_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns what the wall clock would show if it had never been set back. An event is too early
-    /// only if it happens before its due time by this clock.
+    /// Returns what the wall clock would show if it had never been set back. Checks use this time
+    /// to decide whether an event has happened before it was due.
     pub(super) fn latest_ms(&self) -> i64 {
         EPOCH_MS
             + self.elapsed_ms.load(Ordering::Relaxed)

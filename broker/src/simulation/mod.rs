@@ -7,7 +7,8 @@
 //! seed always gives the same history.
 //!
 //! * [`machine`]: the time.
-//! * [`process`]: a running broker. [`link`]: replication between two of them.
+//! * [`process`]: a running broker.
+//! * [`link`]: replication between two brokers.
 //! * [`model`]: what the group must contain, for each prefix of its log.
 //! * [`history`]: the table of operations, and the loop that draws from it.
 //! * [`producers`], [`consumers`], [`lite`], [`lite_expiry`], [`admin`], [`faults`]: the
@@ -85,13 +86,14 @@ fn every_history_keeps_the_promises_of_its_mode() {
     for (seed, (_, reason)) in &failures {
         println!("seed {seed}: {}", reason.replace('\n', " "));
     }
-    let next = seed + 1;
+    let assignment = harness::simulation::replay_assignment(*seed);
 
-    panic!("replay with SIMULATION_SEEDS={seed}..{next} cargo test -p broker --lib every_history");
+    panic!("replay with {assignment} cargo test -p broker --lib every_history");
 }
 
-/// Runs regression seeds from outside the range that CI runs. Adding an operation to the simulation
-/// changes the history of every seed, so these seeds must then be replaced.
+/// Runs seeds that once revealed bugs, and that lie outside the range of seeds that CI runs. Adding
+/// an operation to the simulation changes the history of every seed, so these seeds must then be
+/// replaced.
 #[test]
 fn regression_seeds_of_the_simulation_pass() {
     for (seed, fault) in [

@@ -1,9 +1,9 @@
 //! The reference model: what clients may and must see.
 //!
-//! Each event is stored with the range of the log that its simulation step has appended. If a fault
-//! loses the end of the log, the model is recomputed from the events of the remaining log. A step
-//! is *torn* if only a part of its records remains. Only the effects of a torn step may be missing
-//! or repeated.
+//! Each event is stored together with the range of the log that was appended during the event's
+//! simulation step. If a fault loses the end of the log, the model is recomputed from the events of
+//! the remaining log. A step is *torn* if only some of its records remain. The effects of a torn
+//! step may be missing or repeated, but the effects of all other steps must be exact.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -87,8 +87,8 @@ pub(super) fn key_of(number: MessageNumber) -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct QueueEntry {
     pub(super) number: MessageNumber,
-    /// The position of the message in the log. The range is empty if the entry stands for an offset
-    /// that a lite topic skipped after the topic had expired.
+    /// The position of the message in the log. A lite topic can skip offsets after it has expired.
+    /// An entry for such a skipped offset has an empty range.
     pub(super) record: Range<u64>,
 }
 
@@ -111,7 +111,8 @@ pub(super) enum Event {
     /// The group has the message on lease until this time.
     Popped(Name, MessageNumber, i64),
     Acknowledged(Name, MessageNumber),
-    /// The group has popped from this queue. This consumes a pending offset reset of the queue.
+    /// The group has popped from this queue. If the queue had a pending offset reset, the pop has
+    /// used up that reset.
     Visited(Name, QueueKey),
     /// The master has restarted, and has lost the state that was only in its memory.
     Restarted,
@@ -127,7 +128,7 @@ pub(super) enum Event {
     Continued(Name, i64),
 }
 
-/// A value that is configured by request, and that the model tracks.
+/// A setting that a request can change, and whose value the model tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Setting {
     QueuesOfTopic(Name),
@@ -135,7 +136,8 @@ pub(super) enum Setting {
     /// The request mode of a group on a topic.
     RequestMode(Name, Name),
     PasswordOfUser(Name),
-    /// The subscription of a group's client to the queue of a lite topic. The value is empty.
+    /// A client's subscription to the queue of a lite topic, within a consumer group. The value of
+    /// this setting is an empty string.
     Subscription(Name, Name, Name),
 }
 
@@ -159,8 +161,9 @@ pub(super) struct Delivery {
     /// Whether the broker has abandoned the transaction. As in upstream, a late commit still
     /// delivers the message.
     is_abandoned: bool,
-    /// The number of copies of the half message whose op message may have been lost. For each such
-    /// copy, the half message from which it was copied may still be open as well.
+    /// How many times the half message was copied in a torn step. Such a step may have lost the op
+    /// message that closes the previous half message. In that case, both the previous half message
+    /// and its copy are open.
     torn_copy_count: u32,
     pub(super) is_decided: bool,
 }
@@ -188,11 +191,12 @@ pub(super) struct ReferenceState {
     /// Queues that have received no message since they expired. Replicas may disagree on their end
     /// offsets.
     expired: BTreeSet<Name>,
-    /// The consumer offsets of [`PULL_GROUP`] for each queue: the last offset that is in the log,
-    /// followed by all offsets that were committed after it.
+    /// The consumer offsets of [`PULL_GROUP`] for each queue. Each list starts with the last offset
+    /// that was written to the log, and continues with all offsets that were committed later.
     offsets: BTreeMap<QueueKey, Vec<Option<i64>>>,
-    /// The offset resets of pop consumer groups. The flag says whether a pop has consumed the
-    /// reset. Until that pop is in the log, a restart applies the reset again.
+    /// The offset resets of pop consumer groups, by group and queue. Each value is the new offset,
+    /// and whether a pop has already used the reset. As long as that pop is not in the log, a
+    /// restart applies the reset again.
     resets: BTreeMap<(Name, QueueKey), (i64, bool)>,
     /// The state of popped messages, by group and message.
     pops: BTreeMap<(Name, MessageNumber), PopStatus>,
@@ -312,8 +316,9 @@ impl ReferenceState {
                 delivery.is_decided = !is_torn;
             }),
             Event::Escaped(topic, number) => self.update(topic, number, |delivery| {
-                // If the master has lost the record that the message was sent to another master, it
-                // may deliver the message a second time.
+                // If the step is torn, the master has lost the record that says that the message
+                // was sent to another master. The master may then deliver the message a second
+                // time.
                 if is_torn {
                     delivery.least = 0;
                 } else {
@@ -338,8 +343,8 @@ impl ReferenceState {
             }
             Event::TopicDeleted(topic) => self.delete_topic(topic),
             Event::GroupDeleted(group) => self.delete_group(group),
-            // Each of the following events is logged by the last record of its step, so a torn step
-            // has no effect.
+            // Each of the following events takes effect through the last record of its step. A torn
+            // step has lost that record, so the event has no effect.
             _ if is_torn => {}
             Event::Prepared(topic, number, decision) => {
                 let delivery = self.deliveries.entry((topic, number)).or_default();
@@ -429,7 +434,8 @@ impl ReferenceState {
         for (at, entry) in (0..).zip(self.queue(queue).to_vec()) {
             let status = self.status(group, entry.number);
             if at >= offset {
-                // A reset does not affect the retry topic.
+                // A reset does not affect the retry topic. So a message that has a copy there may
+                // be received twice.
                 let may_repeat = status.may_repeat || status.retry_position > 0;
                 *status = PopStatus {
                     may_repeat,
@@ -448,7 +454,8 @@ impl ReferenceState {
             for entry in &entries {
                 self.status(group, entry.number).may_repeat = true;
             }
-            // A pending reset may survive an unfinished removal of the queue.
+            // The removal of the queue may be left unfinished, and a pending offset reset may then
+            // survive. So keep the reset in the model, with offset 0.
             let reset = self.resets.entry((group, (topic, 0)));
             reset.and_modify(|(offset, _)| *offset = 0);
         }
@@ -493,7 +500,7 @@ fn popping_group_of(topic: Name) -> Option<Name> {
 #[derive(Clone)]
 struct LoggedEvent {
     event: Event,
-    /// The range of the log that the event's step has appended.
+    /// The range of the log that was appended during the event's simulation step.
     step: Range<u64>,
     is_torn: bool,
 }
@@ -505,8 +512,8 @@ pub(super) struct Fork(Vec<LoggedEvent>);
 pub(super) struct Model {
     events: Vec<LoggedEvent>,
     pub(super) state: ReferenceState,
-    /// The end of the last acknowledged record, up to which the mode's durability guarantee
-    /// applies.
+    /// The log position at which the last acknowledged record ends. The durability guarantee of the
+    /// replication mode applies up to this position.
     pub(super) acknowledged_end: u64,
     /// Retention may have deleted messages below this position before they were consumed.
     pub(super) expired_below: u64,
@@ -542,8 +549,9 @@ impl Model {
         self.events.extend(own);
     }
 
-    /// Rewinds to the state of a log that ends at `end`. Returns the affected events. The flag of
-    /// each event says whether a part of its step remains in the log.
+    /// Rewinds the model to the state of a log that ends at `end`. Returns the events that lose
+    /// some or all of their records. Each event comes with a flag that is true if a part of its
+    /// step remains in the log.
     pub(super) fn truncate(&mut self, end: u64) -> Vec<(Event, bool)> {
         let mut lost = Vec::new();
         self.events.retain_mut(|logged| {
@@ -553,8 +561,8 @@ impl Model {
             lost.push((logged.event.clone(), logged.step.start < end));
             let is_kept = match &logged.event {
                 Event::Arrived(_, entry) | Event::Requeued(entry) => entry.record.end <= end,
-                // These events survive the loss of the log, because other brokers or `users.json`
-                // have their effects.
+                // These events survive the loss of the log, because their effects are stored on
+                // other brokers or in `users.json`.
                 Event::Escaped(..) | Event::Configured(Setting::PasswordOfUser(_), _) => true,
                 _ => logged.step.start < end,
             };

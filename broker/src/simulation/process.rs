@@ -34,8 +34,8 @@ use crate::{BrokerConfig, BrokerSettings, broker, state_log};
 pub(super) const BROKER_NAME: &str = "broker-a";
 pub(super) const SEGMENT_BYTES: u64 = 8 << 10;
 pub(super) const DELAY_LEVELS_MS: [i64; 3] = [1_000, 3_000, 8_000];
-/// The broker group's credentials. They are used to encrypt users before these are written to the
-/// state log.
+/// The broker group's credentials. The broker uses them to encrypt user entries before it writes
+/// those entries to the state log.
 const CREDENTIALS: &str = r#"{"accessKey":"broker","secretKey":"secret-of-the-group"}"#;
 
 /// The timeout of lite subscriptions. It is so long that subscriptions expire only when a simulated
@@ -48,8 +48,8 @@ pub(super) struct Mode {
     pub(super) has_slave: bool,
     pub(super) master_role: BrokerRole,
     pub(super) flush: FlushDiskType,
-    /// Whether a master that has lost records writes and flushes a new record before the next fault
-    /// occurs, as a busy master would.
+    /// Whether a master that has lost records immediately writes and flushes a new record, before
+    /// the next fault occurs. A busy master would do so.
     pub(super) writes_at_once: bool,
     pub(super) transaction_check_max: i32,
 }
@@ -91,8 +91,8 @@ impl Environment {
     }
 }
 
-/// The clock of one broker. When the broker waits on this clock, the clock flushes and replicates
-/// the log in place of the background threads.
+/// The clock of one simulated broker. The simulation has no background threads. So when the broker
+/// waits on this clock, the clock itself flushes and replicates the log.
 struct SimulatedClock {
     time: Arc<SimulatedTime>,
     store: OnceLock<Weak<MessageStore>>,
@@ -146,7 +146,7 @@ pub(super) enum BackgroundStep {
 
 pub(super) struct SimulatedBroker {
     pub(super) state: Arc<BrokerState>,
-    /// Where the log ended after recovery, before a master could append to it.
+    /// The end of the log right after recovery, before the broker could append anything as master.
     pub(super) recovered_end: u64,
     pub(super) connection: SimulatedConnection,
     pub(super) services: BackgroundServices,
@@ -277,7 +277,8 @@ impl SimulatedBroker {
         match step {
             BackgroundStep::Store(step) => state.store.step(step),
             BackgroundStep::WriteConfigFiles => assert!(state.metadata.config_writer.flush()),
-            // The model follows the three parts of the state log's step separately.
+            // In production, the state log service does the work of the next three steps.
+            // The simulation runs them separately, so that the model can track each of them.
             BackgroundStep::StateLog => state_log::tick(state),
             BackgroundStep::LiteExpiry => self.lite_expiry.step(state),
             BackgroundStep::Export => state_log::export(state),

@@ -15,8 +15,8 @@ use super::model::{
 use super::process::{BackgroundStep, DELAY_LEVELS_MS};
 
 pub(super) const PRODUCER_GROUP: Name = "producers";
-/// A delay for timer messages that is so long that their log files are deleted before the messages
-/// are due.
+/// A very long delay for timer messages. The log files that hold such messages are deleted before
+/// the messages are due.
 pub(super) const LONG_DELAY_MS: i64 = 2 * 3_600_000;
 
 /// Returns the message number that is stored at the beginning of the record's body.

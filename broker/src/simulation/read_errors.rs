@@ -1,4 +1,5 @@
-//! Reads of the log fail for a while. Afterwards every message must still arrive.
+//! Tests in which reads of the log fail for a while. Afterwards, every message must still reach its
+//! consumers.
 
 use broker_core::leadership::Leadership;
 use broker_core::state_log::StateLogRecordError;
@@ -7,15 +8,16 @@ use super::checks::popping_groups;
 use super::history::History;
 use super::producers::LONG_DELAY_MS;
 
-/// A seed whose history has a master without a slave.
+/// A seed that produces a simulation with one master and no slave.
 const SEED: u64 = 0;
 /// The number of messages to send. It is large enough for the random choices to include every kind
 /// of delay and transaction decision.
 const MESSAGES: usize = 12;
 
 /// Checks that failed reads lose no message. Calls `read` while the messages from `send` are due
-/// but unreadable. This is tested at three points: before the queues are loaded, before the
-/// services have loaded their state, and after both are loaded.
+/// but unreadable. The reads fail at three different points of a restart: before the queues are
+/// loaded, before the services have loaded their state, and after the queues and the services'
+/// state are loaded.
 fn check_nothing_is_lost(send: fn(&mut History), read: fn(&mut History)) {
     for (are_queues_loaded, is_loaded) in [(false, false), (true, false), (true, true)] {
         let mut history = History::new(SEED);

@@ -13,7 +13,7 @@ use crate::request_error::RequestError;
 use crate::send::put::MessageAppender;
 
 /// How long a request waits for the table of half messages to be loaded. After this time the
-/// request fails, and a later transaction check asks the producer again.
+/// request fails. A later transaction check then asks the producer for its decision again.
 const HALF_TABLE_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct EndTransactionRequest {
@@ -32,8 +32,8 @@ impl AccessControlledRequest for EndTransactionRequest {
         request_code::END_TRANSACTION
     }
 
-    /// The topic that the request names, if any. The real topic of the half message is checked
-    /// later, once that message has been read.
+    /// Returns the resource to authorize: the topic that the request names, if any. The real topic
+    /// of the half message is checked later, once that message has been read.
     fn resources(&self) -> AclResources<'_> {
         let named = self.topic.as_deref().filter(|topic| !topic.is_empty());
         named.map(publish_resource).into_iter().collect()

@@ -1,9 +1,10 @@
 //! Writes the decisions about half messages: commits and rollbacks, copies to the end of the half
 //! queue, and moves to TRANS_CHECK_MAX_TIME_TOPIC.
 //!
-//! Each decision is appended together with the op message that marks the half message as finished.
-//! Except in DLedger mode, a power cut can end the log between the decision and the op message. The
-//! half message is then still open. It is not lost, but its commit or its move may be repeated.
+//! Each decision is appended together with an *op message*, a record that marks the half message as
+//! finished. Except in DLedger mode, a power cut can end the log between the decision and the op
+//! message. The half message is then still open. It is not lost, but its commit or its move may be
+//! repeated.
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use broker_core::ack::SendAckLevel;
 use broker_core::metadata::topic::{
     TRANS_CHECK_MAX_TIME_TOPIC, TRANS_HALF_TOPIC, TRANS_OP_HALF_TOPIC, Topic,
 };
-use broker_core::transaction::{FinishHalfMessageOutcome, HalfMessageState};
+use broker_core::transaction::{FinishHalfMessageOutcome, FinishUndoRecord, HalfMessageState};
 use protocol::message::{MessageRecordView, property, sys_flag};
 use protocol::response_code;
 use smallvec::SmallVec;
@@ -22,7 +23,7 @@ use store::{AppendResult, PutError};
 use super::op_queue::logged_state;
 use crate::append::half_message::{HalfMessage, TransactionDecision, op_properties};
 use crate::append::inner::{
-    BrokerProducedMessage, append_inner, copy_of, of_broker, on_demand_topic, system_topic,
+    BrokerProducedMessage, append_inner, copy_of, internal_message, on_demand_topic, system_topic,
 };
 use crate::append::properties::scan;
 use crate::request_error::RequestError;
@@ -40,8 +41,9 @@ impl MessageAppender<'_> {
     /// decision changes nothing.
     ///
     /// The in-memory table of half messages knows only the recent decisions. For an older message,
-    /// the op queue must be read from disk, which blocks. If that read is needed but `may_block` is
-    /// false, nothing is done and `None` is returned.
+    /// the table reports `TooOld`. The function must then read the op queue, which stores all
+    /// decisions on disk, and that read blocks. If the read is needed but `may_block` is false, the
+    /// function does nothing and returns `None`.
     pub(super) fn end_transaction(
         &self,
         half: &HalfMessage<'_>,
@@ -51,30 +53,8 @@ impl MessageAppender<'_> {
         // Finish the transaction in the table first, so that only one of several concurrent
         // decisions is appended.
         let table = &self.broker.half_messages;
-        let half_queue_id = 0;
-        let half_queue_end = || {
-            self.broker
-                .store
-                .max_offset(TRANS_HALF_TOPIC, half_queue_id)
-        };
-        let outcome = match table.finish(half.offset, half_queue_end()) {
-            FinishHalfMessageOutcome::TooOld if may_block => {
-                match logged_state(self.broker, half.offset)? {
-                    HalfMessageState::Finished => FinishHalfMessageOutcome::AlreadyFinished,
-                    HalfMessageState::Moved => {
-                        table.finish_undecided(half.offset, half_queue_end())
-                    }
-                    // A message this old must have been replaced by a copy, yet no op message
-                    // records a move. So Apache's broker or a slave acting as master made the copy,
-                    // and the copy does not refer to this message. Refuse the decision, because
-                    // committing both would deliver the message twice.
-                    HalfMessageState::Open => {
-                        return Err(RequestError::system_error(
-                            "this half message was replaced by a copy: only the answer to a check counts",
-                        ));
-                    }
-                }
-            }
+        let outcome = match table.finish(half.offset, half_queue_end(self.broker)) {
+            FinishHalfMessageOutcome::TooOld if may_block => self.finish_using_op_queue(half)?,
             outcome => outcome,
         };
 
@@ -107,13 +87,41 @@ impl MessageAppender<'_> {
             (Ok(_), TransactionDecision::Commit) => {
                 count(&self.broker.node.metrics.committed_transactions)
             }
-            (Ok(_), _) => count(&self.broker.node.metrics.rolled_back_transactions),
+            (Ok(_), TransactionDecision::Rollback | TransactionDecision::Unknown) => {
+                count(&self.broker.node.metrics.rolled_back_transactions)
+            }
         }
         result.map(Some)
     }
 
-    /// Appends the producer's `decision` to the log, as op messages that mark the half message as
-    /// finished. For a commit, also appends the message to its real topic, where consumers see it.
+    /// Finishes the transaction of a half message that is too old to be in the in-memory table of
+    /// half messages. The transaction is not finished again if the op queue shows that it has
+    /// already ended. Reads from disk, so it may block.
+    fn finish_using_op_queue(
+        &self,
+        half: &HalfMessage<'_>,
+    ) -> Result<FinishHalfMessageOutcome, RequestError> {
+        match logged_state(self.broker, half.offset)? {
+            HalfMessageState::Finished => Ok(FinishHalfMessageOutcome::AlreadyFinished),
+            HalfMessageState::Moved => {
+                let table = &self.broker.half_messages;
+                Ok(table.finish_undecided(half.offset, half_queue_end(self.broker)))
+            }
+            // A half message this old must have been replaced by a copy, yet no op message records
+            // a move. So the copy was made by Apache's broker or by a slave acting as master. Such
+            // a copy does not refer to this message. Refuse the decision, because otherwise both
+            // this message and the copy could be committed, and consumers would get a duplicate.
+            HalfMessageState::Open => Err(RequestError::system_error(
+                "this half message was replaced by a copy: only the answer to a check counts",
+            )),
+        }
+    }
+
+    /// Appends the producer's `decision` about a transaction to the log, as *op messages*: records
+    /// that mark the transaction's half message as finished. For a commit, also appends the message
+    /// to its real topic, where consumers see it.
+    ///
+    /// The result says which log position the response to the producer has to wait for.
     fn store_decision(
         &self,
         half: &HalfMessage<'_>,
@@ -148,14 +156,14 @@ impl MessageAppender<'_> {
         if let Some(topic) = commit_topic {
             messages.push(BrokerProducedMessage {
                 queue_id: topic.existing_queue_id(half.queue_id),
-                sys_flag: record.sys_flag & !sys_flag::TRANSACTION_MASK
+                sys_flag: (record.sys_flag & !sys_flag::TRANSACTION_MASK)
                     | sys_flag::TRANSACTION_COMMIT,
                 prepared_transaction_offset: record.physical_offset,
                 delay_level: known_properties.delay_level,
                 ..copy_of(record, topic, &properties)
             });
         }
-        ops.push(&mut messages, broker, &op_topic);
+        ops.add_to(&mut messages, broker, &op_topic);
 
         let appended = append_inner(broker, &messages).map_err(|e| self.map_put_error(&e))?;
 
@@ -168,11 +176,12 @@ impl MessageAppender<'_> {
         Ok(self.pending_decision(known_properties.skips_store_wait, appended.end_phy_offset))
     }
 
-    /// Chooses how durable a decision must be before the response: as durable as a normal message.
+    /// Chooses how durable a commit or rollback must be before the broker responds. It must be as
+    /// durable as a normal message.
     ///
-    /// In a situation where a send would fail with SLAVE_NOT_AVAILABLE, a decision waits for the
-    /// missing slave instead. In a response to END_TRANSACTION, that code would mean that the
-    /// broker is not the master.
+    /// If a required slave is missing, a send fails with SLAVE_NOT_AVAILABLE, but a commit or
+    /// rollback waits for the slave instead. The broker cannot use that code here: in a response to
+    /// END_TRANSACTION, it means that the broker is not the master.
     fn pending_decision(&self, skips_store_wait: bool, end_phy_offset: u64) -> PendingDecision {
         let is_referenced = true;
         let level = match self.broker.send_ack_level(
@@ -206,7 +215,7 @@ pub(super) fn discard(broker: &BrokerState, half: &HalfMessage<'_>) -> Result<()
     let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
     let ops = OpMessages::new(half, HalfMessageState::Finished, 0);
     let mut messages = Vec::new();
-    ops.push(&mut messages, broker, &op_topic);
+    ops.add_to(&mut messages, broker, &op_topic);
     append_inner(broker, &messages).map(drop)
 }
 
@@ -221,16 +230,18 @@ pub(super) enum HalfMessageMoveReason {
     /// producer for the outcome. Holds the number of checks, including this one.
     Check(i32),
     /// The message is copied to the end of the half queue, without a check. This is needed if the
-    /// message would soon be deleted with the oldest log files, or if it keeps the committed
-    /// offsets from advancing.
+    /// message would soon be deleted with the oldest log files. It is also needed if the open
+    /// message prevents the committed offsets from advancing.
     Forward,
     /// The broker gives up checking the message, and moves it to TRANS_CHECK_MAX_TIME_TOPIC.
     GiveUp,
 }
 
-/// Moves half messages by appending a copy of each, and op messages that mark the old messages as
-/// moved. A message that is given up moves to TRANS_CHECK_MAX_TIME_TOPIC. Any other message moves
-/// to the end of the half queue.
+/// Moves half messages, which are the messages of undecided transactions. A move appends a copy of
+/// the half message, and an *op message*, which marks the old half message as moved.
+///
+/// If the broker gives up asking for a message's decision, the copy goes to
+/// TRANS_CHECK_MAX_TIME_TOPIC. Any other copy goes to the end of the half queue.
 ///
 /// In the result, record `i` is the copy for `moves[i]`, and the op messages follow.
 pub(super) fn move_half_messages(
@@ -249,22 +260,10 @@ pub(super) fn move_half_messages(
     };
 
     // The messages to append borrow their properties and the bodies of the op messages, so build
-    // those first. `copied_properties(None)` leaves the number of checks unchanged.
+    // those first.
     let properties: Vec<Cow<'_, str>> = moves
         .iter()
-        .map(|(half, reason)| match reason {
-            HalfMessageMoveReason::Check(check_times) => {
-                lossy(half.copied_properties(Some(*check_times)))
-            }
-            HalfMessageMoveReason::Forward => lossy(half.copied_properties(None)),
-            // `copied_properties` adds the offset of the original half message. With that offset,
-            // the copy cannot be resumed if the producer decides the transaction late. If the
-            // offset makes the properties too long, keep the old properties.
-            HalfMessageMoveReason::GiveUp => match half.copied_properties(None) {
-                copied if copied.len() <= MAX_PROPERTIES_BYTES => lossy(copied),
-                _ => String::from_utf8_lossy(half.record.properties),
-            },
-        })
+        .map(|(half, reason)| properties_of_copy(half, *reason))
         .collect();
 
     let ops: Vec<OpMessages> = moves
@@ -287,9 +286,34 @@ pub(super) fn move_half_messages(
         messages.push(copy_of(&half.record, topic, properties));
     }
     for move_ops in &ops {
-        move_ops.push(&mut messages, broker, &op_topic);
+        move_ops.add_to(&mut messages, broker, &op_topic);
     }
     append_inner(broker, &messages)
+}
+
+/// Returns the properties of the copy that replaces `half` when it is moved for `reason`.
+fn properties_of_copy<'a>(
+    half: &'a HalfMessage<'_>,
+    reason: HalfMessageMoveReason,
+) -> Cow<'a, str> {
+    let unchanged_check_times = None;
+    match reason {
+        HalfMessageMoveReason::Check(check_times) => {
+            lossy(half.copied_properties(Some(check_times)))
+        }
+        HalfMessageMoveReason::Forward => lossy(half.copied_properties(unchanged_check_times)),
+        HalfMessageMoveReason::GiveUp => {
+            // `copied_properties` adds the offset of the original half message. If the producer
+            // decides the transaction late, that offset lets the broker refuse to resume checking
+            // the copy. If the offset makes the properties too long, keep the old properties.
+            let copied = half.copied_properties(unchanged_check_times);
+            if copied.len() <= MAX_PROPERTIES_BYTES {
+                lossy(copied)
+            } else {
+                String::from_utf8_lossy(half.record.properties)
+            }
+        }
+    }
 }
 
 fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
@@ -299,9 +323,12 @@ fn lossy(properties: Vec<u8>) -> Cow<'static, str> {
     }
 }
 
-/// RESUME_CHECK_HALF_MESSAGE: appends a copy of a half message to the half queue, as if the message
-/// had never been checked. `record` usually comes from TRANS_CHECK_MAX_TIME_TOPIC, to which the
-/// broker moves the half messages that it has given up checking.
+/// Handles RESUME_CHECK_HALF_MESSAGE, which makes the broker ask a producer again about an
+/// undecided transaction. `record` is the transaction's half message, called the *old message*
+/// below. The function appends a copy of it to the half queue, with no checks counted.
+///
+/// The old message is in the half queue or, more often, in TRANS_CHECK_MAX_TIME_TOPIC. The broker
+/// moves a half message to that topic when it gives up checking the message.
 pub(crate) fn resume(
     broker: &BrokerState,
     record: MessageRecordView<'_>,
@@ -310,72 +337,95 @@ pub(crate) fn resume(
         .filter(|half| !half.producer_group.is_empty())
         .ok_or_else(|| resume_failed("it is no half message"))?;
 
-    // If the broker has given the message up, `queue_offset` is an offset in
-    // TRANS_CHECK_MAX_TIME_TOPIC. The table of half messages needs an offset in the half queue, so
-    // use the offset of the original half message. That offset is known only if the record has the
-    // property TRAN_PREPARED_QUEUE_OFFSET.
+    // The table of half messages identifies a transaction by an offset in the half queue. If the
+    // old message is in another topic, its `queue_offset` is not such an offset. Use the offset at
+    // which the transaction first entered the half queue (`original_queue_offset`). That offset is
+    // known only if the record has the property TRAN_PREPARED_QUEUE_OFFSET.
     let is_in_half_queue = record.topic == TRANS_HALF_TOPIC.as_bytes();
     if !is_in_half_queue {
         half.offset.queue_offset = half.offset.original_queue_offset;
     }
-
-    // Mark the old half message as finished first, if its offset is known. Otherwise the producer
-    // could commit both the old message and the new copy.
-    let has_known_offset = is_in_half_queue
+    let has_half_queue_offset = is_in_half_queue
         || record
             .property(property::TRAN_PREPARED_QUEUE_OFFSET)
             .is_some();
-    let undo = if has_known_offset {
-        let table = &broker.half_messages;
-        let half_queue_id = 0;
-        let half_queue_end = || broker.store.max_offset(TRANS_HALF_TOPIC, half_queue_id);
-        // The table knows only recent decisions. For an older message, consult the op queue.
-        let outcome = match table.finish(half.offset, half_queue_end()) {
-            FinishHalfMessageOutcome::TooOld => match logged_state(broker, half.offset)? {
-                HalfMessageState::Finished => FinishHalfMessageOutcome::AlreadyFinished,
-                _ => table.finish_undecided(half.offset, half_queue_end()),
-            },
-            outcome => outcome,
-        };
-        match outcome {
-            FinishHalfMessageOutcome::NoSuchMessage => {
-                return Err(resume_failed("it is no half message"));
-            }
-            FinishHalfMessageOutcome::Finished(undo) => Some(undo),
-            FinishHalfMessageOutcome::AlreadyFinished => {
-                return Err(resume_failed("its transaction has ended"));
-            }
-            FinishHalfMessageOutcome::NotLoaded | FinishHalfMessageOutcome::TooOld => {
-                return Err(resume_failed(
-                    "the half messages are being read from the log",
-                ));
-            }
-        }
+
+    // Mark the old message as finished, so that the producer cannot commit both the old message and
+    // the new copy. This is possible only if the offset in the half queue is known.
+    let undo = if has_half_queue_offset {
+        Some(finish_for_resume(broker, &half)?)
     } else {
         None
     };
 
-    // Append the copy. If the old half message was finished above, also append the op messages that
-    // record this. If the append fails, reopen the old half message.
-    let append_copy = || {
-        let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
-        let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
-        let properties = lossy(half.resumed_properties());
-        let mut messages = vec![copy_of(&record, &half_topic, &properties)];
-        let check_times = 0;
-        let ops = OpMessages::new(&half, HalfMessageState::Finished, check_times);
-        let has_finished_old_message = undo.is_some();
-        if has_finished_old_message {
-            ops.push(&mut messages, broker, &op_topic);
-        }
-        append_inner(broker, &messages)
-    };
-    append_copy().map_err(|error: PutError| {
+    // Append the copy. If that fails, undo the mark.
+    let has_finished_old_message = undo.is_some();
+    append_resumed_copy(broker, &half, has_finished_old_message).map_err(|error| {
         if let Some(undo) = undo {
             broker.half_messages.undo_finish(undo);
         }
         resume_failed(&error.to_string())
     })
+}
+
+/// Marks a half message as finished in the table of half messages, before its checks are resumed on
+/// a new copy. Returns a record with which the mark can be undone. Fails if the transaction has
+/// already ended.
+fn finish_for_resume(
+    broker: &BrokerState,
+    half: &HalfMessage<'_>,
+) -> Result<FinishUndoRecord, RequestError> {
+    let table = &broker.half_messages;
+    let mut outcome = table.finish(half.offset, half_queue_end(broker));
+
+    // The table of half messages knows only recent decisions. For an older message, consult the op
+    // queue.
+    if outcome == FinishHalfMessageOutcome::TooOld {
+        outcome = match logged_state(broker, half.offset)? {
+            HalfMessageState::Finished => FinishHalfMessageOutcome::AlreadyFinished,
+            HalfMessageState::Open | HalfMessageState::Moved => {
+                table.finish_undecided(half.offset, half_queue_end(broker))
+            }
+        };
+    }
+
+    match outcome {
+        FinishHalfMessageOutcome::Finished(undo) => Ok(undo),
+        FinishHalfMessageOutcome::NoSuchMessage => Err(resume_failed("it is no half message")),
+        FinishHalfMessageOutcome::AlreadyFinished => {
+            Err(resume_failed("its transaction has ended"))
+        }
+        FinishHalfMessageOutcome::NotLoaded | FinishHalfMessageOutcome::TooOld => Err(
+            resume_failed("the half messages are being read from the log"),
+        ),
+    }
+}
+
+/// Appends a copy of `half` to the half queue, as if the message had never been checked. If
+/// `has_finished_old_message` is true, also appends the op messages that mark `half` itself as
+/// finished.
+fn append_resumed_copy(
+    broker: &BrokerState,
+    half: &HalfMessage<'_>,
+    has_finished_old_message: bool,
+) -> Result<AppendResult, PutError> {
+    let half_topic = system_topic(broker, TRANS_HALF_TOPIC)?;
+    let op_topic = system_topic(broker, TRANS_OP_HALF_TOPIC)?;
+    let properties = lossy(half.resumed_properties());
+    let mut messages = vec![copy_of(&half.record, &half_topic, &properties)];
+
+    let check_times = 0;
+    let ops = OpMessages::new(half, HalfMessageState::Finished, check_times);
+    if has_finished_old_message {
+        ops.add_to(&mut messages, broker, &op_topic);
+    }
+    append_inner(broker, &messages)
+}
+
+/// Returns the offset at which the half queue ends.
+fn half_queue_end(broker: &BrokerState) -> i64 {
+    let half_queue_id = 0;
+    broker.store.max_offset(TRANS_HALF_TOPIC, half_queue_id)
 }
 
 fn resume_failed(reason: &str) -> RequestError {
@@ -384,8 +434,9 @@ fn resume_failed(reason: &str) -> RequestError {
     ))
 }
 
-/// The op messages for one half message. Each offset gets its own op message, because 4.9 reads
-/// only one offset per op message.
+/// The op messages for one half message. If the half message is a copy, they name two queue
+/// offsets: that of the copy and that of its original. Each offset gets its own op message, because
+/// RocketMQ 4.9 reads only one offset per op message.
 struct OpMessages {
     bodies: SmallVec<[String; 2]>,
     properties: Cow<'static, str>,
@@ -406,16 +457,16 @@ impl OpMessages {
         }
     }
 
-    /// The op message for a half message that was copied. Only that half message is marked as
-    /// moved. Its original is not marked, so that a late decision for the original still takes
-    /// effect.
+    /// Builds the op message that marks `half` as moved, after it was copied. `half` may itself be
+    /// a copy of an original half message. That original is not marked, so that a late decision for
+    /// the original still takes effect.
     fn of_moved(half: &HalfMessage<'_>, check_times: i32) -> Self {
         let mut ops = Self::new(half, HalfMessageState::Moved, check_times);
         ops.bodies.truncate(1);
         ops
     }
 
-    fn push<'a>(
+    fn add_to<'a>(
         &'a self,
         messages: &mut impl Extend<BrokerProducedMessage<'a>>,
         broker: &BrokerState,
@@ -423,7 +474,7 @@ impl OpMessages {
     ) {
         messages.extend(self.bodies.iter().map(|body| BrokerProducedMessage {
             properties: &self.properties,
-            ..of_broker(broker, topic, body.as_bytes())
+            ..internal_message(broker, topic, body.as_bytes())
         }));
     }
 }

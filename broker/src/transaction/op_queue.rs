@@ -38,29 +38,40 @@ pub(super) fn positions<'a>(
     })
 }
 
-/// Returns the offset of the first op message that can refer to the half message at `half_offset`
-/// or to a later half message. An op message always comes after its half message in the log.
+/// Returns the queue offset of the first op message that can refer to the half message at
+/// `half_offset` or to a later half message.
+///
+/// A *half message* is the message of an open transaction. An *op message* records the outcome of
+/// half messages, such as their commit. So in the commit log, an op message always comes after the
+/// half messages that it refers to.
 ///
 /// A failed read can only make the result lower, which is safe: the caller then reads more op
 /// messages than necessary.
 pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
+    /// The half topic and the op topic each have a single queue.
+    const QUEUE_ID: i32 = 0;
+
     let log_position_at = |topic, offset| {
-        let units = store.query_consume_queue(topic, 0, offset, 1).ok()?;
+        let units = store.query_consume_queue(topic, QUEUE_ID, offset, 1).ok()?;
         units.first().map(|(position, ..)| *position)
     };
 
-    let mut low = store.min_offset(TRANS_OP_HALF_TOPIC, 0);
-    let mut high = store.max_offset(TRANS_OP_HALF_TOPIC, 0);
-    if half_offset >= store.max_offset(TRANS_HALF_TOPIC, 0) {
+    let mut low = store.min_offset(TRANS_OP_HALF_TOPIC, QUEUE_ID);
+    let mut high = store.max_offset(TRANS_OP_HALF_TOPIC, QUEUE_ID);
+
+    // If the half message does not exist yet, no existing op message refers to it.
+    if half_offset >= store.max_offset(TRANS_HALF_TOPIC, QUEUE_ID) {
         return high;
     }
 
-    // If the half message is unreadable or deleted, its position is unknown, so any op message may
-    // refer to it.
+    // If the half message is unreadable, its position is unknown, so any op message may refer to
+    // it.
     let Some(half_position) = log_position_at(TRANS_HALF_TOPIC, half_offset) else {
         return low;
     };
-    if half_offset < store.min_offset(TRANS_HALF_TOPIC, 0) {
+
+    // The same holds if the half message has been deleted.
+    if half_offset < store.min_offset(TRANS_HALF_TOPIC, QUEUE_ID) {
         return low;
     }
 
@@ -78,9 +89,14 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
     low
 }
 
-/// Returns the state of a half message according to the op queue. The search begins with the first
-/// op message after `half`, and ends when it finds a commit or rollback (a *decision*). So the
-/// search reaches the end of the op queue only for an undecided transaction.
+/// Returns the state of the half message `half` according to the op queue. The op queue has *op
+/// messages*, which record the new states of half messages:
+///
+/// - `Finished`: the transaction was committed or rolled back. This state is final.
+/// - `Moved`: the half message was copied elsewhere. The producer can still commit it.
+///
+/// A half message for which no op message is found is `Open`. The search begins with the first op
+/// message after `half`.
 ///
 /// # Errors
 ///
@@ -105,32 +121,37 @@ pub(super) fn logged_state(
     );
     for op_position in op_positions {
         let position = op_position.map_err(|_| unreadable())?;
-        // Stop at the unconfirmed part of the log. The in-memory table of half messages has the
-        // decisions in that part.
+        // Stop at the unconfirmed end of the log, which consumers cannot see yet. That part need
+        // not be searched, because the in-memory table `half_messages` has its commits and
+        // rollbacks.
         if position >= store.confirm_offset() {
             break;
         }
 
-        let Some(bytes) = store.record_at_known(position).map_err(|_| unreadable())? else {
+        let Some(bytes) = store
+            .record_at_known_position(position)
+            .map_err(|_| unreadable())?
+        else {
             return Err(unreadable());
         };
-        // The table of half messages is unloaded when this broker stops being master. The log may
-        // then be truncated, so the record that was just read cannot be trusted.
+        // If `half_messages` is no longer loaded, this broker has stopped being master. Its log may
+        // then have been truncated, so the record that was just read cannot be trusted.
         if !broker.half_messages.is_loaded() {
             return Err(unreadable());
         }
 
-        // `half` may be a copy of an original half message. `Finished` is final, whether it refers
-        // to `half` or to that original. The state `Moved` is not final, because a decision may
-        // still follow.
+        // `half` may be a copy of an original half message. Both then belong to the same
+        // transaction, so the transaction is finished if either of them is `Finished`. Any other
+        // state counts only if it is about `half` itself, and a later op message may still replace
+        // it.
         let op = MessageRecordView::parse(&bytes).map_err(|_| unreadable())?;
         for (offset, state) in op_states(&op) {
-            if state == HalfMessageState::Finished
-                && [half.queue_offset, half.original_queue_offset].contains(&offset)
-            {
+            let is_about_half = offset == half.queue_offset;
+            let is_about_original = offset == half.original_queue_offset;
+            if state == HalfMessageState::Finished && (is_about_half || is_about_original) {
                 return Ok(state);
             }
-            if offset == half.queue_offset {
+            if is_about_half {
                 last_state = state;
             }
         }

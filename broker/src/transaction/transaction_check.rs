@@ -41,8 +41,8 @@ use crate::authorization::{Authorizer, Principal, publish_resource};
 
 /// The consumer group that commits the offsets of the half queue and the op queue.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// The interval at which the offsets of the half queue and the op queue are committed. After
-/// `kill -9`, the op messages of the last few intervals are read again.
+/// The interval at which the offsets of the half queue and the op queue are committed. A broker
+/// that restarts after `kill -9` reads the op messages of the last few intervals again.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of half messages that are checked and copied in one batch.
 const BATCH_MESSAGES: usize = 64;
@@ -66,15 +66,16 @@ const MAX_UNSENT_BYTES: usize = 16 << 20;
 
 /// How long to wait until copies of half messages are on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of calls of [`broker_core::transaction::HalfMessageTable::advance`] that it takes for
-/// the committed offsets to pass a finished half message.
+/// After a half message is finished, [`broker_core::transaction::HalfMessageTable::advance`] must
+/// be called this many times before the committed offsets move past that message.
 pub(crate) const ADVANCES_TO_PASS: usize = 3;
 
-/// Whether this part of the log may be deleted, because it has no half message that may be open.
+/// Whether this part of the log may be deleted. It may be deleted only if all half messages in it
+/// are known to be finished or moved.
 ///
-/// All half messages before the committed offset are finished or moved, and slaves know that offset
-/// too. If this part of the log has a half message at or after that offset, a master arranges for
-/// the open half messages to be copied to the end of the log.
+/// This is known for the half messages before the committed offset of the half queue. Slaves have
+/// that offset too, so the check also works on a slave. If the check fails on a master, the master
+/// arranges for the open half messages to be copied to the end of the log.
 pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
     let Ok(entries) =
@@ -170,19 +171,20 @@ impl TransactionCheckService {
         self.state.half_messages.signal().is_stopped()
     }
 
-    /// Runs one step of the transaction check service on a master:
+    /// Runs one step of the transaction check service on a master. The *half queue* holds the half
+    /// messages. The *op queue* holds the marks that say which of them are finished.
     ///
-    /// 1. Loads the table of half messages, if necessary.
+    /// 1. Loads the table of open half messages from these queues, if necessary.
     /// 2. Checks the open transactions, if a round of checks is due.
     /// 3. Moves open half messages out of the log files that retention wants to delete.
-    /// 4. Commits the offsets of the half queue and the op queue.
+    /// 4. Commits the offsets up to which the two queues are settled.
     fn step(&self, worker: &mut CheckWorkerState) -> NextStep {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
         if !self.state.state_log.is_writer() {
-            // This master writes the state log only after it has recovered its slaves' progress.
-            // Wait for that, because a slave may have handed the open transactions to another
-            // master.
+            // A new master does not write the state log until it has recovered its slaves'
+            // progress. Wait for that recovery, because it may reveal that a slave, while acting as
+            // master, has handed open transactions to another master.
             return NextStep::Retry(RETRY_AFTER);
         }
 
@@ -195,7 +197,14 @@ impl TransactionCheckService {
             let are_queues_complete = self
                 .state
                 .wait_written(store.appended_offset(), acks.epoch());
-            if !are_queues_complete || !self.take_over_from_rocksdb() || !self.load_table() {
+            if !are_queues_complete {
+                return NextStep::Retry(RETRY_AFTER);
+            }
+
+            // An Apache broker may have left open transactions in RocksDB. Move them to the half
+            // queue before the table is loaded.
+            let is_loaded = self.take_over_from_rocksdb() && self.load_table();
+            if !is_loaded {
                 return NextStep::Retry(RETRY_AFTER);
             }
         }
@@ -220,7 +229,8 @@ impl TransactionCheckService {
         NextStep::After(until_next_round.min(ADVANCE_INTERVAL))
     }
 
-    /// Loads the table of half messages from the half queue and the op queue. Returns false if
+    /// Loads the table that says which half messages are still open. It is built from the half
+    /// queue and the *op queue*, whose op messages mark half messages as finished. Returns false if
     /// loading was interrupted or a read has failed.
     ///
     /// A half message has *escaped* if a slave, while acting as master, has sent it to the master
@@ -233,6 +243,9 @@ impl TransactionCheckService {
             half_messages,
             ..
         } = &*self.state;
+
+        // Clear the current table. If the table is cleared again during the load, `replace` below
+        // notices that `generation` is outdated, and rejects the result.
         let generation = half_messages.invalidate();
 
         // Begin at the committed offsets, clamped to the queues: everything before them is settled.
@@ -253,38 +266,36 @@ impl TransactionCheckService {
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut loader = HalfMessageTableLoader::new(start_offsets, half_end);
 
-        // Read from the earliest op message that may refer to an unsettled or escaped half message.
-        // The committed op offset may lie after that op message, because the half and op offsets
-        // are not committed together, and Apache's broker commits them by another rule.
-        let escaped_starts = half_messages
-            .escaped_offsets()
-            .into_iter()
-            .map(|range| range.start);
-        let first_half = escaped_starts.fold(start_offsets.half, i64::min);
-        let first_op = first_op_after(store, first_half);
-        if !self.load_ops(&mut loader, start_offsets.op.min(first_op)) {
+        let first_op = self.first_op_to_load(&start_offsets);
+        if !self.load_ops(&mut loader, first_op) {
             return false;
         }
 
+        // Mark the escaped messages as finished in `loader`. The result lists those that were still
+        // open, and so lack an op message.
         let open_escaped_offsets: Vec<i64> = half_messages
             .escaped_offsets()
             .into_iter()
             .flat_map(|range| loader.finish_escaped(range))
             .collect();
 
-        // Append op messages for the escaped half messages that were still open.
+        // Only the master writes the state log, so only the master appends the op messages.
         if !self.is_stopped() && self.state.state_log.is_writer() {
-            match self.log_escaped(&open_escaped_offsets) {
-                Ok(()) if open_escaped_offsets.is_empty() => half_messages.forget_escaped(),
+            match self.append_ops_for_escaped(&open_escaped_offsets) {
                 Ok(()) => {
-                    // If an escaped message is a copy, its new op message also finishes the
-                    // original, which `loader` does not know yet. So load the table again.
-                    // Publishing the outdated table would wake the commits and rollbacks that wait
-                    // for a table.
                     half_messages.forget_escaped();
-                    let epoch = self.state.pending_send_acks.epoch();
-                    return self.state.wait_written(store.appended_offset(), epoch)
-                        && self.load_table();
+
+                    // An escaped message may be a copy that an earlier check made. Its new op
+                    // message then finishes the original half message too, but `loader` has not
+                    // seen that op message. So load the table again. Do not install the outdated
+                    // table first, because that would wake the commits and rollbacks that wait for
+                    // a table.
+                    let has_new_ops = !open_escaped_offsets.is_empty();
+                    if has_new_ops {
+                        let epoch = self.state.pending_send_acks.epoch();
+                        return self.state.wait_written(store.appended_offset(), epoch)
+                            && self.load_table();
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "after a restart, transactions that a slave has handed over may be delivered twice");
@@ -300,6 +311,23 @@ impl TransactionCheckService {
         is_loaded
     }
 
+    /// Returns the op queue offset at which loading must start. This is the offset of the earliest
+    /// op message that may refer to an unsettled or escaped half message.
+    ///
+    /// The committed op offset is not always a safe start, because it may lie after that op
+    /// message. There are two reasons: the half offset and the op offset are not committed
+    /// together, and Apache's broker uses a different rule to commit them.
+    fn first_op_to_load(&self, committed: &TransactionConsumerOffsets) -> i64 {
+        let escaped_ranges = self.state.half_messages.escaped_offsets();
+        let first_half = escaped_ranges
+            .iter()
+            .map(|range| range.start)
+            .fold(committed.half, i64::min);
+        committed
+            .op
+            .min(first_op_after(&self.state.store, first_half))
+    }
+
     /// Feeds the op messages from this offset on into `loader`, until the service stops. Returns
     /// false if a read has failed.
     fn load_ops(&self, loader: &mut HalfMessageTableLoader, op_offset: i64) -> bool {
@@ -308,7 +336,8 @@ impl TransactionCheckService {
             if self.is_stopped() {
                 break;
             }
-            let Ok(record) = position.and_then(|position| store.record_at_known(position)) else {
+            let Ok(record) = position.and_then(|position| store.record_at_known_position(position))
+            else {
                 return false;
             };
 
@@ -324,7 +353,7 @@ impl TransactionCheckService {
     }
 
     /// Appends op messages for half messages that a slave has sent to another master.
-    fn log_escaped(&self, offsets: &[i64]) -> Result<(), PutError> {
+    fn append_ops_for_escaped(&self, offsets: &[i64]) -> Result<(), PutError> {
         for offset in offsets {
             if let Some(bytes) = self.half_message_at(*offset)?
                 && let Some(half) = HalfMessage::parse(&bytes)
@@ -339,9 +368,9 @@ impl TransactionCheckService {
     /// Finishes an open half message if its topic was deleted. Returns whether the topic was
     /// deleted. `end` is the end of the half queue.
     ///
-    /// Such a message must not be copied: the copy would come after the deletion in the log, and
-    /// would seem to belong to a new topic of the same name.
-    fn drop_if_deleted(&self, half: &HalfMessage<'_>, end: i64) -> Result<bool, PutError> {
+    /// A half message of a deleted topic must not be copied. In the log, the copy would come after
+    /// the topic's deletion, and so would seem to belong to a new topic of the same name.
+    fn finish_if_topic_deleted(&self, half: &HalfMessage<'_>, end: i64) -> Result<bool, PutError> {
         if !is_of_deleted_topic(&self.state, half) {
             return Ok(false);
         }
@@ -360,8 +389,12 @@ impl TransactionCheckService {
         Ok(true)
     }
 
-    /// Lets retention delete the log before `position`. Copies the open half messages in that part
-    /// to the end of the log, and advances the committed offsets past the originals.
+    /// Lets retention delete the log before `position`.
+    ///
+    /// Retention must keep every half message at or after the committed offset of the half queue,
+    /// and that offset cannot pass an open half message. So this function copies the open half
+    /// messages that lie before `position` to the end of the log. Then it advances the committed
+    /// offset past the originals.
     fn release_log_before(&self, position: u64) -> Result<(), PutError> {
         let store = &self.state.store;
         let table = &self.state.half_messages;
@@ -371,7 +404,7 @@ impl TransactionCheckService {
         let mut next_offset = 0;
 
         // Visit the open half messages one at a time, in order.
-        while let Some(offset) = table.open(next_offset, half_queue_end, 1).pop() {
+        while let Some(offset) = table.open_offsets(next_offset, half_queue_end, 1).pop() {
             next_offset = offset + 1;
             let Some(bytes) = self.read_open_half_message(offset, half_queue_end) else {
                 continue;
@@ -382,14 +415,14 @@ impl TransactionCheckService {
             if half.record.physical_offset.unsigned_abs() >= position || self.is_stopped() {
                 break;
             }
-            if !self.drop_if_deleted(&half, half_queue_end)? {
+            if !self.finish_if_topic_deleted(&half, half_queue_end)? {
                 self.add_move(&mut batch, bytes, HalfMessageMoveReason::Forward)?;
             }
         }
         self.execute_batch(&batch)?;
 
-        // Once the copies are on disk, the committed offsets may pass the originals. That takes
-        // several calls.
+        // Once the copies are on disk, the committed offset may pass the originals. That offset
+        // advances in stages, so passing a message takes `ADVANCES_TO_PASS` calls.
         if store.wait_flushed(store.appended_offset(), FLUSH_TIMEOUT) {
             (0..ADVANCES_TO_PASS).for_each(|_| self.advance_committed_offsets());
         }
@@ -397,14 +430,15 @@ impl TransactionCheckService {
             store.delete_expired_now();
         }
 
-        // If `can_release` has returned false, it has also requested another release. Drop that
-        // request to avoid a busy loop; retention asks again in its next round.
+        // When `can_release` returns false, it also requests another call of this function. Discard
+        // that request to avoid a busy loop; retention asks again in its next round.
         table.take_release_request();
         Ok(())
     }
 
     /// Reads an open half message. If the message is gone from the log, it no longer counts as
-    /// open. If the read fails, the message stays open and is read again in the next round.
+    /// open. If the read fails, the message stays open and is read again in the next round of
+    /// checks.
     fn read_open_half_message(&self, offset: i64, end: i64) -> Option<Bytes> {
         let bytes = self.half_message_at(offset).ok()?;
         if bytes.is_none() {
@@ -451,12 +485,19 @@ impl TransactionCheckService {
         }
     }
 
-    /// Examines the half messages that are open at the start of the round. Each one is checked with
-    /// a producer, given up, copied to the end of the log (*moved forward*), or left to wait. The
-    /// round ends early at a message that is too new, or whose producers are all busy.
+    /// Runs one round over the *open* half messages, which are neither committed nor rolled back.
+    /// For each message, the round does one of four things:
     ///
-    /// A message is *immune* while it must not be checked yet. `immunities` caches the end of that
-    /// time, so that the message need not be read from the log in every round.
+    /// - It checks the message, that is, asks a producer for the outcome.
+    /// - It gives up on the message.
+    /// - It copies the message *forward* to the end of the log, without a check.
+    /// - It lets the message wait.
+    ///
+    /// The round ends early at a message that is too new, or whose producers are all busy.
+    ///
+    /// A producer can give a message an *immunity* time, during which the message must wait.
+    /// `immunities` caches when each immunity ends, so that a waiting message need not be read from
+    /// the log in every round.
     fn check_round(&self, immunities: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
@@ -467,6 +508,8 @@ impl TransactionCheckService {
             file_reserved_ms: i64::from(config.file_reserved_time).saturating_mul(3_600_000),
         };
 
+        // The round stops at the current end of the half queue, so it does not visit its own
+        // copies.
         let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut next_offset = 0;
         let mut batch = MoveBatch::default();
@@ -474,7 +517,7 @@ impl TransactionCheckService {
             let offsets =
                 self.state
                     .half_messages
-                    .open(next_offset, half_queue_end, BATCH_MESSAGES);
+                    .open_offsets(next_offset, half_queue_end, BATCH_MESSAGES);
             let Some(last) = offsets.last() else { break };
             next_offset = last + 1;
 
@@ -483,14 +526,8 @@ impl TransactionCheckService {
                     return Ok(());
                 }
 
-                // Skip a message that is known to be immune, unless it must be moved forward.
                 if let Some(immunity) = immunities.get(&offset)
-                    && params.now_ms < immunity.until_ms
-                    && !self.must_move_forward(
-                        offset,
-                        immunity.half_message_phy_offset,
-                        half_queue_end,
-                    )
+                    && self.can_skip_as_immune(offset, immunity, params.now_ms, half_queue_end)
                 {
                     continue;
                 }
@@ -502,21 +539,20 @@ impl TransactionCheckService {
                 let Some(half) = HalfMessage::parse(&bytes) else {
                     continue;
                 };
-                if self.drop_if_deleted(&half, half_queue_end)? {
+                if self.finish_if_topic_deleted(&half, half_queue_end)? {
                     continue;
                 }
 
-                // Checking, giving up and moving forward all copy the message. The copies are
-                // collected in `batch`, and the producers are asked when `batch` is executed.
+                // Unless the message waits, it is *moved*: a copy is appended that replaces the
+                // original. `reason` says why. `batch` collects the moves. Executing `batch`
+                // appends the copies, and then sends the check requests.
                 let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
                 let reason = match half.examine(&params) {
                     TransactionCheckAction::EndRound => break 'round,
                     TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
                     TransactionCheckAction::Check(check_number) => {
-                        if matches!(
-                            self.choose_producer(&half, check_number),
-                            ProducerAvailability::Busy
-                        ) {
+                        let availability = self.choose_producer(&half, check_number);
+                        if matches!(availability, ProducerAvailability::Busy) {
                             break 'round;
                         }
                         HalfMessageMoveReason::Check(check_number)
@@ -556,6 +592,20 @@ impl TransactionCheckService {
         }))
     }
 
+    /// Whether a round of checks can skip the half message at `offset` without reading it. This is
+    /// the case if the message's check immunity time has not passed, and the message need not be
+    /// moved to the end of the half queue.
+    fn can_skip_as_immune(
+        &self,
+        offset: i64,
+        immunity: &TransactionCheckImmunity,
+        now_ms: i64,
+        half_queue_end: i64,
+    ) -> bool {
+        now_ms < immunity.until_ms
+            && !self.must_move_forward(offset, immunity.half_message_phy_offset, half_queue_end)
+    }
+
     /// Whether a half message must be copied to the end of the half queue although no check is due.
     /// `end` is the end of that queue. A copy is needed if too many messages follow the half
     /// message. It is also needed if the log is longer than two files and the message is in the
@@ -583,9 +633,11 @@ impl TransactionCheckService {
         self.carry_out_moves(&moves)
     }
 
-    /// Appends a copy of each half message in `moves`, and then sends the check requests. The
-    /// caller has already marked the half messages as moved. If the copies cannot be appended, the
-    /// half messages are marked as open again.
+    /// *Moves* each half message in `moves`: appends a copy that replaces the message. Then sends a
+    /// check request to a producer for each move whose reason is `Check`.
+    ///
+    /// The caller has already marked the half messages as moved. If the copies cannot be appended,
+    /// the half messages are marked as open again.
     fn carry_out_moves(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -594,6 +646,8 @@ impl TransactionCheckService {
             return Ok(());
         }
 
+        // The epoch changes whenever the log may have lost records. Read it before the append, so
+        // that `wait_written` can notice a loss of the copies.
         let epoch = self.state.pending_send_acks.epoch();
         let appended = match move_half_messages(&self.state, moves) {
             Ok(appended) => appended,
@@ -639,11 +693,13 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Follows up on half messages that have just been moved, that is, copied. Sends a check
-    /// request for each `Check` move, and logs a warning for each `GiveUp` move. Then pauses, so
-    /// that the producers can keep up with the requests.
+    /// Asks the producers for the state of their transactions. The caller has just *moved* the half
+    /// messages in `moves`, that is, copied them to the end of the log. Record `i` of `appended` is
+    /// the copy for `moves[i]`.
     ///
-    /// Record `i` of `appended` is the copy of the half message in `moves[i]`.
+    /// Each move has a reason. For `Check`, this function sends a check request that refers to the
+    /// copy. For `GiveUp`, it logs a warning. `Forward` needs nothing besides the copy. At the end,
+    /// the function pauses, so that the producers can keep up with the requests.
     fn ask_producers(
         &self,
         moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
@@ -691,8 +747,9 @@ impl TransactionCheckService {
         }
     }
 
-    /// Handles a half message that is too large to be copied. This happens if the properties have
-    /// no space for the number of checks, or if `maxMessageSize` was lowered.
+    /// Handles a half message that is too large to be copied. This happens if the message's
+    /// properties have no room for the check count that a copy carries, or if `maxMessageSize` was
+    /// lowered.
     ///
     /// If the transaction is being abandoned, the message is simply dropped. Otherwise the message
     /// stays open at its old position, and its producer is asked in every round.
@@ -722,8 +779,8 @@ impl TransactionCheckService {
     /// Sends CHECK_TRANSACTION_STATE (39) for `half` to one producer of its producer group.
     /// `check_number` counts the checks of `half`, including this one.
     ///
-    /// The producer's response will refer to a record in the half queue, usually a new copy of
-    /// `half`. `position` and `properties` describe that record.
+    /// The producer's response will refer to a record in the half queue. That record is usually a
+    /// new copy of `half`, so its `position` and `properties` are passed separately.
     ///
     /// Returns false if no producer was asked. As in upstream, such an attempt still counts as a
     /// check.
@@ -803,6 +860,9 @@ impl TransactionCheckService {
     /// unable to answer. An example is a producer of normal messages that uses the same group name.
     fn choose_producer(&self, half: &HalfMessage<'_>, check_number: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
+
+        // The check number drives the rotation. Adding the message's offset makes different
+        // messages begin with different producers.
         let rotation = half
             .offset
             .original_queue_offset
@@ -824,7 +884,8 @@ impl TransactionCheckService {
                 });
 
         // Take the first producer that has a gRPC session, or an open connection with few unsent
-        // bytes.
+        // bytes. If there is none, the result is `Busy` if some open connection has too many unsent
+        // bytes, and `Absent` otherwise.
         let mut availability = ProducerAvailability::Absent;
         for connection_id in connection_ids {
             if let Some(session) = clients.connections.session(connection_id) {
@@ -866,7 +927,7 @@ enum ProducerChannel {
     Grpc(Arc<dyn GrpcClientSession>),
 }
 
-/// The result of looking for a producer in a producer group that can be asked about a transaction.
+/// The result of searching a producer group for a producer that can be asked about a transaction.
 enum ProducerAvailability {
     Ready(ProducerChannel),
     /// All connected producers of the group have too many unsent bytes.

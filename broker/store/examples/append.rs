@@ -94,8 +94,9 @@ fn read_newest_messages(store: &MessageStore) -> (usize, f64) {
         };
 
         out.clear();
+        let known_queue = None;
         let store::NonBlockingGetOutcome::Done(result) =
-            store.get_message(None, &request, &mut out)
+            store.get_message(known_queue, &request, &mut out)
         else {
             break;
         };

@@ -41,8 +41,8 @@ fn fill(
             keys: "",
         };
 
-        // `drive` writes the appended messages to the log. A store that is busy accepts appends
-        // again after that.
+        // An append fails if the store is busy. `drive` writes the earlier messages to the log, so
+        // that the store accepts appends again.
         while let Err(error) = store.append(&[message]) {
             assert!(matches!(error, PutError::Busy(_)), "{error}");
             store.drive();

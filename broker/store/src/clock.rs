@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// Start value of the monotonic clock. It is above zero, so that zero always means "long ago".
+/// The start value of the monotonic clock. The clock starts well above zero, so that a stored time
+/// of zero always means "long ago".
 const MONOTONIC_BEGIN: Duration = Duration::from_hours(24);
 
 /// The store's source of time, which tests can replace.
@@ -25,9 +26,9 @@ pub trait Clock: Send + Sync + 'static {
         let hour = now.to_zoned(jiff::tz::TimeZone::system()).hour();
         u8::try_from(hour).unwrap_or(0)
     }
-    /// Calls `block`, which sleeps until other threads have made `is_done` true or a timeout
-    /// expires. A simulation has no other threads, so a simulated clock overrides this method and
-    /// does the work of those threads itself.
+    /// Waits by calling `block`. That closure sleeps until other threads have made `is_done` true,
+    /// or until a timeout expires. A simulation has no other threads, so a simulated clock
+    /// overrides this method and does the work of those threads itself.
     fn wait(&self, _is_done: &dyn Fn() -> bool, block: &mut dyn FnMut()) {
         block();
     }
@@ -47,9 +48,9 @@ impl Clock for SystemClock {
     }
 }
 
-/// Measures intervals in real time for the store's threads. These threads always sleep in real
-/// time, regardless of the store's [`Clock`]. In a store without threads, no decision depends on a
-/// stopwatch.
+/// Measures intervals in real time for the store's background threads. These threads always sleep
+/// in real time, regardless of the store's [`Clock`]. If a store runs without background threads,
+/// none of its decisions depends on a stopwatch.
 #[derive(Clone, Copy)]
 pub(crate) struct Stopwatch(Duration);
 
@@ -68,8 +69,8 @@ impl Stopwatch {
 pub(crate) struct ClockStepDetector {
     /// Wall clock minus monotonic clock at the last comparison.
     wall_minus_monotonic_ms: Option<i64>,
-    /// The total of the wall clock's forward steps, minus the backward steps that have undone them.
-    /// It is never negative.
+    /// The net amount by which the wall clock has been set forward: the sum of the forward steps,
+    /// minus the backward steps that have undone them. The value is never negative.
     net_forward_step_ms: i64,
 }
 
@@ -77,9 +78,10 @@ pub(crate) struct ClockStepDetector {
 const SMALLEST_STEP_MS: i64 = 60_000;
 
 impl ClockStepDetector {
-    /// Returns how many milliseconds the wall clock was set forward since the last call, or `None`
-    /// if there is no step to report. A step back is reported as a negative number, but only as far
-    /// as it undoes earlier steps forward.
+    /// Returns by how many milliseconds the wall clock was set forward since the last call, or
+    /// `None` if there is no step to report. If the clock was set back, the result is negative. A
+    /// backward step is reported only up to the amount by which the clock had been set forward
+    /// before.
     pub(crate) fn detect_step(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
         let monotonic_ms = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
         let difference = now_ms.saturating_sub(monotonic_ms);

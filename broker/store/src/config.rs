@@ -93,14 +93,14 @@ pub struct StoreConfig {
     pub max_transfer_bytes_on_disk: usize,
     /// `maxTransferCountOnMessageInDisk`. Default: 8.
     pub max_transfer_count_on_disk: u32,
-    /// `accessMessageInMemoryMaxRatio`: how much of the newest part of the log is assumed to be in
-    /// memory, in per cent of the usable memory. The usable memory is the smaller of the machine's
-    /// memory and [`Self::process_memory_limit_bytes`]. Default: 40.
+    /// `accessMessageInMemoryMaxRatio`: the newest part of the log is assumed to be in memory, and
+    /// this is the size of that part, in per cent of the usable memory. The usable memory is the
+    /// smaller of the machine's memory and [`Self::process_memory_limit_bytes`]. Default: 40.
     pub access_message_in_memory_max_ratio: u8,
     /// `dataReadAheadEnable`. Default: true.
     pub read_ahead: bool,
-    /// Whether a read at an offset outside the queue returns a corrected offset at which to
-    /// continue. On a slave, this is `offsetCheckInSlave`. Default: true.
+    /// If true, a read at an offset outside the queue returns a corrected offset, at which the
+    /// consumer can continue. On a slave, the value comes from `offsetCheckInSlave`. Default: true.
     pub corrects_out_of_range_offsets: bool,
     /// `enableLmq` and `enableMultiDispatch`: if true, a record is also added to each light queue
     /// that is listed in its properties. Default: false.

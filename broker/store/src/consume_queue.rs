@@ -1,9 +1,10 @@
 //! ConsumeQueue: for each queue, a list of 20-byte units that point into the CommitLog.
 //!
-//! A background thread writes new units to the queue's files. Units stay in memory as long as the
-//! records they point to are in the in-memory tail of the log ([`crate::commit_log::ring`]). Files
-//! are sparse, have a fixed length and are never mapped; the number of open files is limited. The
-//! directories are listed at start, but a queue's files are read only when the queue is first used.
+//! A background thread writes new units to the queue's files. A unit also stays in memory as long
+//! as its record is in the in-memory tail of the log ([`crate::commit_log::ring`]). Queue files are
+//! sparse, have a fixed length and are never memory-mapped. The number of open files is limited.
+//! The queue directories are listed at startup, but a queue's files are read only when the queue is
+//! first used.
 //!
 //! Light queues have no files of their own, but share an [index](light).
 
@@ -43,15 +44,15 @@ pub(crate) use unit::CqUnit;
 
 pub(crate) const UNIT: usize = 20;
 /// Queue flag: the queue refuses new records, because its topic is about to be deleted.
-pub(crate) const REFUSED: u8 = 1;
-/// Queue flag: the queue is being scanned for compaction, so each append must mark the keys that it
-/// supersedes ([`crate::store::compaction`]).
-pub(crate) const WATCHED: u8 = 2;
+pub(crate) const QUEUE_BEING_DELETED: u8 = 1;
+/// Queue flag: the queue is being scanned for compaction. While the flag is set, each append must
+/// mark the keys for which it supplies a newer message ([`crate::store::compaction`]).
+pub(crate) const QUEUE_BEING_COMPACTED: u8 = 2;
 /// The value of [`CqUnit::size`] in a filler unit. Upstream uses filler units to pad a file up to
 /// its first real unit (`ConsumeQueue.fillPreBlank`).
 const FILLER_SIZE: i32 = i32::MAX;
-/// The largest gap in a queue's offsets that is padded with filler units. The padding keeps the
-/// offsets before the gap readable. Such gaps are caused by missing log files.
+/// The largest gap in a queue's offsets that is padded with filler units. A gap arises when log
+/// files are missing. The padding keeps the offsets before the gap readable.
 const MAX_FILLER_GAP: i64 = 4 << 20;
 /// The number of existing queue files that are sampled to determine the size of a queue file.
 const SIZE_SAMPLES: usize = 64;
@@ -93,12 +94,12 @@ pub(crate) struct ConsumeQueueStore {
     dirty_queues: Mutex<Vec<Arc<ConsumeQueue>>>,
     /// Number of units that are in memory but not in files.
     unwritten_units: AtomicUsize,
-    /// Units that point to this log position or beyond are obsolete. They are removed when their
-    /// queue is loaded.
+    /// A queue unit is obsolete if it points to this log position or beyond. Obsolete units are
+    /// removed when their queue is loaded.
     truncate_units_from_phy_offset: AtomicU64,
-    /// For each queue that is not loaded yet, the range of offsets that its files had at the last
-    /// checkpoint. If the files turn out to lack part of that range, they are repaired from the
-    /// log.
+    /// For each queue that is not loaded yet, the range of offsets that the queue's files had at
+    /// the last checkpoint. If the files turn out to lack part of that range, the files are
+    /// repaired from the log.
     checkpointed_ranges: Mutex<CheckpointedRanges>,
     delay_levels_ms: Vec<i64>,
     pub(crate) on_load: OnceLock<ConsumeQueueLoadListener>,
@@ -108,7 +109,8 @@ pub(crate) struct ConsumeQueueStore {
 
 impl ConsumeQueueStore {
     /// Opens the consume queues in `root`, which has a directory `<topic>/<queue id>` for each
-    /// queue. The queues are only listed here; the units of a queue are read on its first use.
+    /// queue. The queues are only listed here. The entries (*units*) of a queue are read when the
+    /// queue is first used.
     ///
     /// If queue files exist, their size takes precedence over `configured_file_size`.
     pub(crate) fn open(
@@ -124,14 +126,12 @@ impl ConsumeQueueStore {
         const MIN_OPEN_FILES: usize = 16;
 
         fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
+        // A file holds a whole number of units.
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
         let mut topics = ConsumeQueueTable::new();
 
-        // While listing the queues, sample the lengths of the first few files. A truncated file is
-        // shorter than the others, so the longest sample is the size that the files were created
-        // with.
-        let mut sampled_count = 0;
-        let mut longest_file_len = 0;
+        // List the queues, and sample the lengths of their first few files.
+        let mut file_size_samples = FileSizeSamples::default();
         for (topic, topic_dir) in list_subdirectories(&root)? {
             let mut queues = BTreeMap::new();
             for (dir_name, dir) in list_subdirectories(&topic_dir)? {
@@ -139,22 +139,9 @@ impl ConsumeQueueStore {
                     continue;
                 };
 
-                if sampled_count < SIZE_SAMPLES {
-                    for base in numbered_files(&dir).map_err(|e| StoreError::io("list", &dir, e))? {
-                        let path = dir.join(file_name(base));
-                        let length = fs::metadata(&path)
-                            .map_err(|e| StoreError::io("look at", path, e))?
-                            .len();
-                        sampled_count += 1;
-                        // A complete file holds whole units and starts at a multiple of its length.
-                        let is_plausible_size =
-                            length > 0 && length % UNIT as u64 == 0 && base % length == 0;
-                        if is_plausible_size {
-                            longest_file_len = longest_file_len.max(length);
-                        }
-                    }
+                if file_size_samples.count < SIZE_SAMPLES {
+                    file_size_samples.add_files_in(&dir)?;
                 }
-
                 queues.insert(
                     queue_id,
                     Arc::new(RwLock::new(LazyConsumeQueue::Listed { end_if_empty: 0 })),
@@ -163,6 +150,9 @@ impl ConsumeQueueStore {
             topics.insert(topic.into(), queues);
         }
 
+        // A truncated file is shorter than the others, so the longest sample is the size that the
+        // files were created with.
+        let longest_file_len = file_size_samples.longest_len;
         if longest_file_len > 0 && longest_file_len != file_size {
             tracing::warn!(
                 longest = longest_file_len,
@@ -221,8 +211,8 @@ impl ConsumeQueueStore {
             .is_some_and(|queues| queues.contains_key(&queue_id))
     }
 
-    /// Number of queues that have files; all light queues count as one. The next startup must find
-    /// the same number.
+    /// The number of queues that have files. All light queues together count as one queue. The next
+    /// startup must find the same number of queues on disk.
     pub(crate) fn count_on_disk(&self) -> usize {
         let topics = self.queues_by_topic.read();
         let with_files = topics
@@ -428,8 +418,8 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Adds a record's unit at `offset` to a queue that is stored in files, as opposed to a light
-    /// queue. The unit is only added in memory, and the queue is marked so that the background
+    /// Adds a record's unit (queue entry) at `offset` to a queue. The queue must have files of its
+    /// own, so it must not be a light queue. The unit is only added in memory, and the background
     /// writer writes it later. Does nothing if the queue is deleted.
     ///
     /// Normally `offset` is the queue's next offset. In recovery and replication it can differ. It
@@ -450,21 +440,20 @@ impl ConsumeQueueStore {
         if offset < max_offset {
             drop(inner);
 
-            // The queue already has a unit at this offset. If that unit is valid and points to the
-            // same record as `unit`, or to a later one, the record is being replayed and there is
-            // nothing to do.
-            match retry_on_shortage(|| self.unit(queue, offset))? {
-                Some(existing)
-                    if existing.phy_offset >= unit.phy_offset
-                        && existing.is_written()
-                        && !existing.is_filler() =>
-                {
-                    return Ok(());
-                }
-                // The existing unit is invalid, or points to an earlier record because the topic
-                // was deleted and created again. The new unit replaces it and all units after it.
-                _ => self.truncate_queue(queue, offset)?,
+            // The queue already has a unit at this offset. If that unit points to this record or a
+            // later one, the record is only being replayed.
+            let existing = retry_on_shortage(|| self.unit(queue, offset))?;
+            let is_replayed = existing.is_some_and(|existing| {
+                let points_to_record = existing.is_written() && !existing.is_filler();
+                points_to_record && existing.phy_offset >= unit.phy_offset
+            });
+            if is_replayed {
+                return Ok(());
             }
+
+            // The existing unit is invalid, or points to an earlier record because the topic was
+            // deleted and created again. The new unit replaces it and all units after it.
+            self.truncate_queue(queue, offset)?;
             inner = queue.inner.lock();
             max_offset = queue.max_offset.load(Ordering::Relaxed);
         }
@@ -488,9 +477,10 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Prepares a queue that ends at `end_offset` for a unit at the higher `offset`. A small gap
-    /// between the two offsets is padded with filler units. If the gap is large, or if the queue
-    /// has no units, the queue restarts at `offset` instead.
+    /// Prepares a queue that ends at `end_offset` for a unit (queue entry) at the higher `offset`.
+    /// A small gap between the two offsets is padded with *fillers*, which are units that point to
+    /// no record. If the gap is large, or if the queue has no units, the queue instead gives up its
+    /// earlier units and restarts at `offset`.
     #[inline]
     fn bridge_gap(
         &self,
@@ -501,18 +491,17 @@ impl ConsumeQueueStore {
     ) {
         let units_per_file = (self.file_size / UNIT as u64) as i64;
 
-        // Padding keeps the units before the gap readable. If there are no such units, padding is
-        // worthwhile only up to the size of one file.
-        let has_readable_units = queue.min_offset.load(Ordering::Relaxed) < end_offset;
-        let max_gap = if has_readable_units {
+        // Padding keeps the units before the gap readable. If all those units have expired, padding
+        // is worthwhile only up to the size of one file.
+        let has_unexpired_units = queue.min_offset.load(Ordering::Relaxed) < end_offset;
+        let max_gap = if has_unexpired_units {
             MAX_FILLER_GAP
         } else {
             units_per_file
         };
-        let has_no_units =
-            inner.file_start_positions.is_empty() && inner.cached_tail_units.is_empty();
+        let is_empty = inner.file_start_positions.is_empty() && inner.cached_tail_units.is_empty();
 
-        if has_no_units || offset - end_offset > max_gap {
+        if is_empty || offset - end_offset > max_gap {
             if end_offset > 0 {
                 tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max = end_offset, offset, "the queue continues after a gap");
             }
@@ -540,9 +529,9 @@ impl ConsumeQueueStore {
             .fetch_add((offset - end_offset) as usize, Ordering::Relaxed);
     }
 
-    /// Sets the offset of the next local append to the queue's maximum offset. Call this method
-    /// after adding units whose offsets were assigned by a master or found by recovery.
-    pub(crate) fn sync_next_offset(&self, queue: &ConsumeQueue) {
+    /// Makes the next local append to `queue` continue at the queue's maximum offset. Call this
+    /// method after adding units whose offsets were assigned by a master or found by recovery.
+    pub(crate) fn reset_next_append_offset(&self, queue: &ConsumeQueue) {
         queue
             .next_append_offset
             .store(queue.max_offset(), Ordering::Relaxed);
@@ -587,9 +576,9 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Reads up to `count` units, starting at `offset`, and appends them to `out`. The units come
-    /// either from memory or from a single file. Appends nothing if the queue does not have
-    /// `offset`, or if the file is missing.
+    /// Reads up to `count` units (queue entries), starting at `offset`, and appends them to `out`.
+    /// The units come either from memory or from a single file. Appends nothing if the queue does
+    /// not have `offset`, or if the file is missing.
     pub(crate) fn units(
         &self,
         queue: &ConsumeQueue,
@@ -602,13 +591,18 @@ impl ConsumeQueueStore {
                 .light_queue_index
                 .units(queue.topic(), offset, count, out);
         }
-        if offset < 0 || offset >= queue.max_offset() || queue.units_in_memory(offset, count, out) {
+        let is_in_queue = offset >= 0 && offset < queue.max_offset();
+        if !is_in_queue {
+            return Ok(());
+        }
+        let was_read_from_memory = queue.units_in_memory(offset, count, out);
+        if was_read_from_memory {
             return Ok(());
         }
 
         // The unit at `offset` is not in memory, so read its file. Stop at the end of that file.
-        // Also stop where the queue's cached tail begins, because the cached units may not be in
-        // the file yet.
+        // Also stop before the *cached tail*: the queue's newest units, which are kept in memory
+        // and may not be in the file yet.
         let position = offset as u64 * UNIT as u64;
         let file_start = position - position % self.file_size;
         let tail_start = queue.inner.lock().cached_tail_start_offset;
@@ -632,8 +626,9 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Sets the queue's minimum offset to the first unit whose record has not expired. A record has
-    /// expired if it lies before `log_min`, the position at which the log now starts.
+    /// Advances the queue's minimum offset past the units (queue entries) whose records have
+    /// expired. `log_min` is the position at which the log now starts, so a record has expired if
+    /// it lies before `log_min`.
     pub(crate) fn correct_min_offset(
         &self,
         queue: &ConsumeQueue,
@@ -650,11 +645,15 @@ impl ConsumeQueueStore {
 
         let read_error = |e| StoreError::io("read", &queue.dir, e);
 
-        // A filler points to no record, so it counts as expired if the next real unit is expired,
-        // or if no real unit follows.
+        // A queue may contain *fillers*: units that only pad a gap, and point to no record. All
+        // other units are *real*. A filler counts as expired if the next real unit has expired.
         let is_expired = |offset| {
             self.first_real_unit_from(queue, offset)
-                .map(|found| found.is_none_or(|(_, unit)| (unit.phy_offset as u64) < log_min))
+                .map(|found| match found {
+                    Some((_, unit)) => (unit.phy_offset as u64) < log_min,
+                    // Only fillers remain.
+                    None => true,
+                })
         };
 
         // The units are in the order of the log, so a binary search finds the first unexpired one.
@@ -675,7 +674,7 @@ impl ConsumeQueueStore {
         if let Some(queues) = self.queues_by_topic.read().get(topic) {
             for slot in queues.values() {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
-                    queue.mark(REFUSED, is_blocked);
+                    queue.mark(QUEUE_BEING_DELETED, is_blocked);
                 }
             }
         }
@@ -697,8 +696,8 @@ impl ConsumeQueueStore {
         Ok(last.iter().any(is_at_or_after))
     }
 
-    /// Empties a queue and removes its files. Its next record gets the offset `end`. No unit may be
-    /// added meanwhile.
+    /// Empties a queue and removes its files. The queue's next record gets the offset `end`. The
+    /// caller must ensure that no unit is added during this call.
     pub(crate) fn restart_queue(&self, queue: &ConsumeQueue, end: i64) -> Result<(), StoreError> {
         let mut flush_state = self.flush_state.lock();
         let mut inner = queue.inner.lock();
@@ -715,8 +714,8 @@ impl ConsumeQueueStore {
 
         remove_directory(&queue.dir)?;
         if let Some(topic_dir) = queue.dir.parent() {
-            // Also remove the topic's directory if it is now empty. Ignore the error that occurs
-            // while the topic has other queues.
+            // Also remove the topic's directory if it is now empty. The removal fails if the topic
+            // has other queues, so ignore the error.
             let _ = fs::remove_dir(topic_dir);
         }
         Ok(())
@@ -773,6 +772,35 @@ impl ConsumeQueueStore {
             self.delete_topic(&topic)?;
         }
         self.light_queue_index.clear()
+    }
+}
+
+/// The lengths of some existing queue files.
+#[derive(Default)]
+struct FileSizeSamples {
+    count: usize,
+    /// The length of the longest sampled file that may be complete, or 0 if no such file was
+    /// sampled.
+    longest_len: u64,
+}
+
+impl FileSizeSamples {
+    fn add_files_in(&mut self, dir: &Path) -> Result<(), StoreError> {
+        for base in numbered_files(dir).map_err(|e| StoreError::io("list", dir, e))? {
+            let path = dir.join(file_name(base));
+            let length = fs::metadata(&path)
+                .map_err(|e| StoreError::io("look at", path, e))?
+                .len();
+            self.count += 1;
+
+            // The length of a complete file is a multiple of the unit size. The file's start
+            // position (`base`) is a multiple of that length.
+            let is_plausible_size = length > 0 && length % UNIT as u64 == 0 && base % length == 0;
+            if is_plausible_size {
+                self.longest_len = self.longest_len.max(length);
+            }
+        }
+        Ok(())
     }
 }
 

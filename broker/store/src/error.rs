@@ -28,7 +28,8 @@ pub enum StoreError {
     /// Records could not be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// Another process has locked this directory of a store or of its log.
+    /// Another process has locked this directory, which is the directory of a store or of a commit
+    /// log.
     #[error("the store {0} is in use by another process")]
     Locked(PathBuf),
     /// This broker does not support this kind of store. The text says which kind it is and what to
@@ -96,18 +97,21 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The operating system failed to read the log, a queue or the index. The failure is already
-/// logged. Unlike an expired, missing or damaged record, the data may be readable later, so the
-/// caller must not skip it.
+/// An error from the operating system while reading the log, a queue or the index. The error has
+/// already been logged.
+///
+/// The data may become readable later, so the caller must not skip the data. In this respect, the
+/// error differs from an expired, missing or damaged record.
 #[derive(Debug, thiserror::Error)]
 #[error("the store cannot be read: {0}")]
 pub struct ReadError(io::Error);
 
-/// At least one in this many failed reads is logged.
+/// When reads keep failing, at least one in this many failures is logged.
 const READ_ERRORS_PER_LOG_LINE: u64 = 1_024;
 
-/// Logs the failed reads of one store. Callers retry failed reads, so only the 1st, 2nd, 4th, 8th
-/// failure and so on are logged, and later one in [`READ_ERRORS_PER_LOG_LINE`].
+/// Logs the failed reads of one store. Callers retry failed reads, so not every failure is logged.
+/// At first, the 1st, 2nd, 4th and 8th failures are logged, and so on. Later, one in every
+/// [`READ_ERRORS_PER_LOG_LINE`] failures is logged.
 #[derive(Default)]
 pub(crate) struct ReadErrorLogger {
     failures: AtomicU64,
@@ -171,8 +175,9 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// Converts a read error into [`PutError::Busy`]. This is used when a message is read in order to
-/// append a copy of it. The append is then retried later, as after flow control.
+/// Converts a read error into [`PutError::Busy`]. The conversion is used when a message is read in
+/// order to append a copy of that message. The caller then retries the append later, just as if
+/// flow control had rejected it.
 impl From<ReadError> for PutError {
     fn from(_: ReadError) -> Self {
         Self::Busy("a read from disk has failed")

@@ -190,8 +190,10 @@ pub fn queue(bytes: &[u8]) {
     assert_eq!(queue.max_offset(), max + 1);
 
     // Writing and expiring may fail, but must not panic.
-    let _ = queues.write_dirty(u64::MAX);
-    let _ = queues.expire(SEGMENT);
+    let evict_before = u64::MAX;
+    let _ = queues.write_dirty(evict_before);
+    let log_start = SEGMENT;
+    let _ = queues.expire(log_start);
 }
 
 /// Writes `content` as up to three files of a queue. `shape` selects the start position of the
@@ -209,7 +211,8 @@ fn write_queue_files(
     for (n, chunk) in content.chunks(QUEUE_FILE as usize).take(3).enumerate() {
         let mut file = chunk.to_vec();
         if shape & 0x80 != 0 {
-            // Make most units valid, so that errors appear late in the processing.
+            // Make most units valid, so that the reader under test gets far before it meets an
+            // error.
             for (unit, bytes) in units.iter().zip(file.chunks_exact_mut(UNIT)) {
                 if bytes[0] & 3 != 0 {
                     bytes.copy_from_slice(&unit.encode());
@@ -298,7 +301,8 @@ pub fn index(bytes: &[u8]) {
 
     // A query returns the newest position first.
     let find_newest = |service: &IndexService| {
-        let (begin, end) = (NEW_TIMESTAMP, NEW_TIMESTAMP + 999);
+        let begin = NEW_TIMESTAMP;
+        let end = NEW_TIMESTAMP + 999;
         let positions = service.query(NEW_KEY_HASH, MAX_RESULTS, begin, end, u64::MAX);
         positions.unwrap_or_default().first().copied()
     };
@@ -346,7 +350,7 @@ pub fn checkpoint(bytes: &[u8]) {
     assert!(checkpoint.safe_timestamp() >= 0);
 
     let mut offsets = stored_offsets.unwrap_or_default();
-    offsets.checkpoint = checkpoint;
+    offsets.apache_checkpoint = checkpoint;
     let written = files.write(&offsets);
     written.unwrap_or_else(|e| panic!("{e}"));
 

@@ -2,16 +2,19 @@
 //!
 //! | header 40 | slots × 4 | entries × 20 |
 //!
-//! Header: beginTimestamp 8, endTimestamp 8, beginPhyOffset 8, endPhyOffset 8, hashSlotCount 4,
-//! indexCount 4 (one more than the number of entries). A slot contains the number of its newest
-//! entry. An entry: keyHash 4, phyOffset 8, seconds since beginTimestamp 4, number of the previous
-//! entry of the slot 4.
+//! The header's fields, with their sizes in bytes: beginTimestamp 8, endTimestamp 8, beginPhyOffset
+//! 8, endPhyOffset 8, hashSlotCount 4, indexCount 4 (one more than the number of entries).
 //!
-//! Slots are accessed in random order, so the changed pages of the newest file are kept in memory
-//! and written when the index is synced: first the entries, then the slots, and the header last.
-//! After a crash, slots can point to entries that the header does not count yet; this is repaired
-//! when the file is opened. Queries also include entries that are not written yet, so they find
-//! every visible record.
+//! A slot contains the number of its newest entry.
+//!
+//! An entry's fields: keyHash 4, phyOffset 8, seconds since beginTimestamp 4, number of the slot's
+//! previous entry 4.
+//!
+//! Slots are accessed in random order. So the changed pages of the newest file are kept in memory,
+//! and are written when the index is synced. The entries are written first, then the slots, and the
+//! header last. After a crash, slots can therefore point to entries that the header does not count
+//! yet. Such slots are repaired when the file is opened. Queries also search the entries that are
+//! not written yet, so a query finds every visible record.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -31,12 +34,12 @@ const HEADER: u64 = 40;
 const ENTRY: usize = 20;
 const PAGE: usize = 4096;
 const SLOTS_PER_PAGE: u32 = (PAGE / 4) as u32;
-/// Entries are kept in memory until there are this many bytes, then they are written.
+/// New entries are buffered in memory, and are written when the buffer reaches this many bytes.
 const ENTRY_BUFFER: usize = 1 << 20;
 /// Maximum number of adjacent slot pages that are written with one call.
 const MAX_PAGES_PER_WRITE: usize = 64;
-/// The slot pages are removed from memory after this many calls of [`IndexFile::write`] in a row
-/// that had nothing to write.
+/// If this many consecutive calls of [`IndexFile::write`] have nothing to write, the cached slot
+/// pages are freed.
 const IDLE_WRITES: u32 = 10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +49,9 @@ pub(crate) struct IndexHeader {
     pub(crate) begin_phy_offset: i64,
     pub(crate) end_phy_offset: i64,
     pub(crate) hash_slot_count: i32,
-    pub(crate) index_count: i32,
+    /// The number that the next entry gets (upstream `indexCount`). Entries are numbered from 1, so
+    /// this is the entry count plus one.
+    pub(crate) next_entry_number: i32,
 }
 
 impl IndexHeader {
@@ -57,7 +62,7 @@ impl IndexHeader {
         bytes[16..24].copy_from_slice(&self.begin_phy_offset.to_be_bytes());
         bytes[24..32].copy_from_slice(&self.end_phy_offset.to_be_bytes());
         bytes[32..36].copy_from_slice(&self.hash_slot_count.to_be_bytes());
-        bytes[36..].copy_from_slice(&self.index_count.to_be_bytes());
+        bytes[36..].copy_from_slice(&self.next_entry_number.to_be_bytes());
         bytes
     }
 
@@ -70,19 +75,25 @@ impl IndexHeader {
             begin_phy_offset: long(16),
             end_phy_offset: long(24),
             hash_slot_count: int(32),
-            index_count: int(36).max(1),
+            next_entry_number: int(36).max(1),
         }
     }
 
-    /// The header of the empty file that follows this one (upstream's constructor of `IndexFile`).
+    /// Returns the initial header for the next index file, which has no entries yet (upstream's
+    /// constructor of `IndexFile`).
     fn successor(&self) -> Self {
         Self {
             begin_timestamp: self.end_timestamp,
             begin_phy_offset: self.end_phy_offset,
             hash_slot_count: 0,
-            index_count: 1,
+            next_entry_number: 1,
             ..*self
         }
+    }
+
+    /// Whether the file has no entries.
+    fn is_empty(&self) -> bool {
+        self.next_entry_number <= 1
     }
 
     /// Whether the file's time range overlaps the range from `begin` to `end` (upstream
@@ -173,7 +184,7 @@ impl IndexFile {
     }
 
     fn new(path: PathBuf, file: File, layout: IndexFileCapacity, header: IndexHeader) -> Self {
-        let first_unwritten_entry_number = header.index_count;
+        let first_unwritten_entry_number = header.next_entry_number;
         Self {
             path,
             file: file.into(),
@@ -209,7 +220,7 @@ impl IndexFile {
         let mut bytes = [0; HEADER as usize];
         read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
         let header = IndexHeader::decode(&bytes);
-        let is_impossible = header.index_count as u32 > layout.max_entries
+        let is_impossible = header.next_entry_number as u32 > layout.max_entries
             || header.begin_phy_offset < 0
             || header.begin_phy_offset > header.end_phy_offset;
         if is_impossible {
@@ -227,7 +238,7 @@ impl IndexFile {
     }
 
     fn is_full(&self) -> bool {
-        self.header.index_count as u32 >= self.layout.max_entries
+        self.header.next_entry_number as u32 >= self.layout.max_entries
     }
 
     /// Returns the page that contains a hash slot, and reads it from the file if necessary.
@@ -262,7 +273,7 @@ impl IndexFile {
     /// Returns `number` if the file has an entry with that number. Otherwise returns 0, which marks
     /// the end of a hash chain.
     fn checked_entry_number(&self, number: i32) -> i32 {
-        if number > 0 && number < self.header.index_count {
+        if number > 0 && number < self.header.next_entry_number {
             number
         } else {
             0
@@ -298,7 +309,7 @@ impl IndexFile {
 
         let slot = hash as u32 % self.layout.hash_slots;
         let previous_head = self.slot(slot)?;
-        let entry_number = self.header.index_count;
+        let entry_number = self.header.next_entry_number;
 
         // Entries are numbered from 1. The first entry sets the log position and the time at which
         // the file begins.
@@ -325,7 +336,7 @@ impl IndexFile {
         if previous_head == 0 {
             self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
         }
-        self.header.index_count += 1;
+        self.header.next_entry_number += 1;
         self.header.end_phy_offset = phy_offset;
         self.header.end_timestamp = store_timestamp;
         self.has_unwritten_changes = true;
@@ -341,7 +352,7 @@ impl IndexFile {
                 self.layout.entry_at(self.first_unwritten_entry_number),
             )?;
             self.unwritten_entries.clear();
-            self.first_unwritten_entry_number = self.header.index_count;
+            self.first_unwritten_entry_number = self.header.next_entry_number;
         }
         Ok(())
     }
@@ -354,22 +365,37 @@ impl IndexFile {
         if !self.has_unwritten_changes {
             self.idle_write_rounds += 1;
             if self.idle_write_rounds >= IDLE_WRITES {
-                self.hash_slot_pages = Vec::new();
-                self.unwritten_entries = Vec::new();
+                self.free_buffers();
             }
             return Ok(());
         }
 
         self.idle_write_rounds = 0;
         self.write_entries(disk)?;
+        self.write_dirty_slot_pages(disk)?;
+        write_all_at(disk, &self.file, &self.header.encode(), 0)?;
 
-        // The hash slots, of 4 bytes each, are cached in pages. Write each run of adjacent dirty
-        // pages with as few calls as possible.
+        self.has_unwritten_changes = false;
+        self.needs_fsync = true;
+        Ok(())
+    }
+
+    /// Frees the cached slot pages and the entry buffer. All changes must have been written.
+    fn free_buffers(&mut self) {
+        self.hash_slot_pages = Vec::new();
+        self.unwritten_entries = Vec::new();
+    }
+
+    /// Writes the changed pages of the slot table, with as few calls as possible for each run of
+    /// adjacent pages.
+    fn write_dirty_slot_pages(&mut self, disk: &dyn Disk) -> io::Result<()> {
+        // Each hash slot has 4 bytes.
         let slot_table_len = self.layout.hash_slots as usize * 4;
         let is_dirty = |page: &Option<IndexHashSlotPage>| page.as_ref().is_some_and(|p| p.dirty);
         let runs = self
             .hash_slot_pages
             .chunk_by_mut(|a, b| is_dirty(a) == is_dirty(b));
+
         let mut offset_in_table = 0;
         let mut bytes = Vec::new();
         for pages in runs.flat_map(|run| run.chunks_mut(MAX_PAGES_PER_WRITE)) {
@@ -389,10 +415,6 @@ impl IndexFile {
             }
             offset_in_table += pages.len() * PAGE;
         }
-
-        write_all_at(disk, &self.file, &self.header.encode(), 0)?;
-        self.has_unwritten_changes = false;
-        self.needs_fsync = true;
         Ok(())
     }
 
@@ -421,7 +443,7 @@ impl IndexFile {
         })
     }
 
-    /// Reads a slot without caching its page, for files that are no longer written.
+    /// Reads a slot without caching the slot's page. Use this for files that are no longer written.
     fn peek_slot(&self, slot: u32) -> io::Result<i32> {
         if let Some(Some(page)) = self.hash_slot_pages.get((slot / SLOTS_PER_PAGE) as usize) {
             return Ok(self.checked_entry_number(
@@ -477,16 +499,17 @@ impl IndexFile {
 
     /// Repairs the file after an unclean shutdown, by rebuilding the hash chains from the entries.
     ///
-    /// Without `trusted_until`, the repair is needed only if a slot points to an entry that the
-    /// header does not count. `trusted_until` is given after a power loss or a truncation. The
-    /// repair then always runs, and keeps only the entries of records below that position.
+    /// If `trusted_until` is `None`, the chains are rebuilt only if a slot points to an entry that
+    /// the header does not count. After a power loss or a truncation, the caller passes a log
+    /// position in `trusted_until`. The chains are then always rebuilt, and only the entries of
+    /// records below that position are kept.
     fn repair(&mut self, trusted_until: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
         // Data that the previous broker process wrote may not be on disk yet.
         self.needs_fsync = true;
 
         let mut slots = vec![0; self.layout.hash_slots as usize * 4];
         read_full_at(&self.file, &mut slots, HEADER)?;
-        let count = self.header.index_count;
+        let count = self.header.next_entry_number;
         let is_out_of_range =
             |slot: &[u8]| i32_at(slot, 0).is_none_or(|n| !(0..count).contains(&n));
         if trusted_until.is_none() && !slots.chunks_exact(4).any(is_out_of_range) {
@@ -495,21 +518,25 @@ impl IndexFile {
         tracing::warn!(path = %self.path.display(), entries = count - 1, "an index file is incomplete, rebuilding its chains");
         self.rebuild_chains(&mut slots, trusted_until, disk)?;
 
-        self.first_unwritten_entry_number = self.header.index_count;
+        self.first_unwritten_entry_number = self.header.next_entry_number;
         write_all_at(disk, &self.file, &slots, HEADER)?;
         write_all_at(disk, &self.file, &self.header.encode(), 0)?;
         self.needs_fsync = true;
         Ok(())
     }
 
-    /// Rebuilds the hash chains: links each entry of the file to the previous entry of its slot.
-    /// Fills `slots`, the slot table, with the number of each slot's newest entry.
+    /// Rebuilds the file's hash table after a crash or a truncation.
     ///
-    /// An entry is rejected if it is lost, or if its record is at or past the log position
-    /// `trusted_until`. The first rejected entry and all later entries are dropped from the
-    /// header's count.
+    /// Entry numbers start at 1. Each hash slot holds the number of its newest entry, and each
+    /// entry links to the previous entry of its slot. These links form the slot's *chain*.
     ///
-    /// The entries are rewritten in the file. The caller must write `slots` and the header.
+    /// The rebuild stops at the first entry that a crash has lost. If the log position
+    /// `trusted_until` is given, the rebuild also stops at the first entry whose record is at or
+    /// past that position. The entry at which it stops and all later entries are dropped: the
+    /// header no longer counts them.
+    ///
+    /// The rebuilt entries are written to the file. The hash slots are only built in `slots`, so
+    /// the caller must write the slots and the header.
     fn rebuild_chains(
         &mut self,
         slots: &mut [u8],
@@ -521,7 +548,7 @@ impl IndexFile {
         slots.fill(0);
         self.header.hash_slot_count = 0;
 
-        let end_number = self.header.index_count;
+        let end_number = self.header.next_entry_number;
         let mut buffer = vec![0; ENTRY * ENTRIES_PER_BATCH];
         let mut next_number = 1;
         let mut last_phy_offset = self.header.begin_phy_offset;
@@ -551,15 +578,7 @@ impl IndexFile {
                 last_phy_offset = entry.phy_offset;
                 last_time_diff_seconds = entry.time_diff_seconds;
 
-                // Make the entry the head of its slot's chain. A slot holds the 4-byte number of
-                // its head. The entry's last 4 bytes, from byte 16, link to the former head.
-                let slot_start = (entry.key_hash as u32 % self.layout.hash_slots) as usize * 4;
-                let slot = &mut slots[slot_start..slot_start + 4];
-                if *slot == [0; 4] {
-                    self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
-                }
-                entry_bytes[16..].copy_from_slice(slot);
-                slot.copy_from_slice(&(next_number + kept_count).to_be_bytes());
+                self.link_into_chain(entry_bytes, entry.key_hash, next_number + kept_count, slots);
                 kept_count += 1;
             }
 
@@ -575,12 +594,27 @@ impl IndexFile {
 
         // If entries were dropped, the header must end with the last entry that was kept.
         if next_number < end_number {
-            self.header.index_count = next_number;
+            self.header.next_entry_number = next_number;
             self.header.end_phy_offset = last_phy_offset;
             let time_diff_ms = i64::from(last_time_diff_seconds) * 1000;
             self.header.end_timestamp = self.header.begin_timestamp.saturating_add(time_diff_ms);
         }
         Ok(())
+    }
+
+    /// Makes the encoded entry with this `number` the head of its slot's chain.
+    fn link_into_chain(&mut self, entry: &mut [u8], key_hash: i32, number: i32, slots: &mut [u8]) {
+        // A slot has 4 bytes, and holds the number of the entry at the head of the slot's chain.
+        let slot_start = (key_hash as u32 % self.layout.hash_slots) as usize * 4;
+        let slot = &mut slots[slot_start..slot_start + 4];
+        if *slot == [0; 4] {
+            self.header.hash_slot_count = self.header.hash_slot_count.saturating_add(1);
+        }
+
+        // Link the entry to the former head of the chain. The link is in the entry's last 4 bytes,
+        // which start at byte 16.
+        entry[16..].copy_from_slice(slot);
+        slot.copy_from_slice(&number.to_be_bytes());
     }
 }
 
@@ -602,18 +636,6 @@ pub(crate) enum IndexShutdownKind {
     PowerLost(u64),
 }
 
-impl IndexShutdownKind {
-    /// Returns `None` if the newest file needs no repair, or else the argument for
-    /// [`IndexFile::repair`].
-    fn repair(self) -> Option<Option<u64>> {
-        match self {
-            IndexShutdownKind::Clean => None,
-            IndexShutdownKind::Killed => Some(None),
-            IndexShutdownKind::PowerLost(synced) => Some(Some(synced)),
-        }
-    }
-}
-
 /// The files of an index, oldest first.
 #[derive(Default)]
 struct IndexFileSet {
@@ -633,13 +655,13 @@ impl IndexFileSet {
     }
 
     /// After [`Self::active`] was removed, makes the newest of [`Self::sealed`] the active file.
-    fn reopen(&mut self, layout: IndexFileCapacity) -> Result<(), StoreError> {
+    fn reactivate_newest_sealed(&mut self, layout: IndexFileCapacity) -> Result<(), StoreError> {
         if self.active.is_none()
             && let Some(last) = self.sealed.pop()
         {
             self.active = match Arc::try_unwrap(last) {
                 Ok(file) => Some(file),
-                // A query is still using it. Open the file a second time.
+                // A query still holds a reference to the file, so open the file a second time.
                 Err(shared) => retry_on_shortage(|| IndexFile::open(shared.path.clone(), layout))?,
             };
         }
@@ -656,7 +678,7 @@ pub(crate) struct IndexService {
     pending_entries: Mutex<Vec<PendingIndexEntry>>,
     pending_entry_count: AtomicUsize,
     files: Mutex<IndexFileSet>,
-    /// Start of the last record in the index, or `u64::MAX` if the index is empty.
+    /// The log position of the last indexed record, or `u64::MAX` if the index is empty.
     last_indexed_phy_offset: AtomicU64,
     last_indexed_timestamp: AtomicI64,
 }
@@ -678,15 +700,21 @@ impl IndexService {
         };
         fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
 
-        // The newest file is the active one, and all older files are sealed. Only the active file
-        // can need a repair, because a file is synced before it is sealed.
+        // The newest file is *active*: it takes the new entries. All older files are *sealed*. Only
+        // the active file can need a repair, because a file is synced before it is sealed. After a
+        // power loss, the repair keeps only the entries of records before the log position
+        // `trusted_until`.
         let mut sealed = open_index_files(&dir, layout)?;
         let mut active = sealed.pop();
-        if let Some(trusted_until) = last_shutdown.repair()
-            && let Some(file) = &mut active
-        {
-            file.repair(trusted_until, &*disk)
-                .map_err(|e| StoreError::io("repair", &file.path, e))?;
+        if let Some(file) = &mut active {
+            let repair_result = match last_shutdown {
+                IndexShutdownKind::Clean => Ok(()),
+                IndexShutdownKind::Killed => file.repair(None, &*disk),
+                IndexShutdownKind::PowerLost(trusted_until) => {
+                    file.repair(Some(trusted_until), &*disk)
+                }
+            };
+            repair_result.map_err(|e| StoreError::io("repair", &file.path, e))?;
         }
         let files = IndexFileSet {
             sealed: sealed.into_iter().map(Arc::new).collect(),
@@ -705,13 +733,12 @@ impl IndexService {
             last_indexed_timestamp: AtomicI64::new(0),
         };
 
-        // Find the last indexed record in the newest file that has entries. `index_count` is one
-        // more than the number of entries.
+        // Find the last indexed record in the newest file that has entries.
         if let Some(newest_file) = service
             .files
             .lock()
             .newest_first()
-            .find(|f| f.header.index_count > 1)
+            .find(|f| !f.header.is_empty())
         {
             service.last_indexed_phy_offset.store(
                 newest_file.header.end_phy_offset.max(0) as u64,
@@ -724,7 +751,7 @@ impl IndexService {
         Ok(service)
     }
 
-    /// Start of the last record in the index.
+    /// The log position of the last indexed record, or `None` if the index is empty.
     pub(crate) fn last_phy(&self) -> Option<u64> {
         Some(self.last_indexed_phy_offset.load(Ordering::Acquire)).filter(|p| *p != u64::MAX)
     }
@@ -734,7 +761,7 @@ impl IndexService {
         files
             .active
             .as_ref()
-            .is_some_and(|file| file.header.index_count <= 1)
+            .is_some_and(|file| file.header.is_empty())
     }
 
     pub(crate) fn last_timestamp(&self) -> i64 {
@@ -754,7 +781,7 @@ impl IndexService {
         pending.len()
     }
 
-    /// Adds waiting entries to the files' buffers in memory.
+    /// Moves the pending entries into the in-memory buffers of the index files.
     pub(crate) fn catch_up(&self) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)
@@ -782,42 +809,10 @@ impl IndexService {
     }
 
     /// Adds one entry to the active file. If the active file is full, it is first written, synced
-    /// and sealed. If there is no active file then, a new one is created.
+    /// and sealed. A new active file is created when needed.
     fn put(&self, files: &mut IndexFileSet, entry: &PendingIndexEntry) -> Result<(), StoreError> {
-        if let Some(full_file) = files.active.as_mut().filter(|file| file.is_full()) {
-            full_file
-                .write(&*self.disk)
-                .map_err(|e| StoreError::io("write", &full_file.path, e))?;
-            full_file
-                .sync(&*self.disk)
-                .map_err(|e| StoreError::sync(&full_file.path, e))?;
-            full_file.hash_slot_pages = Vec::new();
-            full_file.unwritten_entries = Vec::new();
-            files.sealed.extend(files.active.take().map(Arc::new));
-        }
-
-        let active = match &mut files.active {
-            Some(active) => active,
-            no_active_file => {
-                let previous = files.sealed.last();
-                let path = self.new_path(previous);
-                let previous_header = previous.map(|file| file.header).unwrap_or_default();
-                let new_file = no_active_file.insert(IndexFile::create(
-                    path,
-                    self.layout,
-                    previous_header.successor(),
-                )?);
-                // Write the header at once, in case this process is killed and Apache's broker
-                // opens the store next. Apache's broker replays the log, and skips the records
-                // before the end position in the newest file's header (`IndexService.buildIndex`).
-                // If that header were all zeros, Apache's broker would index those records a second
-                // time.
-                write_all_at(&*self.disk, &new_file.file, &new_file.header.encode(), 0)
-                    .map_err(|e| StoreError::io("write", &new_file.path, e))?;
-                new_file
-            }
-        };
-
+        self.seal_active_file_if_full(files)?;
+        let active = self.active_file_or_create(files)?;
         active
             .put(
                 entry.key_hash,
@@ -834,8 +829,53 @@ impl IndexService {
         Ok(())
     }
 
-    /// Path of a new file. Its name is the local time as `yyyyMMddHHmmssSSS`, but always higher
-    /// than the newest name.
+    /// If the active file is full, writes and syncs it, and moves it to the sealed files.
+    #[inline]
+    fn seal_active_file_if_full(&self, files: &mut IndexFileSet) -> Result<(), StoreError> {
+        let Some(full_file) = files.active.as_mut().filter(|file| file.is_full()) else {
+            return Ok(());
+        };
+        full_file
+            .write(&*self.disk)
+            .map_err(|e| StoreError::io("write", &full_file.path, e))?;
+        full_file
+            .sync(&*self.disk)
+            .map_err(|e| StoreError::sync(&full_file.path, e))?;
+
+        full_file.free_buffers();
+        files.sealed.extend(files.active.take().map(Arc::new));
+        Ok(())
+    }
+
+    /// Returns the active file. If there is none, creates the successor of the newest sealed file.
+    #[inline]
+    fn active_file_or_create<'f>(
+        &self,
+        files: &'f mut IndexFileSet,
+    ) -> Result<&'f mut IndexFile, StoreError> {
+        let vacancy = match &mut files.active {
+            Some(active) => return Ok(active),
+            vacancy @ None => vacancy,
+        };
+
+        let previous = files.sealed.last();
+        let path = self.new_path(previous);
+        let previous_header = previous.map(|file| file.header).unwrap_or_default();
+        let new_file = IndexFile::create(path, self.layout, previous_header.successor())?;
+        let active = vacancy.insert(new_file);
+
+        // Write the header at once, in case this process is killed and Apache's broker opens the
+        // store next. Apache's broker replays the log, and skips the records before the end
+        // position in the newest file's header (`IndexService.buildIndex`). If that header were all
+        // zeros, Apache's broker would index those records a second time.
+        write_all_at(&*self.disk, &active.file, &active.header.encode(), 0)
+            .map_err(|e| StoreError::io("write", &active.path, e))?;
+        Ok(active)
+    }
+
+    /// Returns the path for a new index file. The file name is the local time as
+    /// `yyyyMMddHHmmssSSS`. If necessary, that number is raised so that it exceeds the name of the
+    /// `newest` file.
     fn new_path(&self, newest: Option<&Arc<IndexFile>>) -> PathBuf {
         let now = jiff::Timestamp::from_millisecond(self.clock.now_ms()).unwrap_or_default();
         let local = now.to_zoned(jiff::tz::TimeZone::system());
@@ -851,7 +891,8 @@ impl IndexService {
         self.path_of(number)
     }
 
-    /// Adds waiting entries and writes them to the active file, without a sync.
+    /// Adds the pending entries to the index, and writes the changes to the active file. Does not
+    /// sync.
     pub(crate) fn write(&self) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)?;
@@ -892,17 +933,17 @@ impl IndexService {
         end_ms: i64,
         position_limit: u64,
     ) -> Result<Vec<u64>, StoreError> {
-        let is_relevant = |file: &IndexFile| {
-            let has_entries = file.header.index_count > 1;
-            has_entries && file.header.overlaps(begin_ms, end_ms)
-        };
+        let is_relevant =
+            |file: &IndexFile| !file.header.is_empty() && file.header.overlaps(begin_ms, end_ms);
         let mut positions = Vec::new();
         let add_matches = |file: &IndexFile, positions: &mut Vec<u64>| {
             file.query(hash, max_count, begin_ms, end_ms, position_limit, positions)
                 .map_err(|e| StoreError::io("read", &file.path, e))
         };
 
-        // Read the active file under the lock, and the sealed files after releasing it.
+        // New entries go into the *active* file. The older files are *sealed* and no longer change.
+        // So only the active file is read under the lock, after the pending entries have been
+        // added.
         let sealed: Vec<Arc<IndexFile>> = {
             let mut files = self.files.lock();
             self.catch_up_locked(&mut files)?;
@@ -938,16 +979,16 @@ impl IndexService {
             .lock()
             .retain(|entry| entry.phy_offset < position);
 
-        // Delete the newest files as long as they have no entry before `position`. After each
-        // deletion, `reopen` makes the previous file the active one.
-        let has_no_earlier_entry = |file: &mut IndexFile| {
-            let is_empty = file.header.index_count <= 1;
-            is_empty || file.header.begin_phy_offset >= position as i64
+        // Delete the newest files as long as all their entries are at or past `position`. Only the
+        // newest file is *active* (writable), so after each deletion the next older file becomes
+        // active.
+        let has_nothing_to_keep = |file: &mut IndexFile| {
+            file.header.is_empty() || file.header.begin_phy_offset >= position as i64
         };
-        while let Some(removed) = files.active.take_if(has_no_earlier_entry) {
+        while let Some(removed) = files.active.take_if(has_nothing_to_keep) {
             fs::remove_file(&removed.path)
                 .map_err(|e| StoreError::io("remove", &removed.path, e))?;
-            files.reopen(self.layout)?;
+            files.reactivate_newest_sealed(self.layout)?;
         }
 
         // The active file may still have entries at or past `position`, which `repair` removes.
@@ -975,7 +1016,8 @@ impl IndexService {
         Ok(())
     }
 
-    /// Deletes files whose records no longer exist. The newest file always stays.
+    /// Deletes the index files that refer only to records before `log_min`, which are no longer in
+    /// the log. The newest file is always kept.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         while files
@@ -989,8 +1031,8 @@ impl IndexService {
         Ok(())
     }
 
-    /// Returns the names of the index files as numbers, oldest first. They are saved in the table
-    /// of queues.
+    /// Returns the names of the index files as numbers, oldest first. The store saves these names
+    /// in its table of queues.
     pub(crate) fn names(&self) -> Vec<u64> {
         let mut names: Vec<u64> = self
             .files
@@ -1002,11 +1044,13 @@ impl IndexService {
         names
     }
 
-    /// Whether one of the `expected` files is missing although the log may still have its records.
+    /// Whether one of the `expected` index files is missing, although the records that it indexed
+    /// may still be in the log.
     ///
-    /// A missing file between two existing ones is always lost. A missing file before the oldest
-    /// one may have expired, so it is lost only if the log, which starts at `log_min`, has records
-    /// from before the oldest file. Files after the newest one are not checked.
+    /// A missing file between two existing files always counts as lost. A missing file that is
+    /// older than all existing files may simply have expired. It counts as lost only if the log,
+    /// which starts at `log_min`, has records that precede the oldest existing file. Expected files
+    /// that are newer than all existing files are not checked.
     pub(crate) fn has_lost_files(&self, expected: &[u64], log_min: u64) -> bool {
         let names = self.names();
         let (Some(oldest), Some(newest)) = (names.first(), names.last()) else {
@@ -1161,7 +1205,7 @@ mod tests {
             index
                 .headers()
                 .iter()
-                .map(|h| h.index_count)
+                .map(|h| h.next_entry_number)
                 .collect::<Vec<_>>(),
             [50, 50, 23]
         );
@@ -1231,7 +1275,7 @@ mod tests {
         index.catch_up().unwrap_err();
         disk.0.store(false, Ordering::Relaxed);
         index.catch_up().unwrap();
-        assert_eq!(index.headers()[0].index_count as usize - 1, count);
+        assert_eq!(index.headers()[0].next_entry_number as usize - 1, count);
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Converts the store of a member of a Java DLedger group into the initial store of one of our
-//! groups.
+//! Converts the store of a Java DLedger broker into a store with which one of our dledger groups
+//! can start.
 //!
-//! An entry of the DLedger library has a header of the same size as a [`RaftFrameHeader`], and one
-//! record as its body. So only headers and padding change, and every message keeps its position.
+//! An entry of the DLedger library consists of a header and one record. That header has the same
+//! size as a [`RaftFrameHeader`]. So the conversion changes only headers and padding, and every
+//! message keeps its position.
 //!
 //! The conversion writes a copy, and only reads the Java store. The marker file [`CONVERTING`] is
 //! created in the target directory before anything is copied, and removed once the whole copy is
@@ -28,15 +29,15 @@ use crate::recovery::format_check::{
 };
 use crate::store::{StoreDirLock, lock};
 
-/// The end of the log is searched for in this many of the newest files, as in
-/// `DLedgerMmapFileStore.recover`.
+/// The number of files, counted from the newest, in which to search for the end of the log. The
+/// value is the same as in `DLedgerMmapFileStore.recover`.
 const RECOVERED_FILES: usize = 3;
 /// Size of reads and writes of the log.
 const LOG_BUFFER: usize = 1 << 20;
 /// Files other than the log are copied in blocks of this size. A block that contains only zeros is
 /// skipped, which leaves a hole in the copy.
 const COPY_BUFFER: usize = 64 << 10;
-/// Names that the target directory may contain and still be considered empty.
+/// File names that are ignored when checking whether the target directory is empty.
 const IGNORED_IN_TARGET: [&str; 2] = ["lock", "lost+found"];
 
 /// Where a member of a Java DLedger group has its files.
@@ -46,7 +47,7 @@ pub struct JavaDLedgerPaths {
     pub root: PathBuf,
     /// `dLegerSelfId`.
     pub self_id: String,
-    /// The directories with the files of its log.
+    /// The directories that contain the member's log files.
     pub data_dirs: Vec<PathBuf>,
     /// `storePathCommitLog`, which has the messages from before DLedger was turned on.
     pub commit_log_dir: PathBuf,
@@ -86,8 +87,9 @@ impl JavaDLedgerStore {
     ///
     /// If a broker is using the store, if the store has no DLedger log, or if it cannot be read.
     pub fn open(paths: JavaDLedgerPaths) -> Result<Self, StoreError> {
-        // The Java broker keeps its log in a subdirectory. Log files directly in the member's
-        // directory belong to one of our groups.
+        // The Java broker keeps its log in a subdirectory of the member's directory. If there are
+        // log files directly in the member's directory, our broker has written them, and this is
+        // not a Java store.
         let member_path = member_dir(&paths.root, &paths.self_id);
         if !member_path.is_dir() || !list_log(&[&member_path])?.is_empty() {
             return Err(StoreError::Invalid(format!(
@@ -130,8 +132,8 @@ impl JavaDLedgerStore {
         let mut is_torn = false;
         self.read_entries(first_file, |frame, body| {
             before_last = last.replace(*frame);
-            // No checksum covers a record's properties, so a crash may have left them unwritten
-            // without notice. Treat a record that ends with a zero byte as torn.
+            // No checksum covers a record's properties, so validation does not notice if a crash
+            // has left them unwritten. Treat a record that ends with a zero byte as torn.
             is_torn = record::StoredRecord::parse(body, false).is_some_and(|r| r.ends_with_zero());
             Ok(())
         })?;
@@ -149,8 +151,8 @@ impl JavaDLedgerStore {
             })
     }
 
-    /// Describes the messages of this store that a conversion would lose. Each returned description
-    /// also names a remedy.
+    /// Returns descriptions of the messages that would be lost if this store were converted. Each
+    /// description also names a remedy.
     ///
     /// # Errors
     ///
@@ -197,14 +199,17 @@ impl JavaDLedgerStore {
             read => read.map_err(|e| StoreError::io("read", &path, e))?,
         };
 
-        // The log is damaged if it ends before the last committed entry. The DLedger library
-        // numbers entries from 0, but `last_entry` numbers them from 1. So if the two indices are
-        // equal, one committed entry is already missing.
+        // The log is damaged if it lacks a committed entry. The Java checkpoint counts entries from
+        // 0, but `last_entry` counts them from 1. For example, in a log of 5 entries, `last_entry`
+        // has the index 5. In the checkpoint's counting, 5 is the first missing entry.
         let committed_index = String::from_utf8_lossy(&checkpoint)
             .lines()
             .find_map(|line| line.strip_prefix("committedIndex=")?.parse::<u64>().ok());
-        if committed_index.is_some_and(|committed_index| committed_index >= self.last_entry().index)
-        {
+        let is_committed_entry_missing = committed_index.is_some_and(|committed_index| {
+            let first_missing_index = self.last_entry().index;
+            first_missing_index <= committed_index
+        });
+        if is_committed_entry_missing {
             return Ok(true);
         }
 
@@ -212,7 +217,7 @@ impl JavaDLedgerStore {
         for (_, path) in self
             .log_files_with_start_offset
             .iter()
-            .filter(|(base, _)| *base > self.end())
+            .filter(|(file_start, _)| *file_start > self.end())
         {
             if begins_java_entry(path)? {
                 return Ok(true);
@@ -260,9 +265,10 @@ impl JavaDLedgerStore {
         Ok(())
     }
 
-    /// Whether `next` begins where our Raft followers would place it after `last`. That is directly
-    /// after `last`, or at the start of the next file if `next` does not fit into the current one.
-    /// The Java broker starts a new file under the same condition.
+    /// Whether the entry `next` begins at the position where our Raft followers would place it.
+    /// That position is directly after the entry `last`, or at the start of the next file if `next`
+    /// does not fit into the current one. The Java broker starts a new file under the same
+    /// condition.
     fn follows(&self, last: &RaftFrameHeader, next: &RaftFrameHeader) -> bool {
         let rest = self.file_size - last.end() % self.file_size;
         let fits = u64::from(next.frame_len) + END_FILE_MIN_BLANK <= rest;
@@ -295,6 +301,8 @@ impl JavaDLedgerStore {
             ));
         }
 
+        // `prepare_target` creates the marker file `CONVERTING`. No broker starts on the copy while
+        // that file exists.
         let _lock = self.prepare_target(target_dir)?;
         self.check_free_space(target_dir, disk)?;
 
@@ -308,7 +316,7 @@ impl JavaDLedgerStore {
             create_synced(target_dir, "abort")?;
         }
 
-        // Everything is durable. Remove the marker that keeps brokers from starting on the copy.
+        // The whole copy is durable now, so brokers may start on it.
         let marker = target_dir.join(CONVERTING);
         fs::remove_file(&marker).map_err(|e| StoreError::io("remove", marker, e))?;
         sync_dir(target_dir)
@@ -382,9 +390,10 @@ impl JavaDLedgerStore {
         Ok(lock)
     }
 
-    /// Converts the entries of the Java log to the frames of this broker's Raft log, and writes
-    /// them into `dir`. Each source file becomes one output file. Finally creates the marker file
-    /// [`RESTORED`].
+    /// Converts the entries of the Java log to *frames*, the entry format of this broker's Raft
+    /// log, and writes the frames into `dir`. Each entry keeps its log position, and each source
+    /// file becomes one output file. Finally creates the marker file [`RESTORED`], which says that
+    /// no broker has started with this log yet.
     ///
     /// After each file, `progress` is called with the number of bytes converted so far and the size
     /// of the whole log.
@@ -401,28 +410,22 @@ impl JavaDLedgerStore {
 
         let first_file = 0;
         self.read_entries(first_file, |frame, body| {
-            // Leave out a last entry that was found to be torn when the store was opened.
+            // `self.end()` excludes the last entry if a crash has left that entry incomplete. Skip
+            // such an entry.
             if frame.phy_offset >= self.end() {
                 return Ok(());
             }
 
             let is_first_entry = output.is_none();
-            if is_first_entry && frame.index > 1 {
-                // Retention has deleted the entries before this one. Raft needs the index and the
-                // term of the last deleted entry, but that term is unknown. It is safe to use this
-                // entry's term instead, because no member has the deleted entry and could notice a
-                // difference.
-                let last_compacted = RaftEntryId {
-                    index: frame.index - 1,
-                    term: frame.term,
-                };
-                write_compacted_mark(dir, last_compacted, frame.phy_offset)?;
+            if is_first_entry {
+                mark_earlier_entries_compacted(dir, frame)?;
             }
 
-            // Start an output file for the first entry, and after each gap between two entries. A
-            // gap is the padding at the end of a source file. In the output file, a blank record
-            // fills the gap.
-            if is_first_entry || frame.phy_offset != converted_end {
+            // Entries follow each other without a gap, except for the padding at the end of a
+            // source file. So an entry after a gap begins the next file. In that case, fill the gap
+            // in the old output file with a blank record, and start a new output file.
+            let begins_next_file = frame.phy_offset != converted_end;
+            if is_first_entry || begins_next_file {
                 if let Some(mut full_file) = output.take() {
                     full_file.append(&record::blank(frame.phy_offset - converted_end))?;
                     full_file.finish()?;
@@ -436,10 +439,11 @@ impl JavaDLedgerStore {
             }
 
             converted_end = frame.end();
-            output.as_mut().map_or(Ok(()), |output| {
+            if let Some(output) = &mut output {
                 output.append(&frame.header())?;
-                output.append(body)
-            })
+                output.append(body)?;
+            }
+            Ok(())
         })?;
 
         // Reading stops silently at a damaged entry, so check that it reached the end.
@@ -449,7 +453,9 @@ impl JavaDLedgerStore {
             )));
         }
 
-        output.map_or(Ok(()), FileCopyWriter::finish)?;
+        if let Some(last_file) = output {
+            last_file.finish()?;
+        }
         progress(total_bytes, total_bytes);
         create_synced(dir, RESTORED)
     }
@@ -511,8 +517,9 @@ fn read_entry(
 
 /// Converts the header of a DLedger entry into ours, without the CRC of the body.
 ///
-/// The library counts terms and indices from 0, and Raft from 1. Terms are kept, so that the logs
-/// of two members that have diverged still differ after a conversion.
+/// The DLedger library counts terms and indices from 0, but Raft counts them from 1. Apart from
+/// this shift, every entry keeps its term. So if the logs of two members have diverged, they still
+/// differ after a conversion.
 fn parse_header(bytes: &[u8], position: u64) -> Option<RaftFrameHeader> {
     let long = |at| u64::try_from(i64_at(bytes, at)?).ok();
     let int = |at| u32::try_from(i32_at(bytes, at)?).ok();
@@ -673,4 +680,22 @@ fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
         .map_err(|e| StoreError::sync(dir, e))
+}
+
+/// If retention has deleted the entries before `first_entry`, records them in `dir` as compacted.
+fn mark_earlier_entries_compacted(
+    dir: &Path,
+    first_entry: &RaftFrameHeader,
+) -> Result<(), StoreError> {
+    if first_entry.index > 1 {
+        // Raft needs the index and the term of the last deleted entry, but that term is unknown. It
+        // is safe to use the term of `first_entry` instead. No member still has the deleted entry,
+        // so none can notice a difference.
+        let last_compacted = RaftEntryId {
+            index: first_entry.index - 1,
+            term: first_entry.term,
+        };
+        write_compacted_mark(dir, last_compacted, first_entry.phy_offset)?;
+    }
+    Ok(())
 }

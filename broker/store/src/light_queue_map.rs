@@ -8,15 +8,15 @@ use hashbrown::HashTable;
 
 use crate::commit_log::lmq::{LITE_QUEUE_PREFIX, split_lite_queue};
 
-/// The arena of names is compacted when removed names take up more than this many bytes, and also
-/// more space than the remaining names.
+/// The threshold for compacting the name arena. The arena is compacted when removed names take up
+/// more than this many bytes, provided that they also take up more space than the remaining names.
 const MIN_GARBAGE_BYTES: usize = 4096;
 /// Number of bits of [`LightQueueMapEntry::packed_name_start_and_len`] that hold the length.
 const LENGTH_BITS: u32 = 16;
 
 /// A map from full names of light queues to values, grouped by parent topic.
 ///
-/// An entry needs memory for its value, for its name without the parent, and for 17 to 29 bytes of
+/// An entry stores its value and its name without the parent topic, and has 17 to 29 bytes of
 /// overhead. An entry has no allocation of its own. Light queues that do not belong to a lite topic
 /// have the parent `""`. A name must be shorter than 64 KiB, and not empty.
 #[derive(Debug, Default)]
@@ -31,8 +31,8 @@ struct ParentTable<V> {
     /// All names, one after the other.
     name_arena: String,
     unused_arena_bytes: usize,
-    /// For each name: its index in [`Self::slots`], and its hash. Storing the hash lets the table
-    /// grow without reading the names.
+    /// A hash table that holds two values for each name: the name's index in [`Self::slots`], and
+    /// the name's hash. Storing the hash lets the table grow without reading the names.
     slot_by_name_hash: HashTable<(u32, u32)>,
     hasher: foldhash::fast::RandomState,
 }
@@ -182,8 +182,9 @@ impl<V: Default> LightQueueMap<V> {
         removed
     }
 
-    /// Removes the light queue with this name, or all lite queues of the topic with this name.
-    /// Returns whether anything was removed.
+    /// Removes the entries of `topic`. If `topic` names a light queue, that queue is removed. If
+    /// `topic` names a parent topic, all of its lite queues are removed. Returns whether anything
+    /// was removed.
     pub fn remove_topic(&mut self, topic: &str) -> bool {
         !topic.is_empty()
             && (self.queues_by_parent_topic.remove(topic).is_some() || self.remove(topic).is_some())

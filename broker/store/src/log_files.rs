@@ -2,9 +2,9 @@
 //! truncates the log of a restored store.
 //!
 //! The log of a dledger group is backed up only up to the position that this member knows to be
-//! committed, so no later leader can replace the backed-up part. The file `offsets` gives this
-//! position, because it records how far the consume queues reach, and only committed entries enter
-//! them.
+//! committed, so no later leader can replace the backed-up part. This position is read from the
+//! file `offsets`, which records how far the log has been dispatched to the consume queues. Only
+//! committed entries are dispatched.
 
 use std::fs::{self, File};
 use std::io;
@@ -123,13 +123,16 @@ impl ReadOnlyCommitLog {
     }
 
     /// Returns the part of the log that can be backed up. That part starts with the first file
-    /// after the last gap between files. It ends where the log is no longer known to be on disk or,
-    /// in a dledger group, to be committed. The range is empty if the log has no files.
+    /// after the last gap between files. It extends as far as the log is known to be on disk. In a
+    /// dledger group, the part must also be known to be committed. The range is empty if the log
+    /// has no files.
     ///
     /// # Errors
     ///
     /// If the files of the log cannot be listed or read.
     pub fn extent(&self) -> Result<DurableCommitLogRange, StoreError> {
+        // List the files. Each file is named after its *base*, which is its start position in the
+        // log.
         let mut bases_and_lengths = Vec::new();
         for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
             let path = self.dir.join(file_name(base));
@@ -141,12 +144,13 @@ impl ReadOnlyCommitLog {
             }
         }
 
+        // The segment size is the most frequent length of the files.
         let Some(segment_size) = common_size(&bases_and_lengths) else {
             return Ok(DurableCommitLogRange::default());
         };
 
-        // A file's base is its start position in the log. Ignore a file whose base is not a
-        // multiple of the segment size, because such a file does not belong to this log.
+        // Ignore a file whose base is not a multiple of the segment size, because such a file does
+        // not belong to this log.
         let bases: Vec<u64> = bases_and_lengths
             .iter()
             .map(|(base, _)| *base)
@@ -157,12 +161,15 @@ impl ReadOnlyCommitLog {
         };
 
         // Walk back from the last file until a file is missing.
-        let start = bases
-            .windows(2)
-            .rev()
-            .take_while(|pair| pair[0] + segment_size == pair[1])
-            .last()
-            .map_or(last_base, |pair| pair[0]);
+        let mut start = last_base;
+        for &base in bases.iter().rev().skip(1) {
+            let is_followed_by_gap = base + segment_size != start;
+            if is_followed_by_gap {
+                break;
+            }
+            start = base;
+        }
+
         let end = self.durable_end()?.clamp(start, last_base + segment_size);
         Ok(DurableCommitLogRange {
             segment_size,
@@ -173,36 +180,15 @@ impl ReadOnlyCommitLog {
     /// Returns the position up to which the log is final: certainly on disk and, in a dledger
     /// group, committed.
     ///
-    /// Two files of the store provide that position. The saved flush state says how much of the log
-    /// is on disk. The file `offsets` gives a lower bound for the same, which is used if the flush
-    /// state is missing. `offsets` also says how much of the log has been dispatched to the queues,
-    /// and only committed entries are dispatched.
-    ///
-    /// Fails if these files give no usable position, even after retries.
+    /// Fails if the store's files give no usable position, even after retries.
     fn durable_end(&self) -> Result<u64, StoreError> {
-        // A running broker may be in the middle of writing these files, so retry if they give no
+        // Retry, because a running broker may be in the middle of writing the files that give the
         // position.
         for _ in 0..READ_ATTEMPTS {
-            let flushed_offset =
-                SavedCommitLogFlushState::read(&self.root)?.map(|state| state.flushed_offset);
-            match (CrashRecoveryCheckpoint::read(&self.root)?, flushed_offset) {
-                (CheckpointReadResult::Valid(saved_offsets), _) => {
-                    let synced_end =
-                        flushed_offset.unwrap_or(saved_offsets.dispatch_synced_phy_offset);
-                    return Ok(if self.is_dledger {
-                        synced_end.min(saved_offsets.dispatched_phy_offset)
-                    } else {
-                        synced_end
-                    });
-                }
-                (CheckpointReadResult::Unavailable, Some(synced_end)) => {
-                    // Without saved offsets, no entry of a dledger log is known to be committed.
-                    return Ok(if self.is_dledger { 0 } else { synced_end });
-                }
-                (CheckpointReadResult::Unavailable, None) | (CheckpointReadResult::Outdated, _) => {
-                    runtime::thread::sleep(READ_RETRY_DELAY);
-                }
+            if let Some(end) = self.read_durable_end()? {
+                return Ok(end);
             }
+            runtime::thread::sleep(READ_RETRY_DELAY);
         }
 
         Err(StoreError::Unsupported(format!(
@@ -210,6 +196,37 @@ impl ReadOnlyCommitLog {
              on it first",
             self.root.display()
         )))
+    }
+
+    /// Reads the [durable end](Self::durable_end) of the log once. Returns `None` if the files give
+    /// no usable position.
+    ///
+    /// The saved flush state says how much of the log is on disk. If the flush state is missing,
+    /// the checkpoint (the file `offsets`) is used instead, which gives a lower bound for that
+    /// position.
+    fn read_durable_end(&self) -> Result<Option<u64>, StoreError> {
+        let flushed_offset =
+            SavedCommitLogFlushState::read(&self.root)?.map(|state| state.flushed_offset);
+
+        // Only committed entries are dispatched to the queues. Without a checkpoint, no entry is
+        // known to be committed.
+        let (synced_end, committed_end) =
+            match (CrashRecoveryCheckpoint::read(&self.root)?, flushed_offset) {
+                (CheckpointReadResult::Valid(checkpoint), _) => (
+                    flushed_offset.unwrap_or(checkpoint.dispatch_synced_phy_offset),
+                    checkpoint.dispatched_phy_offset,
+                ),
+                (CheckpointReadResult::Unavailable, Some(flushed_offset)) => (flushed_offset, 0),
+                (CheckpointReadResult::Unavailable, None) | (CheckpointReadResult::Outdated, _) => {
+                    return Ok(None);
+                }
+            };
+
+        Ok(Some(if self.is_dledger {
+            synced_end.min(committed_end)
+        } else {
+            synced_end
+        }))
     }
 
     /// Whether a broker in another process, ours or Apache's, has locked the store. Do not call
@@ -234,8 +251,9 @@ impl ReadOnlyCommitLog {
         }
     }
 
-    /// The physical offset from which the log has no missing or empty file, or 0 if it has no
-    /// record. Reads only the header of each file's first record.
+    /// Returns the physical offset at which the gapless end part of the log begins. From there on,
+    /// no file is missing or empty. Returns 0 if the log has no record. Reads only the header of
+    /// each file's first record.
     ///
     /// # Errors
     ///
@@ -390,23 +408,7 @@ pub fn truncate_log(
     // `end`, instead of treating the damage as the end of the log.
     log.set_known_end_offset(end);
 
-    // Only the tail of the log needs a scan. Start the scan at the newest segment whose first
-    // record was stored by `until_ms`, and is therefore kept.
-    let is_first_record_kept = |base| -> Result<bool, StoreError> {
-        let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        let read_len = log
-            .read(base, &mut head)
-            .map_err(|e| StoreError::io("read", dir, e))?;
-        let store_timestamp = record::store_timestamp(&head[..read_len]);
-        Ok(store_timestamp.is_some_and(|time| until_ms.is_none_or(|until| time <= until)))
-    };
-    let mut scan_start = log.min_offset();
-    for segment in log.all().iter().rev().filter(|s| s.base_offset < end) {
-        if is_first_record_kept(segment.base_offset)? {
-            scan_start = segment.base_offset;
-            break;
-        }
-    }
+    let scan_start = start_of_last_kept_segment(&log, dir, end, until_ms)?;
 
     // The log is cut at the first record that is too late or incomplete.
     let mut first_removed_position = None;
@@ -425,6 +427,34 @@ pub fn truncate_log(
     Ok(new_end)
 }
 
+/// Returns the start of the newest segment that begins before `end` and whose first record was
+/// stored no later than `until_ms`. Returns the start of the log if there is no such segment.
+/// [`truncate_log`] keeps everything before the returned position, so it only has to scan the rest.
+fn start_of_last_kept_segment(
+    log: &CommitLogSegments,
+    dir: &Path,
+    end: u64,
+    until_ms: Option<i64>,
+) -> Result<u64, StoreError> {
+    for segment in log
+        .all()
+        .iter()
+        .rev()
+        .filter(|segment| segment.base_offset < end)
+    {
+        let mut head = [0; record::STORE_TIMESTAMP_HEAD];
+        let read_len = log
+            .read(segment.base_offset, &mut head)
+            .map_err(|e| StoreError::io("read", dir, e))?;
+        let is_first_record_kept = record::store_timestamp(&head[..read_len])
+            .is_some_and(|time| until_ms.is_none_or(|until| time <= until));
+        if is_first_record_kept {
+            return Ok(segment.base_offset);
+        }
+    }
+    Ok(log.min_offset())
+}
+
 fn sync_segments(log: &CommitLogSegments) -> Result<(), StoreError> {
     for segment in log.all() {
         log.sync(&segment)
@@ -438,8 +468,9 @@ fn sync_segments(log: &CommitLogSegments) -> Result<(), StoreError> {
 /// and an incomplete entry at the end. Returns the new end of the log.
 ///
 /// - Only messages have a timestamp; changes of topics, groups or users do not. Such a change is
-///   kept if a later message is kept, or if the change ends at or before `known_end`. That is a
-///   position which the log had reached by `until_ms`. Without `until_ms`, all changes are kept.
+///   kept if a later message is kept, or if the change ends at or before `known_end`. The caller
+///   passes as `known_end` a position that the log had reached by `until_ms`. Without `until_ms`,
+///   all changes are kept.
 /// - All entries get the same term, which is lower than every term of the new group. So two members
 ///   agree about the old group's entries even if their backups end at different positions. They
 ///   also never mistake an old entry for an entry of the new group.
@@ -479,18 +510,22 @@ pub fn init_dledger_group(
     Ok(new_end)
 }
 
-/// Rewrites the header of each complete Raft entry (a frame) before `end` to its [restored
-/// header](restored_header). Stops at the first entry whose message was stored after `until_ms`.
-/// Returns the original header of the last entry to keep, or `None` if no entry is kept.
+/// Prepares a Raft log that was restored from a backup for use by a new dledger group. The log
+/// stores each Raft entry as a *frame*. This function rewrites the header of each complete frame
+/// before the position `end`. The [restored header](restored_header) has the term `RESTORED_TERM`.
 ///
-/// An entry without messages has no timestamp to compare with `until_ms`. Such an entry is known to
-/// be early enough if it ends by `known_end`, a position that the log had reached at `until_ms`.
+/// Returns the original header of the last entry to keep, or `None` if no entry is kept. The caller
+/// truncates the log after that entry.
+///
+/// `until_ms`, if set, is the point in time to restore. `position_at_until` is a position that
+/// the log had reached by that time. The rewrite stops at the first entry whose message was stored
+/// after `until_ms`.
 fn rewrite_frame_headers(
     log: &CommitLogSegments,
     dir: &Path,
     end: u64,
     until_ms: Option<i64>,
-    known_end: u64,
+    position_at_until: u64,
 ) -> Result<Option<RaftFrameHeader>, StoreError> {
     let mut head = [0; FRAME_HEADER + STORE_TIMESTAMP_HEAD];
     let mut position = log.min_offset();
@@ -504,34 +539,21 @@ fn rewrite_frame_headers(
             .read(position, &mut head)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        // Ignore the header's CRC, because the header may be torn: if an earlier restore has
-        // rewritten it, a backup may hold one part of the old header and one part of the new
-        // header. Damage is detected anyway, because the backup's objects have their own checksums.
-        let parsed_frame = RaftFrameHeader::parse_without_crc(&head[..read_len])
-            .filter(|frame| frame.phy_offset == position);
-        let is_incomplete = match parsed_frame {
-            Some(frame) => frame.end() > end,
-            None => end - position < FRAME_HEADER as u64,
-        };
-        if is_incomplete {
-            break;
-        }
-
-        // Accept the frame only if its index follows that of the previous frame.
-        let next_frame = parsed_frame.filter(|frame| {
-            previous_frame.is_none_or(|previous| frame.index == previous.index + 1)
-        });
-        let Some(frame) = next_frame else {
+        let frame = match classify_head(&head[..read_len], position, end, previous_frame) {
+            FrameHead::Next(frame) => frame,
+            FrameHead::Incomplete => break,
             // Every file must start with the next entry.
-            if position == segment.base_offset {
+            FrameHead::Other if position == segment.base_offset => {
                 return Err(StoreError::Damaged(format!(
                     "{}: an entry of the log is missing at {position}",
                     segment.path.display()
                 )));
             }
             // Elsewhere in a file, anything but the next entry is taken for padding.
-            position = segment.end();
-            continue;
+            FrameHead::Other => {
+                position = segment.end();
+                continue;
+            }
         };
 
         let has_messages = frame.kind == RaftFrameHeader::RECORDS;
@@ -561,15 +583,50 @@ fn rewrite_frame_headers(
 
         previous_frame = Some(frame);
 
-        // Keep an entry that has messages or is known to be early enough. Any other entry is kept
-        // only if a later entry is kept.
-        if has_messages || until_ms.is_none() || frame.end() <= known_end {
+        // An entry with messages has passed the check of its timestamp above, so keep it. An entry
+        // without messages has no timestamp. It is known to be early enough only if it ends at or
+        // before `position_at_until`. Otherwise it is kept only if a later entry is kept.
+        let is_early_enough = until_ms.is_none() || frame.end() <= position_at_until;
+        if has_messages || is_early_enough {
             last_kept_frame = Some(frame);
         }
 
         position = frame.end();
     }
     Ok(last_kept_frame)
+}
+
+/// What a restored log has at a position where a frame is expected.
+enum FrameHead {
+    /// A complete frame whose index follows that of the previous frame.
+    Next(RaftFrameHeader),
+    /// A frame or a header that is cut off by the end of the log.
+    Incomplete,
+    /// No frame, or a frame that is out of sequence.
+    Other,
+}
+
+/// Classifies `head`, the bytes at `position` of a log that ends at `log_end`.
+fn classify_head(
+    head: &[u8],
+    position: u64,
+    log_end: u64,
+    previous_frame: Option<RaftFrameHeader>,
+) -> FrameHead {
+    // Ignore the header's CRC, because the header may be torn. A restore rewrites headers, so a
+    // backup of a restored log may hold one part of the old header and one part of the new header.
+    // Real damage is still detected, because the backup's objects have their own checksums.
+    let frame =
+        RaftFrameHeader::parse_without_crc(head).filter(|frame| frame.phy_offset == position);
+    let follows_previous =
+        |index| previous_frame.is_none_or(|previous| previous.index + 1 == index);
+
+    match frame {
+        Some(frame) if frame.end() > log_end => FrameHead::Incomplete,
+        Some(frame) if follows_previous(frame.index) => FrameHead::Next(frame),
+        None if log_end - position < FRAME_HEADER as u64 => FrameHead::Incomplete,
+        Some(_) | None => FrameHead::Other,
+    }
 }
 
 /// The header that [`init_dledger_group`] gives an entry.
@@ -584,12 +641,13 @@ fn restored_header(frame: RaftFrameHeader) -> RaftFrameHeader {
     }
 }
 
-/// Normalizes an arbitrary range of a dledger group's log, so that the range gives the same bytes
-/// before and after [`init_dledger_group`].
+/// Normalizes an arbitrary byte range of a dledger group's log. The result is the same whether the
+/// range was read before or after [`init_dledger_group`] rewrote the log.
 ///
-/// Use the result only for comparisons. Each complete header is replaced by its restored form, even
-/// if it is really part of a message body. Bytes at either end of the range that may belong to a
-/// split header are zeroed.
+/// Use the result only for comparisons. Anything that looks like a complete frame header is
+/// replaced by its restored form, even if it is really part of a message body. The range may begin
+/// or end in the middle of a header, so the bytes that may belong to such a partial header are
+/// zeroed.
 pub fn normalize_dledger_log(bytes: &mut [u8]) {
     let mut leading_unknown_len = bytes.len().min(FRAME_HEADER - 1);
     let mut position = 0;

@@ -24,12 +24,12 @@ pub enum AppendPriority {
     /// New messages, which may not use the reserve.
     Producer,
     /// Records that result from accepted messages, such as retries, dead letters, commits and
-    /// delayed messages that are due. These records may use only half of the reserve, because there
-    /// can be many of them and they must leave room for essential records.
+    /// delayed messages that are due. There can be many such records, so they may use only half of
+    /// the reserve. The rest is left for essential records.
     FollowUp,
-    /// Records that consumers or retention wait for: leases, copies that move messages out of the
-    /// oldest segment, and the log replicated from a master. They may use nearly all of the
-    /// reserve.
+    /// Records that consumers or retention are waiting for. These are leases, the message copies
+    /// that free the oldest segment, and the log data replicated from a master. They may use nearly
+    /// all of the reserve.
     Essential,
 }
 
@@ -58,8 +58,8 @@ pub struct PutMessage<'a> {
     pub body: &'a [u8],
     /// Pairs of the form `name 0x01 value`, separated by `0x02`.
     pub properties: &'a [u8],
-    /// The last field of the message's unit in its queue: the tag hash, or the delay from which the
-    /// store calculates the due time.
+    /// Determines the last field of the message's ConsumeQueue unit. This is either the tag hash,
+    /// or a delay from which the store calculates the due time.
     pub tags_code: TagsCode,
     /// Value of the property UNIQ_KEY, or empty.
     pub unique_key: &'a str,
@@ -79,8 +79,8 @@ pub struct AppendedRecord {
     pub size: u32,
 }
 
-/// Result of an append. The messages are written, durable or visible when the corresponding
-/// watermark reaches `end_phy_offset`.
+/// Result of an append. The store has one watermark each for written, durable and visible data. The
+/// messages reach each of these states when the state's watermark reaches `end_phy_offset`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendResult {
     /// Position of the first record.
@@ -106,7 +106,7 @@ pub struct DispatchedMessage {
     pub phy_offset: u64,
     /// Length of the whole record in bytes.
     pub size: u32,
-    /// The last field of the record's unit in its queue: the tag hash, or the due time of a delayed
+    /// The last field of the record's ConsumeQueue unit: the tag hash, or the due time of a delayed
     /// message.
     pub tags_code: i64,
     /// Time of the append, in milliseconds since the epoch.

@@ -48,8 +48,9 @@ pub(crate) const QUEUE_TABLE: &str = "queues";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct StoreRecoveryResult {
     pub(crate) end_phy_offset: u64,
-    /// Queues and index are complete below this position. It equals `end_phy_offset`, except in a
-    /// Raft log, where it covers only the entries that are known to be committed.
+    /// The consume queues and the index are complete below this position. In a plain log, the
+    /// position equals `end_phy_offset`. In a Raft log, it is the end of the entries that are known
+    /// to be committed.
     pub(crate) confirm_offset: u64,
     /// Start of the last record below `end_phy_offset`, if the scan found one.
     pub(crate) last_record_phy_offset: Option<u64>,
@@ -57,12 +58,13 @@ pub(crate) struct StoreRecoveryResult {
     pub(crate) scanned_record_count: u64,
     /// Queues and index are on disk below this position.
     pub(crate) dispatch_synced_phy_offset: u64,
-    /// See [`CrashRecoveryCheckpoint::queue_manifest_end_phy_offset`].
-    pub(crate) queue_manifest_end_phy_offset: u64,
+    /// See [`CrashRecoveryCheckpoint::queue_table_end_phy_offset`].
+    pub(crate) queue_table_end_phy_offset: u64,
     /// Whether the saved offsets were valid, and no data before these offsets was lost.
     pub(crate) was_recovery_checkpoint_valid: bool,
-    /// Queues were rebuilt, completely or in part, so the checkpoint's timestamp for them is stale.
-    pub(crate) queues_rebuilt: bool,
+    /// Whether the checkpoint's timestamp for the consume queues is stale, because recovery has
+    /// rebuilt the queues completely or in part.
+    pub(crate) is_queue_timestamp_stale: bool,
     /// Whether the store now has a different log than before, or has lost records that were already
     /// on disk.
     pub(crate) was_log_replaced: bool,
@@ -89,34 +91,37 @@ fn known_min_end(
     saved_offsets: Option<&CrashRecoveryCheckpoint>,
     previous_stop: PreviousStop,
 ) -> Result<u64, StoreError> {
-    // The log extends at least one byte into the last file that begins with a record.
-    let mut min_end_by_files = 0;
-    for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
-        if is_valid_scan_start(log, segment.base_offset)? {
-            min_end_by_files = segment.base_offset + 1;
-            break;
-        }
-    }
-
+    let min_end_by_files = min_end_by_files(log)?;
     if previous_stop.was_clean {
         let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
         return Ok(dispatched_end.max(min_end_by_files));
     }
 
-    // Flow control lets at most `max_unflushed_bytes` wait for a sync. The log reached
-    // `min_end_by_files`, so it was synced up to at least that position minus this limit.
+    // Flow control allows at most `max_unflushed_bytes` of unsynced data. The log reached
+    // `min_end_by_files`, so it was synced at least up to `min_end_by_files - max_unflushed_bytes`.
     let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
     let synced_by_limit = min_end_by_files.saturating_sub(max_unflushed_bytes);
 
-    // The saved offsets and the checkpoint each give another lower bound.
+    // The saved offsets, the checkpoint and `previous_stop` each give another lower bound.
     let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
-    let synced_by_checkpoint = start_by_time(log, checkpoint)?;
+    let synced_by_checkpoint = scan_start_by_timestamp(log, checkpoint)?;
 
     Ok(previous_stop
         .flushed_offset
         .max(synced_by_offsets)
         .max(synced_by_checkpoint)
         .max(synced_by_limit))
+}
+
+/// Finds the last log file that begins with a record, and returns the position after the file's
+/// first byte. The log extends at least that far. Returns 0 if there is no such file.
+fn min_end_by_files(log: &CommitLogSegments) -> Result<u64, StoreError> {
+    for segment in log.all().iter().rev().filter(|s| !s.is_missing) {
+        if is_valid_scan_start(log, segment.base_offset)? {
+            return Ok(segment.base_offset + 1);
+        }
+    }
+    Ok(0)
 }
 
 /// Appends the index hashes of a record's keys to `out`.
@@ -178,8 +183,8 @@ pub(crate) fn to_dispatched_message(
     }))
 }
 
-/// `message` is the record's entry for its own queue. Returns a copy of that entry for each light
-/// queue that contains the record, or that the record removes.
+/// Returns one copy of `message` for each light queue that the record is added to, or that the
+/// record removes. `message` is the entry for the record's ordinary consume queue.
 pub(crate) fn light_queue_messages(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -209,20 +214,25 @@ pub(crate) fn queue_unit(message: &DispatchedMessage) -> CqUnit {
 
 /// Returns the position at which the scan of the log starts after an unclean stop.
 ///
-/// The checkpoint has a *safe timestamp*, up to which log and queues are on disk. As in upstream,
-/// the scan starts at the newest file whose first record is not newer than that timestamp. If there
-/// is no such file, the scan starts at the beginning of the log.
+/// The checkpoint has a *safe timestamp*, up to which log and queues are on disk. A log file is
+/// *old enough* if its first record is not newer than that timestamp. As in upstream, the scan
+/// starts at the newest file that is old enough. If there is no such file, the scan starts at the
+/// beginning of the log.
 ///
 /// Unlike upstream, this function skips two kinds of files:
 ///
 /// - A file whose first record is incomplete, because such a record can have any timestamp.
 /// - A file that was written after the clock was set back, because it only appears to be old.
-fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Result<u64, StoreError> {
+fn scan_start_by_timestamp(
+    log: &CommitLogSegments,
+    checkpoint: &StoreCheckpoint,
+) -> Result<u64, StoreError> {
     let safe_timestamp = checkpoint.safe_timestamp();
     let mut candidate_starts = Vec::new();
     let mut last_candidate_timestamp = i64::MIN;
 
-    // Collect the candidates: the files that are old enough, in the order of the log.
+    // Collect the candidates: the files that are old enough, in the order of the log. A timestamp
+    // below that of the previous candidate means that the clock was set back.
     for segment in log.all().iter().filter(|s| !s.is_missing) {
         let mut record_head = [0; record::STORE_TIMESTAMP_HEAD];
         let Some(first_record_position) = first_record(log, segment.base_offset)? else {
@@ -237,8 +247,9 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
                 candidate_starts.push(segment.base_offset);
                 last_candidate_timestamp = time;
             }
-            // The file is too new, or was written after the clock was set back. Its first record is
-            // complete, so the timestamp can be trusted, and no later file is a candidate either.
+            // The file is too new, or was written after the clock was set back. The guard checks
+            // that the first record is complete, so that its timestamp can be trusted. In that
+            // case, no later file is a candidate either.
             Some(_) if is_valid_scan_start(log, segment.base_offset)? => break,
             // The first record is incomplete, so its timestamp means nothing.
             _ => {}
@@ -254,8 +265,8 @@ fn start_by_time(log: &CommitLogSegments, checkpoint: &StoreCheckpoint) -> Resul
     Ok(log.min_offset())
 }
 
-/// Whether the saved offsets match the log. They include the position of the last dispatched
-/// record, and the log must contain that record completely.
+/// Whether the saved offsets match the log. The offsets include the position of the last dispatched
+/// record. They match only if the log contains that whole record.
 fn offsets_are_valid(
     log: &CommitLogSegments,
     offsets: &CrashRecoveryCheckpoint,
@@ -331,8 +342,9 @@ pub(crate) fn recover(
         return recovery.reset_for_empty_log();
     }
 
-    // Invalid bytes normally mark the end of the log. Find a position that the log is known to have
-    // reached, so that the scan treats invalid bytes before that position as damage and skips them.
+    // Invalid bytes normally mark the end of the log. But invalid bytes before a position that the
+    // log is known to have reached are only damage, and the scan must skip them. So find such a
+    // position. This is not done for a Raft log.
     if config.raft_log.is_none() {
         let min_end = known_min_end(
             log,
@@ -344,8 +356,8 @@ pub(crate) fn recover(
         log.set_known_end_offset(min_end);
     }
 
-    // The log may have been replaced since the offsets were saved. The queues and the index then
-    // belong to the old log, too, and must be rebuilt.
+    // The log may have been replaced by another log since the offsets were saved. In that case, the
+    // queues and the index still describe the old log, so they must be rebuilt.
     let inputs = gather_inputs(log, queues, previous_stop.was_clean, saved_offsets)?;
     if inputs.is_other_log {
         tracing::warn!(
@@ -355,15 +367,19 @@ pub(crate) fn recover(
         recovery.clear_queues_and_index()?;
     }
 
-    // Bring the index and the light queues up to the position where the replay begins.
+    // Plan the replay, and bring the index up to the position where the replay begins.
     let plan = recovery.plan_replay(&inputs, checkpoint)?;
     recovery.catch_up_index(&plan, inputs.min_phy_offset)?;
 
-    // Saved offsets prove that this broker wrote the log, if they match the whole log or at least
-    // its synced part. Without that proof, Apache's broker may have written the log.
-    let offsets_match_log = inputs.recovery_checkpoint.is_some();
+    // The log is *foreign* if Apache's broker has written it. Only this broker saves offsets. So
+    // the log is not foreign if the saved offsets match the whole log, or at least its synced part.
+    let offsets_match_log = inputs.matching_saved_offsets.is_some();
+    // A log that has lost only its unsynced records still matches in its synced part.
     let offsets_match_synced_part = inputs.records_lost_after_phy_offset.is_some();
-    let may_be_foreign_log = !(offsets_match_log || offsets_match_synced_part);
+    let may_be_foreign_log = !offsets_match_log && !offsets_match_synced_part;
+
+    // Like the index, the light queues (LMQ) must reach the position where the replay begins. In a
+    // foreign log, this step also looks for light queues that Apache's broker has created.
     let light_queues_end = plan.queue_start.min(plan.committed_end);
     light_queues::catch_up(log, queues, config, light_queues_end, may_be_foreign_log)?;
 
@@ -437,24 +453,26 @@ impl Recovery<'_> {
             last_store_timestamp: None,
             scanned_record_count: 0,
             dispatch_synced_phy_offset: 0,
-            queue_manifest_end_phy_offset: end_phy_offset,
+            queue_table_end_phy_offset: end_phy_offset,
             was_recovery_checkpoint_valid: false,
-            queues_rebuilt: false,
+            is_queue_timestamp_stale: false,
             was_log_replaced: false,
         })
     }
 
-    /// Decides where the replay of the log starts for the queues and for the index, and up to where
-    /// it may dispatch records.
+    /// Plans the *replay*, in which recovery scans the log and dispatches its records to the queues
+    /// and the index. Decides where the replay starts for the queues and for the index, and up to
+    /// where it may dispatch records. The plan is based on the *saved offsets*, which say how far
+    /// the previous process had dispatched.
     ///
-    /// This has two side effects. An index that has lost files is cleared. The queues are told
-    /// which units (queue entries) they must have when they are loaded.
+    /// This has two side effects. It clears the index if the index has lost files. It also tells
+    /// the queues which units (queue entries) they must have when they are loaded.
     fn plan_replay(
         &self,
         inputs: &StoreRecoveryInputs,
         checkpoint: &StoreCheckpoint,
     ) -> Result<ReplayPlan, StoreError> {
-        let saved_offsets = inputs.recovery_checkpoint.as_ref();
+        let saved_offsets = inputs.matching_saved_offsets.as_ref();
         if inputs.lacks_queues()
             && let Some(offsets) = saved_offsets
         {
@@ -467,12 +485,12 @@ impl Recovery<'_> {
         let queue_start = match inputs.queue_recovery_start() {
             QueueRecoveryStart::At(position) => position,
             QueueRecoveryStart::NewestInQueues => self.queues.max_phy_offset()?,
-            QueueRecoveryStart::ByCheckpoint => start_by_time(self.log, checkpoint)?,
+            QueueRecoveryStart::ByCheckpoint => scan_start_by_timestamp(self.log, checkpoint)?,
         };
 
-        // The table of queues is a file that lists the offset range of each queue and the names of
-        // the index files, as of the last sync. The table is valid only together with the saved
-        // offsets.
+        // Read the *table of queues*. This file lists the offset range of each queue and the names
+        // of the index files, as of the last sync. Without saved offsets, the file is invalid, so
+        // an empty table is used instead.
         let mut queue_table = if saved_offsets.is_some() {
             let path = self.config.root.join(QUEUE_TABLE);
             queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
@@ -480,14 +498,9 @@ impl Recovery<'_> {
             queue_table::QueueTable::default()
         };
 
-        // Find where the replay starts for the index. If the index has lost files, clear it first,
-        // so that it is rebuilt from the beginning of the log.
-        if let Some(index) = self.index
-            && index.has_lost_files(&queue_table.index_file_names, inputs.min_phy_offset)
-        {
-            tracing::warn!("index files are missing, rebuilding the index from the log");
-            index.clear(&queue_table.index_file_names)?;
-        }
+        self.clear_index_if_files_are_lost(&queue_table.index_file_names, inputs.min_phy_offset)?;
+
+        // Find where the replay starts for the index. `u64::MAX` means that there is no index.
         let last_indexed_phy_offset = self.index.and_then(IndexService::last_phy);
         let index_start = self.index.map_or(u64::MAX, |index| {
             inputs.index_recovery_start(last_indexed_phy_offset, index.is_newest_file_empty())
@@ -496,12 +509,14 @@ impl Recovery<'_> {
         // The replay does not repair the units of records before `queue_start`. So tell the queues
         // which units they must have. Each queue can then detect missing units when it is loaded.
         //
-        // This is not needed if `queue_start` is before the synced position, because that happens
-        // only when all queues are rebuilt.
+        // Skip this if the replay starts before the position up to which the queues were synced.
+        // The replay starts that early only if it rebuilds all queues anyway.
         if let Some(offsets) = saved_offsets
             && queue_start >= offsets.dispatch_synced_phy_offset
         {
-            let unsynced_range = offsets.queue_manifest_end_phy_offset..queue_start;
+            // The table does not cover the records between its last sync and `queue_start`, so add
+            // their units to it.
+            let unsynced_range = offsets.queue_table_end_phy_offset..queue_start;
             expect_unsynced_units(
                 self.log,
                 self.queues,
@@ -512,7 +527,8 @@ impl Recovery<'_> {
         }
 
         // In a Raft log, the replay may dispatch only committed entries. The previous process
-        // obeyed the same rule, so every entry that it dispatched is known to be committed.
+        // obeyed the same rule, so every entry that it dispatched is known to be committed. Other
+        // logs have no such limit (`u64::MAX`).
         let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
         let committed_end = match self.config.raft_log {
             Some(raft_log) => raft_log.committed_phy_offset.max(dispatched_end),
@@ -525,6 +541,22 @@ impl Recovery<'_> {
             last_indexed_phy_offset,
             committed_end,
         })
+    }
+
+    /// Clears the index if it lacks any of `expected_files`, so that it is rebuilt from the
+    /// beginning of the log.
+    fn clear_index_if_files_are_lost(
+        &self,
+        expected_files: &[u64],
+        min_phy_offset: u64,
+    ) -> Result<(), StoreError> {
+        if let Some(index) = self.index
+            && index.has_lost_files(expected_files, min_phy_offset)
+        {
+            tracing::warn!("index files are missing, rebuilding the index from the log");
+            index.clear(expected_files)?;
+        }
+        Ok(())
     }
 
     /// Adds the records before `plan.queue_start` to the index, which may lag far behind the
@@ -564,20 +596,21 @@ impl Recovery<'_> {
         }
     }
 
-    /// Scans the log from `plan.queue_start` to the end of the log, and dispatches the committed
-    /// records to the queues and the index. Returns where the log ends, and what the scan found on
-    /// the way.
+    /// Scans the log from `plan.queue_start` to the end of the log. Each committed record is
+    /// *dispatched*, that is, added to the queues and the index. Returns where the log ends, and
+    /// what the scan found on the way.
     fn replay_log(&self, plan: &ReplayPlan) -> Result<ReplayOutcome, StoreError> {
         let log_start = self.log.min_offset();
         let mut last_dispatched_record = None;
         let mut last_store_timestamp = None;
         let mut record_count = 0u64;
 
+        let no_end_limit = u64::MAX;
         let scan_end = scan(
             self.log,
             plan.queue_start,
-            u64::MAX,
-            |position, record, _| {
+            no_end_limit,
+            |position, record, _bytes| {
                 record_count += 1;
                 last_store_timestamp = Some(record.store_timestamp);
 
@@ -595,8 +628,8 @@ impl Recovery<'_> {
             },
         )?;
 
-        // The scan may have continued over padding after the last entry. A Raft log ends before
-        // that padding.
+        // A Raft log ends with its last entry. The scan may have continued over padding after that
+        // entry, so take the padding off.
         let end_phy_offset = match self.config.raft_log {
             Some(_) => frame::unpadded_end(self.log, scan_end)?,
             None => scan_end,
@@ -631,9 +664,10 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Truncates the log at the end that the replay found. Also truncates the queues and the index
-    /// at the *confirm offset*, which is the end of the committed records. Entries for expired
-    /// records are removed from the light queues.
+    /// Cuts the store back after recovery has *replayed* (scanned) the log. The log is truncated at
+    /// the end that the replay found. The queues and the key index are truncated at the *confirm
+    /// offset*, which is the end of the committed records. Also removes the entries of expired
+    /// records from the light queues (LMQ).
     fn truncate_after(
         &self,
         replay: &ReplayOutcome,
@@ -641,26 +675,28 @@ impl Recovery<'_> {
     ) -> Result<(), StoreError> {
         let confirm_offset = replay.confirm_offset;
 
-        // Queue units from the confirm offset on are obsolete. Normally each queue drops them
-        // later, when it is loaded. If the store has a Raft log and no saved offsets, all queues
-        // are truncated at once.
+        // A queue's units (its entries) are obsolete if they point to the confirm offset or beyond.
+        // Normally each queue drops its obsolete units later, when it is loaded. All queues drop
+        // them now in one case: the store has a Raft log, and the previous process has left no
+        // usable record of how far it had filled the queues (the *saved offsets*).
         self.queues.set_obsolete_from(confirm_offset);
-        if self.config.raft_log.is_some() && inputs.recovery_checkpoint.is_none() {
+        if self.config.raft_log.is_some() && inputs.matching_saved_offsets.is_none() {
             self.queues.truncate_to(confirm_offset)?;
         }
 
         // Make the index of the light queues end exactly at the confirm offset.
         let light_index = &self.queues.light_queue_index;
         light_index.truncate_to(confirm_offset, inputs.min_phy_offset)?;
-        light_index.cover(confirm_offset);
+        light_index.mark_indexed_until(confirm_offset);
         if let Err(error) = light_index.expire(inputs.min_phy_offset) {
             tracing::error!(%error, "expired messages stay in their light queues");
         }
 
         self.log.truncate(replay.end_phy_offset)?;
 
-        // The replay may have left keys that are not in the index files yet. Add them first, so
-        // that `last_phy` returns the position of the last record that really is indexed.
+        // Truncate the key index only if its last record (`last_phy`) is at or after the confirm
+        // offset. `last_phy` sees only the index files, and the replay may have left keys in
+        // memory. So `catch_up` first adds those keys to the files.
         if let Some(index) = self.index {
             ignore_disk_full(index.catch_up())?;
             if index.last_phy().is_some_and(|last| last >= confirm_offset) {
@@ -677,7 +713,7 @@ impl Recovery<'_> {
         inputs: &StoreRecoveryInputs,
         log_end: u64,
     ) -> Result<Option<LastRecord>, StoreError> {
-        let Some(offsets) = &inputs.recovery_checkpoint else {
+        let Some(offsets) = &inputs.matching_saved_offsets else {
             return Ok(None);
         };
         let phy_offset = offsets.last_record_phy_offset;
@@ -700,67 +736,62 @@ impl Recovery<'_> {
         )
     }
 
-    /// Completes the recovery after the replay: decides whether the saved offsets are still valid,
-    /// and builds the result.
+    /// Completes the recovery after the *replay*, which has scanned the log and has *dispatched*
+    /// its records, that is, added them to the queues and the index. Decides whether the saved
+    /// offsets are still valid, and builds the result.
+    ///
+    /// The *saved offsets* say how far the previous process had dispatched. They come with the
+    /// *table of queues*, a file that lists the offset range of each queue. If the saved offsets
+    /// are invalid, so is that table.
     fn finish(
         &self,
         inputs: &StoreRecoveryInputs,
         plan: &ReplayPlan,
         replay: &ReplayOutcome,
     ) -> Result<StoreRecoveryResult, StoreError> {
-        // If the replay dispatched nothing, the last record is still the one that the saved offsets
-        // name.
+        // Find the last dispatched record. If the replay dispatched nothing, this is the record
+        // that the saved offsets name.
         let last_record = match replay.last_dispatched_record {
             Some(record) => Some(record),
             None => self.saved_last_record(inputs, replay.end_phy_offset)?,
         };
 
-        // The saved offsets stay valid under three conditions: none of the data that they describe
-        // can be missing, the replay began exactly at their dispatched position, and the log still
-        // reaches that position.
-        let valid_offsets = inputs.complete_offsets().filter(|offsets| {
+        // The saved offsets stay valid if three conditions hold:
+        // - no power cut can have lost the data that they describe (`intact_offsets`);
+        // - the replay began (`queue_start`) exactly where the previous process stopped
+        //   dispatching;
+        // - the log still reaches that position.
+        let valid_offsets = inputs.intact_offsets().filter(|offsets| {
             offsets.dispatched_phy_offset == plan.queue_start
                 && offsets.dispatched_phy_offset <= replay.end_phy_offset
         });
         if valid_offsets.is_none() && self.queues.has_unverified_queues() {
-            // Some queues have not been checked against the table of queues yet, and the table will
-            // be deleted together with the invalid offsets. So load all queues now, which checks
-            // them and rebuilds their missing units. Then sync the queues.
+            // A queue is *verified* when it is loaded: it is compared with the table of queues, and
+            // its missing entries are rebuilt. That table is about to be deleted together with the
+            // invalid offsets. So load all queues now, and then sync them.
             self.queues.load_all()?;
-            self.queues.write_dirty(u64::MAX)?;
+            let evict_all_written = u64::MAX;
+            self.queues.write_dirty(evict_all_written)?;
             self.queues.sync()?;
         }
 
-        // Find the log position up to which the queues and the index are on disk. A clean stop has
-        // synced everything that was dispatched.
-        let saved_offsets = inputs.recovery_checkpoint.as_ref();
-        let synced_end = match inputs.complete_offsets() {
+        // Find the log position up to which the previous process had synced the queues and the
+        // index. A clean stop has synced everything that was dispatched.
+        let synced_end = match inputs.intact_offsets() {
             Some(offsets) if inputs.was_clean_shutdown => offsets.dispatched_phy_offset,
-            _ => saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
+            _ => inputs
+                .matching_saved_offsets
+                .as_ref()
+                .map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
         };
 
         // Find the log position up to which the table of queues reflects the records.
         let queue_table_end = valid_offsets.map_or(plan.queue_start, |offsets| {
-            offsets.queue_manifest_end_phy_offset
+            offsets.queue_table_end_phy_offset
         });
 
-        // The checkpoint has a timestamp up to which the queues are on disk. That timestamp is
-        // stale in three cases.
-        //
-        // First, queues were missing and have been rebuilt.
-        let were_queues_missing =
-            inputs.queue_count == 0 || inputs.lacks_queues() || inputs.is_other_log;
-
-        // Second, the checkpoint was written for another log. A clean stop leaves nothing to
-        // replay, so records in the replay reveal this case.
-        let is_checkpoint_wrong =
-            inputs.was_clean_shutdown && saved_offsets.is_none() && replay.record_count > 0;
-
-        // Third, the saved offsets are discarded, so the next recovery would start at the
-        // checkpoint's timestamp. It could then skip units that this replay has rewritten and that
-        // are not on disk yet.
-        let had_offsets = saved_offsets.is_some() || inputs.records_lost_after_phy_offset.is_some();
-        let are_offsets_discarded = had_offsets && valid_offsets.is_none();
+        let is_timestamp_stale =
+            is_queue_timestamp_outdated(inputs, replay, valid_offsets.is_some());
 
         Ok(StoreRecoveryResult {
             end_phy_offset: replay.end_phy_offset,
@@ -771,18 +802,44 @@ impl Recovery<'_> {
                 .or(last_record.map(|record| record.store_timestamp)),
             scanned_record_count: replay.record_count,
             dispatch_synced_phy_offset: synced_end.min(plan.queue_start).min(replay.confirm_offset),
-            queue_manifest_end_phy_offset: queue_table_end.min(replay.confirm_offset),
+            queue_table_end_phy_offset: queue_table_end.min(replay.confirm_offset),
             was_recovery_checkpoint_valid: valid_offsets.is_some(),
-            queues_rebuilt: were_queues_missing || is_checkpoint_wrong || are_offsets_discarded,
+            is_queue_timestamp_stale: is_timestamp_stale,
             was_log_replaced: inputs.is_other_log,
         })
     }
 }
 
-/// Extends `expected_ranges` to cover the records in `unsynced_range`. The ranges come from the
-/// table of queues, which describes the state at the last sync. The records were dispatched after
-/// that sync, and recovery does not replay them. Without this step, the loss of their consume queue
-/// units would go unnoticed.
+/// Whether the checkpoint's timestamp for the consume queues can no longer be trusted after
+/// `replay`. That timestamp says up to which time the queues are on disk.
+fn is_queue_timestamp_outdated(
+    inputs: &StoreRecoveryInputs,
+    replay: &ReplayOutcome,
+    are_offsets_still_valid: bool,
+) -> bool {
+    let were_queues_rebuilt =
+        inputs.queue_count == 0 || inputs.lacks_queues() || inputs.is_other_log;
+
+    // A clean stop leaves nothing to replay. If records were replayed nevertheless, the checkpoint
+    // was written for another log.
+    let had_matching_offsets = inputs.matching_saved_offsets.is_some();
+    let is_checkpoint_of_other_log =
+        inputs.was_clean_shutdown && !had_matching_offsets && replay.record_count > 0;
+
+    // If the saved offsets are discarded, the next recovery starts at the checkpoint's timestamp.
+    // That recovery could skip units that this replay has rewritten but that are not on disk yet.
+    // So the timestamp is outdated in this case too.
+    let had_offsets = had_matching_offsets || inputs.records_lost_after_phy_offset.is_some();
+    let are_offsets_discarded = had_offsets && !are_offsets_still_valid;
+
+    were_queues_rebuilt || is_checkpoint_of_other_log || are_offsets_discarded
+}
+
+/// Extends `expected_ranges` to cover the records in `unsynced_range`.
+///
+/// The expected ranges come from the table of queues, which describes the queues at the last sync.
+/// The records in `unsynced_range` were dispatched after that sync, and recovery does not replay
+/// them. Without this step, recovery would not notice if their consume queue units were lost.
 fn expect_unsynced_units(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
@@ -803,8 +860,9 @@ fn expect_unsynced_units(
     Ok(())
 }
 
-/// Collects what recovery knows before it scans the log, and checks the saved offsets against the
-/// log. The check has three main outcomes:
+/// Collects what recovery knows before it scans the log. `saved_offsets` say how far the previous
+/// process had dispatched the log's records to the queues. The function checks these offsets
+/// against the log, with three main outcomes:
 ///
 /// - The offsets match the log. Only then are they included in the result.
 /// - The offsets describe another log.
@@ -819,9 +877,9 @@ fn gather_inputs(
         min_phy_offset: log.min_offset(),
         last_segment_end: log.last_end(),
         was_clean_shutdown,
-        // `count` counts only the ordinary queues, while `count_on_disk` also counts the index of
-        // the light queues as one queue. If there is no ordinary queue, report 0, so that this
-        // index does not hide that the ordinary queues may have been lost.
+        // `count` counts only the ordinary queues. `count_on_disk` adds 1 for the shared index of
+        // the light queues (LMQ). A `queue_count` of 0 tells recovery that the ordinary queues may
+        // have been lost, so the shared index alone must not raise the count to 1.
         queue_count: match queues.count() {
             0 => 0,
             _ => queues.count_on_disk() as u64,
@@ -834,16 +892,21 @@ fn gather_inputs(
 
     // Unsynced data can be lost only if the machine went down while the store was open.
     let is_unsynced_data_intact = was_clean_shutdown || is_same_boot(&saved_offsets.os_boot_id);
-    let is_last_record_unexpired =
-        (log.min_offset()..u64::MAX).contains(&saved_offsets.last_record_phy_offset);
     if offsets_are_valid(log, &saved_offsets)? {
         inputs.is_checkpointed_data_intact = is_unsynced_data_intact;
-        inputs.recovery_checkpoint = Some(saved_offsets);
-    } else if (is_unsynced_data_intact && is_last_record_unexpired)
-        || !has_synced_part(log, &saved_offsets)?
-    {
-        // Neither a power cut nor retention explains the mismatch. Either the last record that the
-        // offsets name should still exist, or the log differs even in its synced part.
+        inputs.matching_saved_offsets = Some(saved_offsets);
+        return Ok(inputs);
+    }
+
+    // The offsets do not match, because the log lacks the last record that they name (`u64::MAX` if
+    // they name none). There are two harmless causes: a power cut has lost that record, or the
+    // record has expired. If neither cause is possible, this is another log. It is also another log
+    // if it lacks even the part that the offsets report as synced.
+    let last_record = saved_offsets.last_record_phy_offset;
+    let names_last_record = last_record != u64::MAX;
+    let is_last_record_unexpired = names_last_record && last_record >= log.min_offset();
+    let should_have_last_record = is_unsynced_data_intact && is_last_record_unexpired;
+    if should_have_last_record || !has_synced_part(log, &saved_offsets)? {
         inputs.is_other_log = true;
     } else if is_valid_scan_start(log, saved_offsets.dispatch_synced_phy_offset)? {
         // A power cut removed the newest records. The replay can start where the synced part ends.
@@ -886,7 +949,7 @@ fn dispatch_to_queues(
         && !message.queue.is_light_queue
     {
         queues.push(&message.queue, message.queue_offset, queue_unit(&message))?;
-        queues.sync_next_offset(&message.queue);
+        queues.reset_next_append_offset(&message.queue);
     }
     if queues.unwritten_units() >= REBUILD_BATCH {
         ignore_disk_full(queues.write_dirty(u64::MAX))?;

@@ -18,19 +18,21 @@
 //!
 //! A thread that holds one of these locks may only take locks further down the list.
 //!
-//! 1. [`commit_log_reset_lock`] is held while the log is given a new start. Background threads hold
-//!    it while they create or delete a segment, from the moment they confirm which one. It is
-//!    reentrant, because [`start_after`] calls [`start_at`].
+//! 1. [`commit_log_reset_lock`] is held while the log is given a new start position. A background
+//!    thread also holds this lock while it confirms which segment to create or delete, and until it
+//!    has done so. The lock is reentrant, because [`start_after`] calls [`start_at`].
 //! 2. [`flush_lock`] is held during a sync of the log, from reading [`written_offset`] until
 //!    [`flushed_offset`] is raised, so that the log is not truncated meanwhile.
 //! 3. [`checkpoint`] is held while queues and index are written out and the offsets are saved, and
 //!    while a topic's queues are deleted or a queue is restarted.
-//! 4. [`writer`] is the right to write the log and to dispatch; its holder is *the writer*.
-//!    [`MessageStore::drive`] only tries this lock, and leaves its work to the holder. So call
-//!    `drive` after holding the lock for any other purpose, if records may have arrived meanwhile.
+//! 4. [`writer`] gives the right to write the log and to dispatch. The thread that holds this lock
+//!    is called *the writer*. [`MessageStore::drive`] does not wait for the lock: if another thread
+//!    holds it, `drive` leaves the work to that thread. So a thread that has held the lock for any
+//!    other purpose must call `drive` afterwards, if records may have arrived meanwhile.
 //! 5. [`append_state`], the *append lock*, gives records their order. It is needed to copy into the
 //!    ring, to assign queue offsets, and to open or close the leader's gate.
-//! 6. [`queue_under_compaction`] holds the keys of a running compaction, which appends update.
+//! 6. [`queue_under_compaction`] protects the newest record of each key while a queue is being
+//!    compacted. Appends update this data.
 //!
 //! The store's other mutexes are leaves: none of the six locks is taken while one of them is held.
 //!
@@ -47,9 +49,9 @@
 //! | [`requested_confirm_offset`], [`deletable_below_phy_offset`] | any thread |
 //! | [`preallocated_offset`] | the thread `store-prepare` |
 //!
-//! The four watermarks move back only when the log is truncated or given a new start. That takes
-//! [`flush_lock`], [`writer`] and [`append_state`] together, so holding any one of these locks
-//! keeps the watermarks from moving back.
+//! The four watermarks move back only when the log is truncated or given a new start. Both
+//! operations hold [`flush_lock`], [`writer`] and [`append_state`] together. So holding any one of
+//! these locks keeps the watermarks from moving back.
 //!
 //! [`reput_from_offset`] changes between `u64::MAX` and a position only under the append lock.
 //! While the field holds a position, the writer advances that position. Truncating the log or
@@ -142,7 +144,8 @@ use crate::commit_log::segment::CommitLogSegments;
 use crate::config::{FlushDiskType, StoreConfig};
 use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
 use crate::consume_queue::{
-    ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, REFUSED, WATCHED, queue_table,
+    ConsumeQueue, ConsumeQueueLoadListener, ConsumeQueueStore, QUEUE_BEING_COMPACTED,
+    QUEUE_BEING_DELETED, queue_table,
 };
 use crate::error::{
     NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
@@ -175,7 +178,7 @@ const INDEX_WAKE: usize = 16 << 10;
 const UNITS_WAKE: usize = 64 << 10;
 /// The recovery offsets (the file `offsets`) are saved at this interval.
 const OFFSETS_INTERVAL: Duration = Duration::from_secs(1);
-/// Queues and index are synced after this many bytes of the log have been dispatched.
+/// The queues and the index are synced each time this many bytes of the log have been dispatched.
 const OFFSETS_BYTES: u64 = 64 << 20;
 /// The longest time between two syncs of the queues and the index, as long as they keep changing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -183,8 +186,8 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 const PREPARE_AHEAD: u64 = 64 << 20;
 /// How much disk space is prepared in one step.
 const PREPARE_STEP: u64 = 16 << 20;
-/// The zero fill that prepares disk space stays at least this many bytes ahead of the log's written
-/// position.
+/// When disk space for the log is prepared by filling it with zeros, the zeros start at least this
+/// many bytes ahead of the log's written position.
 const PREPARE_MARGIN: u64 = 4 << 20;
 /// If the clock is set back by at most this much, new records get the timestamp of the previous
 /// record until the clock has caught up.
@@ -311,12 +314,14 @@ pub(crate) struct CommitLogAppendState {
     segment_end_phy_offset: u64,
     messages_to_dispatch: Vec<DispatchedMessage>,
     last_store_timestamp: i64,
-    /// Whether `append` is allowed only while this broker is the leader, that is, while
-    /// `leader_term` is set. The *gate* is then said to be open. This field is true in a group that
-    /// elects its master.
+    /// Whether `append` is allowed only while this broker is the leader. This field is true in a
+    /// group that elects its master.
+    ///
+    /// The broker is the leader while `leader_term` is set. During that time, the leader's *gate*
+    /// is said to be open.
     accepts_appends_only_as_leader: bool,
-    /// The term or epoch in which this broker is master. `None` while the *gate*, which allows a
-    /// leader to append, is closed.
+    /// The term or epoch in which this broker is master. It is `None` while the broker may not
+    /// append as the leader. In that state, the leader's *gate* is said to be closed.
     leader_term: Option<u64>,
     /// A buffer in which a Raft frame is built before it is copied into the tail cache.
     raft_frame_buffer: Vec<u8>,
@@ -402,9 +407,9 @@ pub struct MessageStore {
     is_confirm_set_by_replication: AtomicBool,
     /// With [`ConfirmMode::External`], the position up to which written records may become visible.
     requested_confirm_offset: AtomicU64,
-    /// The log position that was the upper limit of the last dispatch. Used only if the log is not
-    /// a Raft log. If the limit lies inside a record, the confirm offset has stopped below the
-    /// limit, at a record boundary.
+    /// The log position up to which the last dispatch was allowed to make records visible. This
+    /// limit may lie inside a record. In that case, the confirm offset has stopped at a record
+    /// boundary below the limit. The field is not used for a Raft log.
     last_dispatch_limit_phy_offset: AtomicU64,
     /// The position from which records must be read back from the log and added to the queues and
     /// the index. This is needed while replication fills the log with raw bytes or received frames.
@@ -430,8 +435,8 @@ pub struct MessageStore {
     /// delete no segment meanwhile.
     commit_log_reset_lock: ReentrantMutex<()>,
     flush_state_file: CommitLogFlushStateFile,
-    /// Up to this position, the log was written by an earlier process since the machine last
-    /// booted. Unsynced data below this position must be written again before it is synced.
+    /// The end of the data that an earlier broker process wrote to the log since the machine last
+    /// booted. Any of that data that is still unsynced must be written again before it is synced.
     /// [`crate::recovery::flush_mark`] explains why.
     previous_run_end_phy_offset: AtomicU64,
     arrival_listeners: RwLock<Vec<MessageArrivalListener>>,
@@ -457,9 +462,9 @@ pub struct MessageStore {
     pub(crate) is_manual_cleanup_requested: AtomicBool,
     since_last_cleanup: Mutex<Option<Stopwatch>>,
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
-    /// The end position of the log and the monotonic time at this broker's last promotion, that is,
-    /// when it began to accept messages as a master. The deletion of a topic is treated like a
-    /// promotion; see [`Self::record_topic_deletion`].
+    /// The end position of the log and the monotonic time, both taken at this broker's last
+    /// promotion. A promotion is the moment when the broker begins to accept messages as a master.
+    /// The deletion of a topic is treated like a promotion; see [`Self::record_topic_deletion`].
     pub(crate) last_promotion: Mutex<Option<(u64, Duration)>>,
     lost_tail: crate::recovery::lost_tail::LostTailMarker,
     since_last_flush: Mutex<Stopwatch>,
@@ -483,14 +488,15 @@ struct CheckpointWriter {
     files: StoreCheckpointFiles,
     recovery_checkpoint: CrashRecoveryCheckpoint,
     since_last_sync: Stopwatch,
-    /// Position of the newest record in the index at the time when the index was last written.
+    /// The log position of the newest record that the index contained when the index was last
+    /// written.
     index_written_phy_offset: Option<u64>,
     dispatch_synced_phy_offset: u64,
 }
 
 impl MessageStore {
-    /// Opens a store: locks its directory, refuses kinds of stores that are not supported, recovers
-    /// the content and starts the background threads.
+    /// Opens a store. This locks the store's directory, checks that the kind of store is supported,
+    /// recovers the content and starts the background threads.
     ///
     /// # Errors
     ///
@@ -548,6 +554,8 @@ impl MessageStore {
 
         let log_end = recovery_result.end_phy_offset;
         let confirm_offset = recovery_result.confirm_offset;
+
+        // In the positions below, `u64::MAX` stands for "none" or "no limit".
         let last_record_phy_offset = recovery_result.last_record_phy_offset.unwrap_or(u64::MAX);
         let last_store_timestamp = recovery_result.last_store_timestamp.unwrap_or(0);
         let is_raft_log = raft_frame_index.is_some();
@@ -567,16 +575,16 @@ impl MessageStore {
         // `last_indexed_phy_offset` and the two fingerprints are placeholders, which that thread
         // fills in before saving.
         let recovery_checkpoint = CrashRecoveryCheckpoint {
-            checkpoint,
+            apache_checkpoint: checkpoint,
             os_boot_id: boot_id(),
-            // This value differs from every real position, so that the dispatch thread sees a
-            // change in its first round and saves the checkpoint.
+            // `u64::MAX` differs from every real position. So the dispatch thread sees a change in
+            // its first round, and saves the checkpoint.
             dispatched_phy_offset: u64::MAX,
             dispatch_synced_phy_offset: recovery_result.dispatch_synced_phy_offset,
             last_record_phy_offset,
             queue_count: 0,
             last_indexed_phy_offset: u64::MAX,
-            queue_manifest_end_phy_offset: recovery_result.queue_manifest_end_phy_offset,
+            queue_table_end_phy_offset: recovery_result.queue_table_end_phy_offset,
             last_record_fingerprint: 0,
             synced_file_fingerprint: 0,
         };
@@ -607,8 +615,9 @@ impl MessageStore {
             requested_confirm_offset: AtomicU64::new(confirm_offset),
             last_dispatch_limit_phy_offset: AtomicU64::new(0),
 
-            // A member of a dledger group starts as a follower, which dispatches records by reading
-            // them back from its log. `u64::MAX` means that nothing is read back.
+            // A store with a Raft log starts as a follower. A follower dispatches records by
+            // reading them back from its log, from this position on. Other stores start with
+            // `u64::MAX`, which means that nothing is read back.
             reput_from_offset: AtomicU64::new(if is_raft_log {
                 confirm_offset
             } else {
@@ -721,7 +730,7 @@ impl MessageStore {
             "store-prepare",
             |signals| &signals.preallocate,
             Duration::from_secs(1),
-            MessageStore::prepare_round,
+            MessageStore::preallocate_log_space,
         )?;
 
         self.spawn_thread(
@@ -837,7 +846,8 @@ impl MessageStore {
         }
     }
 
-    /// Loads all queues of these topics, so that their offsets can be trusted.
+    /// Loads all queues of these topics from their files, so that the offsets that the queues
+    /// report can be trusted.
     ///
     /// # Errors
     ///
@@ -908,7 +918,8 @@ impl MessageStore {
         self.log.min_offset()
     }
 
-    /// A snapshot of the log's positions that preserves their order.
+    /// Returns a snapshot of the log's watermarks. The values are in the order that
+    /// `CommitLogWatermarks` documents, unless the log is truncated or reset during the call.
     pub fn watermarks(&self) -> CommitLogWatermarks {
         // Read the lowest position first. The positions only rise, so a position that is read later
         // cannot be lower, and the result has the order that `CommitLogWatermarks` documents.
@@ -928,7 +939,7 @@ impl MessageStore {
     /// In debug builds, checks that the watermarks have the order that [`CommitLogWatermarks`]
     /// documents. The log must not be truncated during the call, because truncation moves the
     /// watermarks back.
-    fn debug_check(&self) {
+    fn debug_check_watermarks(&self) {
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
@@ -1069,8 +1080,8 @@ impl MessageStore {
     }
 
     /// Calls `read`. If `read` fails because no file descriptor was free to open a queue's file,
-    /// pauses and retries. The store detects such shortages with a counter of its own, so the error
-    /// from `read` need not show the cause.
+    /// this function sleeps briefly and calls `read` again. The store counts descriptor shortages
+    /// itself, so this works even if the error from `read` does not show the cause.
     ///
     /// # Errors
     ///
@@ -1111,7 +1122,7 @@ impl MessageStore {
         self.delete_light_queues(topic, u64::MAX)?;
         self.save_offsets(false)?;
         let mut checkpoint = self.checkpoint.lock();
-        self.expect_no_queues(&mut checkpoint)?;
+        self.save_checkpoint_without_queues(&mut checkpoint)?;
         self.record_topic_deletion();
         self.queues.delete_topic(topic)
     }
@@ -1139,8 +1150,8 @@ impl MessageStore {
         self.set_queue_end(topic, queue_id, position, end)
     }
 
-    /// Aligns the end of a queue with the same queue in another store. In the other store, the
-    /// queue ended at the offset `end` when the log had reached `position`.
+    /// Corrects the end of a local queue. The caller knows, for example from another store, that
+    /// the queue ended at the queue offset `end` when the log ended at the log position `position`.
     ///
     /// The local queue is emptied and restarted at `end` in two cases:
     ///
@@ -1148,8 +1159,9 @@ impl MessageStore {
     /// - The local queue is empty and ends before `end`. It has then missed messages that have
     ///   since expired.
     ///
-    /// The local queue is left unchanged if it has a record at or after `position`, or a record
-    /// that waits for dispatch. Such a record already determines the queue's offsets.
+    /// In all other cases, the local queue is left unchanged. It is also left unchanged if it has a
+    /// record at or after `position`, or a record that waits for dispatch, because such a record
+    /// already determines the queue's offsets.
     ///
     /// # Errors
     ///
@@ -1166,51 +1178,65 @@ impl MessageStore {
         }
 
         let queue = self.queue(topic, queue_id)?;
-        let needs_restart = || -> Result<bool, StoreError> {
-            let max_offset = queue.max_offset();
-            let is_too_long = max_offset > end;
-            let is_short_and_empty = max_offset < end && queue.min_offset() == max_offset;
-            let has_pending_appends = || queue.end_offset() != max_offset;
-            Ok((is_too_long || is_short_and_empty)
-                && !has_pending_appends()
-                && !self.queues.has_record_from(&queue, position)?)
-        };
-        if !needs_restart()? {
+        if !self.queue_needs_restart(&queue, position, end)? {
             return Ok(());
         }
 
-        // Restarting the queue removes its files. Update the checkpoint first, so that recovery
-        // after a crash does not report these files as lost.
-        let mut checkpoint = self.checkpoint.lock();
+        // Restarting the queue removes its files. So first remove the list of expected queues from
+        // the checkpoint. Otherwise a recovery after a crash would report these files as lost.
+        let mut checkpoint_writer = self.checkpoint.lock();
         if queue.has_files() {
-            self.expect_no_queues(&mut checkpoint)?;
+            self.save_checkpoint_without_queues(&mut checkpoint_writer)?;
         }
 
         // Check again under the locks, because a record may have been appended meanwhile.
         let result = {
             let _writer = self.writer.lock();
             let _append = self.append_state.lock();
-            match needs_restart() {
+            match self.queue_needs_restart(&queue, position, end) {
                 Ok(true) => self.queues.restart_queue(&queue, end),
                 Ok(false) => Ok(()),
                 Err(error) => Err(error),
             }
         };
 
-        drop(checkpoint);
+        drop(checkpoint_writer);
 
-        // A thread that finds the writer lock taken leaves its records for the lock's holder to write.
-        // This thread held that lock above, so write any such records now.
+        // An appending thread that finds the writer lock taken does not write its own records. It
+        // relies on the lock's holder to do so. This thread held that lock above, so it now calls
+        // `drive`, which writes any such records.
         self.drive();
         result
     }
 
-    /// Saves a recovery checkpoint with a queue count of 0, and removes the table of queues. Call
-    /// this before removing queue files. Otherwise, if the process crashed before the next
-    /// checkpoint, recovery would treat the removed files as lost.
-    fn expect_no_queues(&self, checkpoint: &mut CheckpointWriter) -> Result<(), StoreError> {
+    /// Whether [`Self::set_queue_end`] has to empty `queue` and restart it at `end`.
+    fn queue_needs_restart(
+        &self,
+        queue: &ConsumeQueue,
+        position: u64,
+        end: i64,
+    ) -> Result<bool, StoreError> {
+        let max_offset = queue.max_offset();
+        let is_too_long = max_offset > end;
+        let is_short_and_empty = max_offset < end && queue.min_offset() == max_offset;
+        if !is_too_long && !is_short_and_empty {
+            return Ok(false);
+        }
+
+        let has_pending_appends = queue.end_offset() != max_offset;
+        Ok(!has_pending_appends && !self.queues.has_record_from(queue, position)?)
+    }
+
+    /// Saves a recovery checkpoint with a queue count of 0, and removes the table of queues.
+    ///
+    /// Call this before removing queue files. Without this call, a crash before the next checkpoint
+    /// would make recovery treat the removed files as lost.
+    fn save_checkpoint_without_queues(
+        &self,
+        checkpoint: &mut CheckpointWriter,
+    ) -> Result<(), StoreError> {
         checkpoint.recovery_checkpoint.queue_count = 0;
-        checkpoint.recovery_checkpoint.queue_manifest_end_phy_offset = self.confirm_offset();
+        checkpoint.recovery_checkpoint.queue_table_end_phy_offset = self.confirm_offset();
         let path = self.config.root.join("offsets");
         checkpoint
             .files
@@ -1291,7 +1317,8 @@ impl MessageStore {
         if self.written_offset() == self.appended_offset() {
             self.flush_state_file.record_sync(self.flushed_offset());
             // The file `abort` marks an unclean stop. Once this file is removed, the next broker
-            // trusts all files of the store, even if it is Apache's Java broker.
+            // that opens the store trusts all files in it. This also applies to Apache's Java
+            // broker.
             if let Err(error) = fs::remove_file(abort_file(&self.config)) {
                 tracing::warn!(%error, "the abort file could not be removed");
             }
@@ -1330,8 +1357,8 @@ fn remove_queue_table(config: &StoreConfig) -> Result<(), StoreError> {
     queue_table::remove(&table).map_err(|e| StoreError::io("remove", table, e))
 }
 
-/// Content of the file `abort`: the process id, as upstream writes it, and in a second line the
-/// boot id.
+/// Returns the content of the file `abort`. The first line is the process id, as in upstream. The
+/// second line is the machine's boot id.
 fn abort_text(boot: Option<[u8; 16]>) -> String {
     let process = std::process::id();
     match boot {
@@ -1357,8 +1384,8 @@ fn create_abort_file(
     disk.sync_data(&File::open(&config.root)?)
 }
 
-/// Whether the file `abort` shows that the store's previous process was started after the machine's
-/// last boot.
+/// Whether the machine has not rebooted since the store's previous process was started, according
+/// to the file `abort`.
 fn began_in_this_boot(config: &StoreConfig) -> bool {
     let text = fs::read_to_string(abort_file(config)).unwrap_or_default();
     text.lines()

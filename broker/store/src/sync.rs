@@ -13,8 +13,8 @@ pub(crate) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering,
 
 pub(crate) use runtime::sync::{Condvar, Mutex, MutexGuard, RwLock};
 
-/// The size of one chunk of the ring buffer, in bytes. It is small, so that memory is used only
-/// when needed, but large enough that most batches fit into one chunk.
+/// The size of one chunk of the ring buffer, in bytes. Chunks are small, so that the buffer uses
+/// memory only when needed. They are still large enough that most batches fit into one chunk.
 pub(crate) const CHUNK: usize = 1 << 20;
 
 /// A buffer that several threads can read and write at the same time. The owner of the buffer must

@@ -1,14 +1,14 @@
-//! The index of timer messages. A timer message waits for its own delivery time, and the index maps
-//! that time to the message's position in the log.
+//! The index of timer messages. A timer message is a message with an individual delivery time. The
+//! index maps that time to the message's position in the log.
 //!
 //! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of
 //! about 17 minutes, with one entry (a *unit*) of 32 bytes for each message. Only the file of the
-//! current period is in memory, so the number of waiting messages is limited by the disk alone, and
-//! a start does not read the log.
+//! current period is in memory, so only the disk limits the number of waiting messages. The broker
+//! does not have to read the log at startup.
 //!
-//! Units are only ever appended to a file. After a crash or a promotion, the records after the last
-//! [`TimerDeliveryProgress`] are added again, so duplicate units are ignored. This module never
-//! reads a clock.
+//! Units are only ever appended to a file. After a crash, or when a slave is promoted, the records
+//! after the last [`TimerDeliveryProgress`] are added to the index again. The index therefore
+//! ignores duplicate units. This module never reads a clock.
 //!
 //! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
 //! see [`upstream`].
@@ -43,11 +43,11 @@ pub const TIMER_OUT_MS: &str = "TIMER_OUT_MS";
 /// The property of a record that recalls a message. Its value identifies that message:
 /// `<topic>+<UNIQ_KEY>`.
 pub const TIMER_DEL_UNIQKEY: &str = "TIMER_DEL_UNIQKEY";
-/// The property that counts how often a message was copied within the timer topic. Only copies have
-/// it.
+/// The property that counts how often a message was copied within the timer topic. The original
+/// message does not have this property.
 pub const TIMER_ROLL_TIMES: &str = "TIMER_ROLL_TIMES";
-/// The property that holds the log position of the record from which a copy was made. Only our
-/// broker sets it.
+/// The property of a copied timer message that holds the log position of the record it was copied
+/// from. Only our broker sets this property.
 pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
 /// The length of the time period that one index file covers, in ms.
@@ -55,21 +55,23 @@ const PERIOD_MS: i64 = 1 << 20;
 /// The size of a unit (an index entry) in bytes. Its fields and their sizes are: due time (8),
 /// position in the log (8), size of the record (4), Java hash of the real topic (4), kind (4), CRC
 /// of the rest (4).
-const UNIT: usize = 32;
+const ENTRY_BYTES: usize = 32;
 /// The maximum number of units (index entries) that are read from a file at once.
-const READ_UNITS: usize = 8 << 10;
+const ENTRIES_PER_READ: usize = 8 << 10;
 
 /// The meaning of a record of the timer topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TimerRecordKind {
     /// A message to deliver.
     Message,
-    /// A copy that Apache's broker made (`TIMER_ROLL_TIMES`). It replaces earlier records with the
-    /// same key.
+    /// A copy of a timer message that Apache's broker made (`TIMER_ROLL_TIMES`). The copy replaces
+    /// earlier records with the same key.
     Rolled,
-    /// Recalls a message that is due at the same time.
+    /// A record that recalls a message. This record and the recalled message are due at the same
+    /// time.
     Delete,
-    /// The record at this position was copied to the end of the log, and must not be delivered.
+    /// Marks the record at the entry's log position as replaced. That record must not be delivered,
+    /// because it was copied to the end of the log.
     Replaced,
 }
 
@@ -114,8 +116,8 @@ pub struct TimerIndexEntry {
 }
 
 impl TimerIndexEntry {
-    fn encode(&self) -> [u8; UNIT] {
-        let mut bytes = [0; UNIT];
+    fn encode(&self) -> [u8; ENTRY_BYTES] {
+        let mut bytes = [0; ENTRY_BYTES];
         bytes[..8].copy_from_slice(&self.due_ms.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.phy_offset.to_be_bytes());
         bytes[16..20].copy_from_slice(&self.size.to_be_bytes());
@@ -126,7 +128,7 @@ impl TimerIndexEntry {
         bytes
     }
 
-    /// Returns `None` if the entry was damaged by a power cut.
+    /// Decodes an index entry. Returns `None` if the entry was damaged by a power cut.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (fields, crc) = bytes.split_last_chunk::<4>()?;
         if crc32fast::hash(fields).to_be_bytes() != *crc {
@@ -144,9 +146,13 @@ impl TimerIndexEntry {
     /// Creates the index entries for a record of the timer topic. Returns `None` if `bytes` are not
     /// such a record, or if the record has no due time.
     ///
-    /// The first entry stands for the record itself. A waiting message can be *rolled*, that is,
-    /// copied to the end of the log. If this broker made the record as such a copy, a second entry
-    /// marks the original record as replaced.
+    /// The first entry stands for the record itself. A second entry exists only for some *rolled*
+    /// records, which are copies of a waiting message at the end of the log:
+    ///
+    /// - If this broker has rolled the message, the copy names the position of its original. The
+    ///   first entry has the kind `Message`, and the second entry marks the original as replaced.
+    /// - If Apache's broker has rolled the message, the copy has only a roll count. The first entry
+    ///   has the kind `Rolled`, and there is no second entry.
     pub fn from_record(bytes: &[u8]) -> Option<(Self, Option<Self>)> {
         let check_crc = false;
         let record =
@@ -156,12 +162,11 @@ impl TimerIndexEntry {
             numeric_property(TIMER_ROLLED_FROM).and_then(|position| u64::try_from(position).ok());
         let due_ms = numeric_property(TIMER_OUT_MS)?;
 
-        // Only the copies that this broker makes have the original's position. So a record with a
-        // roll count but without that position is a copy that Apache's broker made, which has the
-        // kind `Rolled`.
+        let is_rolled_by_apache =
+            || original_position.is_none() && numeric_property(TIMER_ROLL_TIMES).is_some();
         let kind = if record.property(TIMER_DEL_UNIQKEY).is_some() {
             TimerRecordKind::Delete
-        } else if original_position.is_none() && numeric_property(TIMER_ROLL_TIMES).is_some() {
+        } else if is_rolled_by_apache() {
             TimerRecordKind::Rolled
         } else {
             TimerRecordKind::Message
@@ -231,15 +236,22 @@ struct TimerIndexPeriodFile {
     pending_count_by_topic_hash: HashMap<i32, i64>,
     /// Of this file's entries, the one with the highest log position.
     newest: Option<TimerIndexEntry>,
-    /// A cache for detecting duplicates while records are added again after a crash or a promotion.
-    /// It holds a log position and a set of entries. The set has this file's entries from that
-    /// position on, except those whose records have already been added again.
-    unrepeated_entries: Option<(u64, HashSet<TimerIndexEntry>)>,
+    duplicate_check_cache: Option<DuplicateCheckCache>,
+}
+
+/// A cache for detecting duplicate index entries. It is needed after a crash or a promotion to
+/// master, when records that may already be in the index are added again.
+#[derive(Debug)]
+struct DuplicateCheckCache {
+    from_phy_offset: u64,
+    /// The entries in the index file whose log position is at or after `from_phy_offset`. An entry
+    /// is removed from this set once its record has been added again.
+    stored_entries: HashSet<TimerIndexEntry>,
 }
 
 impl TimerIndexPeriodFile {
     /// Changes the number of waiting messages of a topic by `delta`.
-    fn count(&mut self, topic_hash: i32, delta: i64) {
+    fn adjust_pending_count(&mut self, topic_hash: i32, delta: i64) {
         let pending_count = self
             .pending_count_by_topic_hash
             .entry(topic_hash)
@@ -268,8 +280,9 @@ pub struct TimerIndex {
     last_appended_entry: Option<TimerIndexEntry>,
 }
 
-/// Stores `unit` in `newest` if the record of `unit` comes later in the log. A unit of the kind
-/// `Replaced` is ignored, because the position in such a unit is that of another record.
+/// Updates `newest` to `unit` if the record of `unit` comes later in the log than the record of
+/// `newest`. A unit of the kind `Replaced` is ignored, because it holds the position of the older
+/// record that it marks as replaced.
 fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
     let is_newer = newest.is_none_or(|newest| newest.phy_offset < unit.phy_offset);
     if is_newer && unit.kind != TimerRecordKind::Replaced {
@@ -280,19 +293,19 @@ fn keep_newest(newest: &mut Option<TimerIndexEntry>, unit: &TimerIndexEntry) {
 impl TimerIndex {
     /// Opens the timer index in `dir`, and counts the waiting messages in each of its files.
     ///
-    /// Messages that are due before `from_ms` have already been delivered. Files that contain only
-    /// such messages are deleted.
+    /// Messages that are due before `delivered_until_ms` have already been delivered. Files that
+    /// contain only such messages are deleted.
     ///
     /// # Errors
     ///
     /// If the directory cannot be created, read or cleaned up.
-    pub fn open(dir: PathBuf, from_ms: i64) -> io::Result<Self> {
+    pub fn open(dir: PathBuf, delivered_until_ms: i64) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let mut index = Self {
             files_by_period_start_ms: BTreeMap::new(),
             loaded_entries_by_due_ms: BTreeMap::new(),
             loaded_until_ms: i64::MIN,
-            delivered_until_ms: from_ms,
+            delivered_until_ms,
             last_appended_entry: None,
             dir,
         };
@@ -305,22 +318,21 @@ impl TimerIndex {
             if period_start != period_start_of(period_start) {
                 continue;
             }
-            if period_start.saturating_add(PERIOD_MS) <= from_ms {
+            if period_start.saturating_add(PERIOD_MS) <= delivered_until_ms {
                 fs::remove_file(index.path(period_start))?;
                 continue;
             }
 
             let mut period_file = TimerIndexPeriodFile {
-                // `UNIT` is the size of an entry. An incomplete entry at the end is not counted,
-                // and will be overwritten.
-                entry_count: fs::metadata(index.path(period_start))?.len() / UNIT as u64,
+                // An incomplete entry at the end is not counted, and will be overwritten.
+                entry_count: fs::metadata(index.path(period_start))?.len() / ENTRY_BYTES as u64,
                 ..TimerIndexPeriodFile::default()
             };
-            index.read(period_start, period_file.entry_count, |entry| {
+            index.visit_file_entries(period_start, period_file.entry_count, |entry| {
                 keep_newest(&mut newest_of_all_files, &entry);
                 keep_newest(&mut period_file.newest, &entry);
-                if entry.due_ms >= from_ms {
-                    period_file.count(entry.topic_hash, entry.kind.pending_delta());
+                if entry.due_ms >= delivered_until_ms {
+                    period_file.adjust_pending_count(entry.topic_hash, entry.kind.pending_delta());
                 }
             })?;
             index
@@ -332,8 +344,8 @@ impl TimerIndex {
         Ok(index)
     }
 
-    /// The entry with the highest log position. If the log still reaches this entry's record, the
-    /// log also reaches the records of all other entries.
+    /// Returns the entry with the highest log position. If this entry's record lies before the end
+    /// of the log, then so do the records of all other entries.
     pub fn newest(&self) -> Option<TimerIndexEntry> {
         self.last_appended_entry
     }
@@ -357,9 +369,10 @@ impl TimerIndex {
         self.dir.join(file_name(period_start.unsigned_abs()))
     }
 
-    /// Calls `visit` with each intact entry among the first `entry_count` entries in the file of a
-    /// period. Damaged entries are skipped.
-    fn read(
+    /// Reads the first `entry_count` entries of an index file, and calls `visit` with each intact
+    /// entry. Damaged entries are skipped. The file is the one for the period of due times that
+    /// begins at `period_start`.
+    fn visit_file_entries(
         &self,
         period_start: i64,
         entry_count: u64,
@@ -372,30 +385,34 @@ impl TimerIndex {
             Err(e) => return Err(e),
         };
 
-        // Read the file in blocks of up to `READ_UNITS` entries. `UNIT` is the size of an entry.
-        let mut buffer = vec![0; UNIT * READ_UNITS.min(entry_count as usize)];
+        let mut buffer = vec![0; ENTRY_BYTES * ENTRIES_PER_READ.min(entry_count as usize)];
         let mut next_entry = 0;
         let mut damaged_count = 0;
         while next_entry < entry_count {
-            let wanted_len = UNIT * READ_UNITS.min((entry_count - next_entry) as usize);
-            let read_len =
-                read_full_at(&file, &mut buffer[..wanted_len], next_entry * UNIT as u64)?;
-            if read_len < UNIT {
+            let wanted_len =
+                ENTRY_BYTES * ENTRIES_PER_READ.min((entry_count - next_entry) as usize);
+            let read_len = read_full_at(
+                &file,
+                &mut buffer[..wanted_len],
+                next_entry * ENTRY_BYTES as u64,
+            )?;
+            if read_len < ENTRY_BYTES {
                 break;
             }
 
-            for bytes in buffer[..read_len].chunks_exact(UNIT) {
+            for bytes in buffer[..read_len].chunks_exact(ENTRY_BYTES) {
                 match TimerIndexEntry::decode(bytes) {
                     Some(entry) => visit(entry),
                     None => damaged_count += 1,
                 }
             }
-            next_entry += (read_len / UNIT) as u64;
+            next_entry += (read_len / ENTRY_BYTES) as u64;
         }
 
         if damaged_count > 0 {
-            // No repair is needed here. After a crash, all records since the last synced delivery
-            // progress are added to the index again, which restores the damaged entries.
+            // No repair is needed here. After a crash, the broker indexes again all records that it
+            // had stored since it last synced its delivery progress. That restores the damaged
+            // entries.
             tracing::warn!(path = %path.display(), damaged = damaged_count, "units of the timer index were not on disk");
         }
         Ok(())
@@ -423,15 +440,16 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Appends entries to the file of the period that begins at `period_start`. If that period is
-    /// loaded, also adds the entries to memory.
+    /// Appends entries to the index file of one *period*, which is a span of due times that begins
+    /// at `period_start`. If that file has been loaded into memory, also adds the entries to
+    /// memory.
     fn append_to_period(
         &mut self,
         period_start: i64,
         entries: &[&TimerIndexEntry],
     ) -> io::Result<()> {
-        // Write directly after the last complete entry (`UNIT` is the size of an entry). This
-        // overwrites an incomplete entry at the end of the file.
+        // Write directly after the last complete entry. This overwrites an incomplete entry at the
+        // end of the file.
         let bytes: Vec<u8> = entries.iter().flat_map(|entry| entry.encode()).collect();
         let stored_count = self
             .files_by_period_start_ms
@@ -442,7 +460,7 @@ impl TimerIndex {
             .create(true)
             .truncate(false)
             .open(self.path(period_start))?
-            .write_all_at(&bytes, stored_count * UNIT as u64)?;
+            .write_all_at(&bytes, stored_count * ENTRY_BYTES as u64)?;
 
         // Update the counts that are kept for the file.
         let period_file = self
@@ -455,7 +473,7 @@ impl TimerIndex {
         for &entry in entries {
             keep_newest(&mut self.last_appended_entry, entry);
             keep_newest(&mut period_file.newest, entry);
-            period_file.count(entry.topic_hash, entry.kind.pending_delta());
+            period_file.adjust_pending_count(entry.topic_hash, entry.kind.pending_delta());
 
             // The file of a loaded period is not read again, so add the entry to memory too.
             if period_start < self.loaded_until_ms {
@@ -469,8 +487,10 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Removes from `new_entries` the entries that the file of this period already has, so that no
-    /// message is counted twice.
+    /// Removes from `new_entries` each entry that is already in the index file for `period_start`,
+    /// so that no message is counted twice. Each index file covers one *period* of due times.
+    /// Duplicates arise after a crash, when the broker indexes the recent records of the timer
+    /// topic again, with one call of this function for each batch of records.
     ///
     /// It is not enough to drop all entries up to the file's newest log position. A power cut may
     /// have damaged an earlier entry in the file, and that entry must be added again.
@@ -479,9 +499,9 @@ impl TimerIndex {
         period_start: i64,
         new_entries: &mut Vec<&TimerIndexEntry>,
     ) -> io::Result<()> {
-        // Find the range of log positions that the new entries cover. A `Replaced` entry is left
-        // out, because it has no record of its own and holds the position of an older record. If
-        // there is no such range or no file, there are no duplicates.
+        // Find the range of log positions that the new entries cover. Leave out `Replaced` entries,
+        // because they have no record of their own. Such an entry marks an older record as
+        // obsolete, and holds the position of that older record.
         let has_own_record = |entry: &TimerIndexEntry| entry.kind != TimerRecordKind::Replaced;
         let positions = || {
             new_entries
@@ -489,46 +509,56 @@ impl TimerIndex {
                 .filter(|entry| has_own_record(entry))
                 .map(|entry| entry.phy_offset)
         };
-        let (Some(first_position), Some(last_position), Some(period_file)) = (
-            positions().min(),
-            positions().max(),
-            self.files_by_period_start_ms.get_mut(&period_start),
-        ) else {
+        let Some((first_position, last_position)) = positions().min().zip(positions().max()) else {
+            return Ok(());
+        };
+        let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) else {
             return Ok(());
         };
 
-        // Take the cache that the previous call may have left (see the end of this function).
-        let cache = period_file.unrepeated_entries.take();
+        // The previous call may have cached the entries that it read from the file. Take that
+        // cache.
+        let cache = period_file.duplicate_check_cache.take();
         let entry_count = period_file.entry_count;
 
         // There can be duplicates only if the file has an entry at or after `first_position`.
-        let Some(newest_stored) = period_file
-            .newest
-            .filter(|newest_stored| first_position <= newest_stored.phy_offset)
-        else {
+        let Some(newest_stored) = period_file.newest else {
             return Ok(());
         };
-
-        // Collect the stored entries that the new entries could duplicate. Use the cache if it
-        // covers `first_position`, and otherwise read the file.
-        let mut stored_entries = HashSet::new();
-        match cache {
-            Some((cached_from, cached_entries)) if cached_from <= first_position => {
-                stored_entries = cached_entries
-            }
-            _ => self.read(period_start, entry_count, |entry| {
-                if entry.phy_offset >= first_position || !has_own_record(&entry) {
-                    stored_entries.insert(entry);
-                }
-            })?,
+        if newest_stored.phy_offset < first_position {
+            return Ok(());
         }
-        new_entries.retain(|entry| !stored_entries.remove(*entry));
+
+        // Collect the stored entries that the new entries could duplicate. These are the entries
+        // from `first_position` on. They also include all `Replaced` entries, whose positions can
+        // be arbitrarily old. Read the file only if the cache does not reach back to
+        // `first_position`.
+        let mut stored_entries = match cache {
+            Some(cache) if cache.from_phy_offset <= first_position => cache.stored_entries,
+            _ => {
+                let mut entries = HashSet::new();
+                self.visit_file_entries(period_start, entry_count, |entry| {
+                    if entry.phy_offset >= first_position || !has_own_record(&entry) {
+                        entries.insert(entry);
+                    }
+                })?;
+                entries
+            }
+        };
+        new_entries.retain(|entry| {
+            let is_duplicate = stored_entries.remove(*entry);
+            !is_duplicate
+        });
 
         // If the file has entries beyond `last_position`, the next call can bring more duplicates.
         // Cache the remaining stored entries, so that the next call need not read the file again.
-        if let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) {
-            period_file.unrepeated_entries = (last_position < newest_stored.phy_offset)
-                .then_some((last_position + 1, stored_entries));
+        if last_position < newest_stored.phy_offset
+            && let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start)
+        {
+            period_file.duplicate_check_cache = Some(DuplicateCheckCache {
+                from_phy_offset: last_position + 1,
+                stored_entries,
+            });
         }
         Ok(())
     }
@@ -594,13 +624,13 @@ impl TimerIndex {
 
                 let (due, entries) = slot.remove_entry();
 
-                // These units no longer count as waiting.
+                // The units that were just taken no longer count as waiting messages.
                 if let Some(period_file) =
                     self.files_by_period_start_ms.get_mut(&period_start_of(due))
                 {
                     for entry in &entries {
                         let delta = entry.unit(due).kind.pending_delta();
-                        period_file.count(entry.topic_hash, -delta);
+                        period_file.adjust_pending_count(entry.topic_hash, -delta);
                     }
                 }
                 let units = entries.into_iter().map(|entry| entry.unit(due)).collect();
@@ -614,9 +644,12 @@ impl TimerIndex {
         }
     }
 
-    /// Finds the earliest period whose file is not loaded yet, and loads its undelivered entries
-    /// into memory. Does nothing if that period begins after `until_ms`. Returns whether it loaded
-    /// a file.
+    /// Loads the next index file into memory, without the entries that are already delivered. Each
+    /// file covers one *period* of due times, and the files are loaded in the order of their
+    /// periods.
+    ///
+    /// Returns false, and loads nothing, if no file is left or if the next period begins after
+    /// `until_ms`.
     fn load_next(&mut self, until_ms: i64) -> io::Result<bool> {
         let Some((&period_start, period_file)) = self
             .files_by_period_start_ms
@@ -631,7 +664,7 @@ impl TimerIndex {
 
         // Collect the entries in a temporary map, so that a failed read leaves the index unchanged.
         let mut entries_by_due: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
-        self.read(period_start, period_file.entry_count, |entry| {
+        self.visit_file_entries(period_start, period_file.entry_count, |entry| {
             if entry.due_ms >= self.delivered_until_ms {
                 entries_by_due
                     .entry(entry.due_ms)
@@ -707,7 +740,7 @@ impl TimerIndex {
             .range(period_start_of(from_ms)..)
         {
             let mut units = Vec::new();
-            self.read(*period_start, period_file.entry_count, |unit| {
+            self.visit_file_entries(*period_start, period_file.entry_count, |unit| {
                 if unit.due_ms >= from_ms {
                     units.push(unit);
                 }
@@ -717,19 +750,23 @@ impl TimerIndex {
         Ok(())
     }
 
-    /// Returns the units that are due at or after `from_ms` and whose records exist only in
-    /// `log_range`. A record that was copied to a later part of the log is left out.
+    /// Returns the units that are due at or after `from_ms` and whose records lie in `log_range`. A
+    /// unit is left out if its record was copied to a later part of the log.
     ///
     /// # Errors
     ///
     /// If an index file cannot be read.
-    pub fn only_in(&self, from_ms: i64, log_range: Range<u64>) -> io::Result<Vec<TimerIndexEntry>> {
+    pub fn entries_stored_only_in(
+        &self,
+        from_ms: i64,
+        log_range: Range<u64>,
+    ) -> io::Result<Vec<TimerIndexEntry>> {
         let mut units = Vec::new();
         for (period_start, period_file) in self
             .files_by_period_start_ms
             .range(period_start_of(from_ms)..)
         {
-            self.read(*period_start, period_file.entry_count, |unit| {
+            self.visit_file_entries(*period_start, period_file.entry_count, |unit| {
                 if unit.due_ms >= from_ms && log_range.contains(&unit.phy_offset) {
                     units.push(unit);
                 }
@@ -744,9 +781,9 @@ fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
     // A unit of the kind `Replaced` is sorted directly after the unit that it replaces.
     units.sort_unstable_by_key(|u| (u.due_ms, u.phy_offset, u.kind.number()));
 
-    // Keep only the last unit of each record, and drop that unit too if it marks the record as
-    // replaced. A plain `dedup` would not be enough, because two units of one record can differ in
-    // their kind. That happens because Apache's timer log has no kind `Rolled`.
+    // Keep only the last unit of each record. If that unit is of the kind `Replaced`, drop it too.
+    // A plain `dedup` would not be enough, because two units of one record can have different
+    // kinds. The kinds can differ because Apache's timer log has no kind `Rolled`.
     let record_key = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
     units
         .chunk_by(|a, b| record_key(a) == record_key(b))

@@ -1,7 +1,7 @@
 //! A store in a process that has run out of file descriptors.
 //!
-//! The limit applies to the whole process, so these tests have a program of their own, and run one
-//! at a time.
+//! The limit on file descriptors applies to the whole process. So these tests are a separate test
+//! binary, and run one at a time.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 
@@ -26,7 +26,8 @@ fn run_alone() -> MutexGuard<'static, ()> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A guard that lowers the descriptor limit, so that no file can be opened until it is dropped.
+/// A guard that lowers the limit on file descriptors, so that no file can be opened until the guard
+/// is dropped.
 struct DescriptorShortage(Rlimit);
 
 impl DescriptorShortage {
@@ -109,8 +110,8 @@ fn queues_index_and_checkpoint_are_written_after_the_shortage() {
     };
 
     for message in [plain, with_key, in_light_queue] {
-        // If the queue's files are already open, the descriptor shortage hits a later step, so test
-        // both cases.
+        // Test with and without the queue's files being open. If the files are already open, the
+        // shortage of descriptors affects a later step of the background work.
         for is_queue_written in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let store = open_without_threads(directory.path());
@@ -149,7 +150,7 @@ fn a_replica_fills_a_queue_that_it_could_not_load_after_the_shortage() {
         replica.drive_blocking();
     };
 
-    // After a restart, the files of a queue are read when it is first used.
+    // After a restart, the store reads a queue's files only when that queue is first used.
     put(&master, "unloaded", 0, b"first");
     put(&master, "loaded", 0, b"first");
     let first_run = open_without_threads(&replica_root);
@@ -204,7 +205,8 @@ fn a_save_after_a_failed_replacement_reaches_the_current_file() {
     let mut file = DoubleBufferedFile::new(path.clone());
     file.save(b"first").unwrap();
 
-    // One free descriptor is enough to replace the file, but not to open and read it again.
+    // Leave one descriptor free. That is enough for `save` to replace the file, but not enough to
+    // open and read the file again.
     let original = getrlimit(Resource::Nofile);
     let lowest_free = std::os::fd::AsRawFd::as_raw_fd(&std::fs::File::open(&path).unwrap());
     let one_free = Rlimit {

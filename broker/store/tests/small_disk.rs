@@ -24,7 +24,8 @@ use store::{FlushDiskType, MessageStore, NotWritableReason, PutError, StoreConfi
 
 const DISK: u64 = 12 << 20;
 const BODY: usize = 4_000;
-/// A lite queue that also gets every message that a [`TestProducer`] sends.
+/// The name of a lite queue. Every message that a [`TestProducer`] sends is also dispatched to this
+/// queue.
 const LITE_QUEUE: &str = "%LMQ%$t$a";
 
 struct SmallDisk(tempfile::TempDir);
@@ -166,9 +167,9 @@ fn a_real_full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
 
             check_lite_queue(&store, known);
             if round >= 2 {
-                // Kill the store while the disk is full. Messages that still wait to be written may
-                // be lost, but only the last ones. The store must open again although the disk is
-                // still full, because a member of a dledger group must be able to vote.
+                // Kill the store while the disk is full. Only the last messages, which still wait
+                // to be written, may be lost. The store must then open again on the full disk,
+                // because a member of a dledger group needs an open store to vote.
                 crash(store);
                 if round == 3 {
                     // Force a rebuild of the light queue index, for which there is no space.
@@ -296,8 +297,8 @@ fn above_its_disk_ratios_a_store_deletes_the_oldest_files_and_rejects_writes() {
     assert!(store.min_offset("t", 0) > min);
 }
 
-/// A `DoubleBufferedFile` must be writable on a full disk. Members of a group save their term and
-/// vote in such a file, and retention saves in one which entries it deletes.
+/// A `DoubleBufferedFile` must be writable on a full disk. Members of a group use such a file to
+/// save their term and their vote. Retention uses such a file to record which entries it deletes.
 #[test]
 #[ignore = "needs to mount a file system: see the head of this file"]
 fn a_double_buffered_file_is_saved_on_a_full_disk() {
@@ -330,8 +331,8 @@ fn a_double_buffered_file_is_saved_on_a_full_disk() {
     );
 }
 
-/// An ext4 file system in a sparse file. The underlying disk is smaller than the file system. When
-/// the disk's space is used up, writes to ext4 fail as they would on a broken device.
+/// An ext4 file system in a sparse file. The disk that holds the sparse file is smaller than the
+/// ext4 file system. When that disk is full, writes to ext4 fail as they would on a broken device.
 struct ThinProvisionedDisk {
     image: std::path::PathBuf,
     at: tempfile::TempDir,

@@ -24,11 +24,12 @@ pub(crate) struct TestMember {
     pub(crate) conf: PathBuf,
     pub(crate) store: PathBuf,
     pub(crate) address: String,
-    /// Ports of other members, and the proxies through which a simulated member reaches them.
+    /// For a simulated member: pairs of another member's address and the address of the proxy
+    /// through which this member connects to it.
     pub(crate) proxies: Vec<(SocketAddr, SocketAddr)>,
     process: Option<MemberProcess>,
-    /// The member's broker, if it runs in the test's process. There, the test can make the broker's
-    /// disk fail.
+    /// The member's broker, if the broker runs inside the test's process. The test can make the
+    /// disk of such a broker fail.
     pub(crate) here: Option<Arc<Broker>>,
     is_frozen: AtomicBool,
 }

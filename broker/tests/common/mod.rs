@@ -1,5 +1,6 @@
-//! Helpers for tests that run brokers in separate processes. They manage those processes, and
-//! provide senders whose acknowledged messages are checked.
+//! Helpers for tests that run brokers in separate processes. The helpers manage those processes.
+//! They also provide senders that remember which messages were acknowledged, so that a test can
+//! check these messages.
 
 pub(crate) mod load;
 pub(crate) mod process;

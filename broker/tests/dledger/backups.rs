@@ -170,8 +170,9 @@ async fn a_group_restored_from_backups_has_all_acknowledged_messages() {
         .await;
     }
 
-    // Restore one member again, from a later backup of the old group. That backup extends the old
-    // log to positions at which the new group has stored different messages.
+    // Restore one member of the new group again, this time from a later backup of the old group.
+    // The log in that backup is longer. It reaches positions at which the new group has since
+    // stored different messages.
     let again = (leader + 1) % 3;
     let node = &mut new.nodes[again];
     node.kill();

@@ -1,10 +1,11 @@
-//! Groups that begin with the converted store of a DLedger group of Apache RocketMQ.
+//! Tests of groups that start from a store that was converted from a DLedger group of Apache
+//! RocketMQ.
 //!
 //! Each fixture was written by three Java brokers, with log files of 64 KiB. The first leader
-//! stored messages and batches. It then stored a batch of 120 that its followers did not get, and
-//! was killed. The second leader stored more messages and batches, offsets and delayed messages. It
-//! then stored one message while it had no follower, and was stopped (or killed, in the 5.3.3
-//! fixture).
+//! stored messages and batches. It then stored a batch of 120 messages that its followers did not
+//! get, and was killed. The second leader stored more messages and batches, offsets and delayed
+//! messages. It then stored one message while it had no follower, and was stopped (or killed, in
+//! the 5.3.3 fixture).
 //!
 //! `acknowledged.txt` lists the topic, queue, offset, message id and key of each acknowledged
 //! message, except for the delayed ones.
@@ -25,8 +26,8 @@ const FILE_SIZE: i64 = 64 << 10;
 const SIZES: &str = "mappedFileSizeCommitLog=65536\nmaxHashSlotNum=500\nmaxIndexNum=2000\n";
 
 struct JavaGroup {
-    /// The stores of the members, sorted by their last log entries: the first leader, the follower,
-    /// and the second leader.
+    /// The stores of the three Java brokers, sorted by their last log entries. The order is: the
+    /// first leader, the follower, the second leader.
     members: Vec<JavaDLedgerPaths>,
     acknowledged: String,
 }
@@ -40,8 +41,8 @@ impl JavaGroup {
         lzma_rs::xz_decompress(&mut &compressed[..], &mut archive).unwrap();
         let mut archive = tar::Archive::new(&archive[..]);
 
-        // Give the files the current time. With their original modification times, retention would
-        // delete them.
+        // Give the unpacked files the current time as their modification time. With their original
+        // modification times, the broker's retention would delete the files.
         archive.set_preserve_mtime(false);
         archive.unpack(to).unwrap();
         let dir = to.join(name);
@@ -98,8 +99,8 @@ async fn read_queue(
     }
 }
 
-/// Waits until the member `at` has the fixture's topics and consumer group. The first leader of the
-/// converted group appends them to the log.
+/// Waits until the member `at` has the fixture's topics and consumer group. This takes a moment,
+/// because the first leader of the converted group has to append this metadata to the log.
 async fn has_metadata(cluster: &DLedgerCluster, at: usize) {
     let admin = &cluster.admin;
     let address = &cluster.nodes[at].address;
@@ -134,12 +135,13 @@ async fn check(cluster: &DLedgerCluster, at: usize, java: &JavaGroup, log_start:
     }
 
     for ((topic, queue), expected) in expected {
-        // Check the index only with the last key of `Orders`. Older keys may be missing, because
-        // Apache 4.9.7 deleted its index when it was started after a kill.
+        // To check the key index, look up only the last key of the topic `Orders`. Older keys may
+        // be missing, because Apache 4.9.7 deleted its index when it was started after a kill.
         let last = expected.last_key_value().filter(|_| topic == "Orders");
         let last = last.map(|(_, (key, _))| key);
 
-        // Queues and index are filled shortly after the commit.
+        // The consume queues and the key index are updated shortly after an entry is committed, so
+        // poll.
         eventually("every message at its place", async || {
             let mut found = read_queue(cluster, address, topic, queue).await;
             if (topic, queue) == ("Orders", 1) {

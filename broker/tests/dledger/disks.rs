@@ -16,8 +16,8 @@ use crate::group::DLedgerCluster;
 
 const EIO: i32 = 5;
 pub(crate) const ENOSPC: i32 = 28;
-/// A duration that exceeds the time for which a new leader waits before it transfers the leadership
-/// to the preferred member.
+/// A new leader waits for some time before it transfers the leadership to the preferred member.
+/// This duration is longer than that wait.
 const AFTER_OFFERS: Duration = Duration::from_millis(2500);
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -239,8 +239,8 @@ async fn a_leader_whose_raft_thread_hangs_stops_being_master_and_is_replaced() {
     cluster.known_as_master(0).await;
     disk.set(write(DiskFault::Hangs));
 
-    // Add a member. The Raft thread writes this membership entry to disk itself, before any other
-    // thread could, so it is the Raft thread that hangs.
+    // Add a member. The Raft thread writes the membership entry to disk itself, before any other
+    // thread can. So the thread that hangs on the disk is the Raft thread.
     let address = &cluster.nodes[0].address;
     let asked = cluster
         .admin

@@ -149,7 +149,8 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     .await;
     assert_eq!(follower.asked(code::PUSH_REPLY_MESSAGE_TO_CLIENT).len(), 1);
 
-    // A consumer commits its offset with a pull, although the master has had no heartbeat from it.
+    // A consumer commits its offset with a pull. This must work although the consumer has sent its
+    // heartbeat only to the follower, not to the master.
     let subscriptions = format!(r#""subscriptionDataSet":[{{"topic":"{TOPIC}","subString":"*"}}]"#);
     let consumers = format!(r#""consumerDataSet":[{{"groupName":"G",{subscriptions}}}]"#);
     master.create_group("G").await;
@@ -174,8 +175,8 @@ async fn a_follower_serves_producers_and_consumers_as_the_master_does() {
     cluster.end().await;
 }
 
-/// A member that receives a forwarded request in the same term holds the request for an election
-/// timeout, in case a later term begins. Then it refuses the request.
+/// A follower receives a request that was already forwarded in the current term. The follower holds
+/// the request for an election timeout, in case a later term begins, and then refuses it.
 #[apply(simulated_test!)]
 async fn a_forwarded_request_is_not_forwarded_again_in_the_same_term() {
     let dir = tempfile::tempdir().unwrap();
@@ -198,7 +199,8 @@ async fn pulls_that_wait_at_a_master_are_answered_when_it_is_replaced_or_dies() 
     let address = cluster.nodes[first].address.clone();
     let connection = consumer.connection(&address).await.unwrap();
     for is_killed in [false, true] {
-        // Unless it is released, this pull waits for longer than the test runs.
+        // This pull is suspended for longer than the test runs, so it returns only if a broker ends
+        // the wait early.
         let pull = connection.invoke(pull_request("G", TOPIC, 0, 1, "*", 120_000), TIMEOUT);
         let change = async {
             let behind = request(code::GET_CONSUMER_LIST_BY_GROUP, &[("consumerGroup", "G")]);
@@ -285,9 +287,9 @@ async fn queue_locks_survive_master_changes_and_only_consumers_without_locks_reb
     cluster.end().await;
 }
 
-/// While a member is down, the operator points that member's Service at another member. A
-/// connection that is opened meanwhile stays with the other member, even after the original member
-/// has returned and become master.
+/// A consumer can end up connected to a follower. While a member is down, the operator points that
+/// member's Service at a second member. A connection that is opened meanwhile stays with the second
+/// member, even after the first member has returned and become master.
 #[apply(simulated_test!)]
 async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
     let dir = tempfile::tempdir().unwrap();
@@ -327,7 +329,8 @@ async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
     cluster.end().await;
 }
 
-/// The Go client would mistake an error response for a success, and drop the message.
+/// A failed send-back must get no response, because the Go client would mistake an error response
+/// for a success, and drop the message.
 #[apply(simulated_test!)]
 async fn a_send_back_that_fails_through_a_follower_gets_no_response() {
     let dir = tempfile::tempdir().unwrap();
@@ -375,7 +378,8 @@ async fn forwarded_oneway_sends_apply_backpressure_to_their_producer() {
     set_quota(&client(&cluster, leader), 5).await;
     let follower = &cluster.nodes[(leader + 1) % 3].address;
 
-    // Send twice as many bytes as the master is willing to queue for its quota.
+    // The master queues only a limited number of bytes of sends that wait for their quota. Send
+    // twice that many bytes.
     let producer = RemotingClient::default();
     send_oneway(&producer, follower, 80, 100 << 10).await;
 

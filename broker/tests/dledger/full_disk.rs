@@ -1,4 +1,4 @@
-//! A member with a full disk continues when there is room again.
+//! Tests that a group member whose disk was full continues to work once space is freed.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ async fn a_follower_with_a_full_disk_keeps_voting_and_catches_up_when_space_is_f
     disk.set(write(DiskFault::Fails(ENOSPC)));
     load.acknowledged(100).await;
 
-    // The last member can be elected only with the vote of the member with the full disk.
+    // Kill the leader, n1. Then n2 can be elected only if n0 votes for it, although the disk of n0
+    // is full.
     cluster.nodes[1].kill();
     cluster.leader(|s| s.self_id == "n2").await;
     disk.set(DiskFaults::default());

@@ -118,9 +118,9 @@ impl DLedgerCluster {
         .await
     }
 
-    /// Waits until every member is *sure*, that is, allowed to vote and to acknowledge entries.
-    /// Each member is asked directly, because the leader's report about a member could date from
-    /// before that member's restart.
+    /// Waits until every member is *sure*, which means that it may vote and acknowledge entries.
+    /// Each member is asked directly, because the leader may still report the state that a member
+    /// had before a restart.
     pub(crate) async fn all_sure(&self) {
         for at in 0..self.nodes.len() {
             eventually("everybody's word counts", async || {

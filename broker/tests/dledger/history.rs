@@ -1,5 +1,5 @@
-//! Records what senders and readers observed, with times, and checks that one log can explain all
-//! of it.
+//! Records what senders and readers observed, and when. Then checks that all observations are
+//! consistent with a single log.
 //!
 //! The checked guarantees are those of docs/dledger.md:
 //!
@@ -38,8 +38,8 @@ const BATCH: i32 = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendOutcome {
     Acknowledged(QueuePosition),
-    /// The member refused the send with the response code that says that it is not the leader. The
-    /// message must not be in the log.
+    /// The member refused the send with a "not the leader" response code. The message must not be
+    /// in the log.
     Refused,
     Unknown,
 }
@@ -48,9 +48,9 @@ enum SendOutcome {
 struct RecordedSend {
     body: String,
     to: usize,
-    /// The member's session number when the send began. Each restart of a member begins a new
-    /// session. This is `None` if the member forwarded the send, or if its session ended during the
-    /// send.
+    /// Which life of the member handled the send. A *life*, or session, lasts from a member's start
+    /// until it is killed. This is `None` if the member forwarded the send, or if that life ended
+    /// during the send.
     life: Option<u64>,
     began: Instant,
     ended: Instant,
@@ -61,8 +61,8 @@ struct RecordedSend {
 enum ReadOutcome {
     /// The end of the queue, as reported by the member.
     End(i64),
-    /// The result of a pull that began at an existing offset: that offset, and the message bodies
-    /// by offset.
+    /// The result of a pull that began at an existing offset. Holds the offset at which the pull
+    /// began, and the returned message bodies, keyed by offset.
     From(i64, BTreeMap<i64, String>),
 }
 
@@ -79,11 +79,12 @@ struct RecordedRead {
 struct RecordedHistory {
     sends: Mutex<Vec<RecordedSend>>,
     reads: Mutex<Vec<RecordedRead>>,
-    /// The current session number of each member. The number increases each time the member is
-    /// killed.
+    /// For each member, the number of its current life (session). The number increases each time
+    /// the member is killed.
     lives: Vec<AtomicU64>,
     acknowledged: AtomicU64,
-    /// The member that accepts messages, as far as the roaming senders know.
+    /// The index of the member to which the roaming senders send, because they believe that it
+    /// accepts messages.
     to: AtomicUsize,
     stop: AtomicBool,
 }
@@ -192,8 +193,9 @@ async fn send_on(
             Err(_) => SendOutcome::Unknown,
         };
 
-        // Detect whether the member forwarded the send. A forwarded message becomes visible on the
-        // forwarding member only shortly after the response, so the visibility check must skip it.
+        // Detect whether the member forwarded the send to another member. A forwarded message may
+        // not be visible on the forwarding member yet when the response arrives, so `check_visible`
+        // must skip it.
         let stored_by = |r: &protocol::RemotingCommand| MessageId::parse(r.ext("msgId")?);
         let id = response.as_ref().ok().and_then(stored_by);
         let is_forwarded = id.is_some_and(|id| id.host.to_string() != members[to]);
@@ -354,8 +356,8 @@ fn check_shown(reads: &[RecordedRead], found: &FoundMessages) {
 
 /// Checks that once a member has acknowledged a message, it shows that message to readers.
 fn check_visible(sends: &[RecordedSend], reads: &[RecordedRead]) {
-    // For each member, session and queue: times of acknowledgements, and the highest acknowledged
-    // offset at that time.
+    // For each member, life and queue, collect the time of each acknowledgement, together with the
+    // highest offset that was acknowledged by that time.
     let mut acknowledged: BTreeMap<(usize, u64, i32), Vec<(Instant, i64)>> = BTreeMap::new();
     for send in sends {
         if let (SendOutcome::Acknowledged((queue, offset)), Some(life)) = (send.fate, send.life) {
@@ -481,8 +483,8 @@ mod tests {
             assert!(!story.fits(), "{what}");
         }
 
-        // If the outcome is unknown, the message may be in the log or not, and readers need not
-        // have seen it yet.
+        // If the outcome of a send is unknown, its message may or may not be in the log, and
+        // readers need not have seen the message yet.
         let mut story = HistoryFixture::good();
         story.sends[1].fate = SendOutcome::Unknown;
         story.reads.clear();

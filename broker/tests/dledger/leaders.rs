@@ -1,4 +1,4 @@
-//! Leaders that are killed, stopped or hang, and return.
+//! Tests in which a leader is killed, is stopped or hangs, and later returns.
 
 use std::fs;
 

@@ -21,8 +21,8 @@ async fn a_power_cut_under_async_flush_is_detected_after_a_switch_to_sync_flush(
 
     for node in &mut cluster.nodes {
         node.kill();
-        // Change the boot id in the state file. This simulates a reboot of the machine before the
-        // store has written its own files.
+        // Change the boot id in the state file. This simulates a machine that rebooted before the
+        // store had written its own files.
         let state = node.store.join(format!("dledger-{}/state", node.name));
         let mut bytes = DoubleBufferedFile::read(&state).unwrap().unwrap();
         bytes[BOOT_ID] ^= 1;

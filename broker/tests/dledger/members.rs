@@ -54,7 +54,8 @@ async fn a_member_joins_with_an_empty_volume_and_another_leaves_under_load() {
         .await;
     cluster.nodes[leaves].kill();
 
-    // Kill another original member. The group then has a majority only if the new member counts.
+    // Kill another of the original members. The group then keeps its majority only if the new
+    // member is counted as a voter.
     let other = (0..3).find(|at| *at != leader && *at != leaves).unwrap();
     cluster.nodes[other].kill();
     load.acknowledged(50).await;

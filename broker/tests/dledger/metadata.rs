@@ -20,7 +20,7 @@ use crate::member::TestMember;
 
 /// The number of different resource names that the random changes use.
 const NAMES: u64 = 6;
-/// The group's credentials, without which users are not replicated.
+/// The internal credentials of the broker group. Without them, users are not replicated.
 const CREDENTIALS: &str =
     r#"innerClientAuthenticationCredentials={"accessKey":"brokers","secretKey":"of-the-brokers"}"#;
 const PASSWORD: &str = "password-of-a-user";
@@ -119,8 +119,8 @@ async fn rows(admin: &AdminClient, address: &str) -> Option<MetadataRows> {
     )
 }
 
-/// The values that each row may have: the last acknowledged value, and the values of later changes
-/// whose outcome is unknown.
+/// The values that each metadata row is allowed to have. A row may have its last acknowledged
+/// value, or the value of any later change whose outcome is unknown.
 #[derive(Default)]
 struct InMemoryMetadata(BTreeMap<String, Vec<Option<i32>>>);
 
@@ -166,8 +166,9 @@ impl DLedgerCluster {
         leader
     }
 
-    /// Applies a metadata change on the current leader. On a busy machine, another member may
-    /// become the leader at any time.
+    /// Applies a metadata change on the current leader, and retries until the change succeeds.
+    /// Retries are needed because on a busy machine another member may become the leader at any
+    /// time.
     async fn change(&self, change: &MetadataOperation) {
         eventually("the group makes a change", async || {
             let leader = self.leader(|_| true).await;
@@ -388,7 +389,8 @@ async fn an_unreplicated_change_has_an_unknown_outcome_and_is_rolled_back_everyw
     let now = cluster.taking().await;
     assert_eq!(cluster.all_alike(now).await, before);
 
-    // The former leader has kept the topic's queues, and these queues accept messages again.
+    // The former leader must still have the queues of `topic-left`, and these queues must accept
+    // messages again.
     let send = to_queue("0", "topic-left", "next");
     cluster
         .admin
@@ -492,7 +494,8 @@ async fn a_lagging_or_empty_member_learns_all_metadata_after_its_log_entries_hav
     let wanted = cluster.all_alike(leader).await;
     let end = cluster.status(leader).await.unwrap().last_offset;
 
-    // Wait until the other two members have deleted every entry that the third one still has.
+    // Wait until the other two members have deleted every log entry that the absent member (`away`)
+    // still has.
     let client = RemotingClient::default();
     let body = "x".repeat(60_000);
     let others = cluster.others(away);
@@ -688,7 +691,7 @@ async fn a_recreated_topic_starts_at_offset_zero_on_every_member() {
         );
 
         if round == 1 {
-            // The next leader creates the topic again.
+            // Kill the leader, so that a different leader creates the topic again.
             cluster.nodes[leader].kill();
         }
         let next = cluster.taking().await;
@@ -815,7 +818,8 @@ async fn deleting_a_topic_under_load_loses_no_message_sent_afterwards() {
         cluster
             .change(&MetadataOperation::NoTopic(TOPIC.into()))
             .await;
-        // The last message of each sender may have been accepted before the change.
+        // A send that is in flight may have been accepted before the topic was deleted. So wait
+        // until each sender has had one more message acknowledged.
         let before = newest(&load.so_far());
         eventually("every sender has sent another one", async || {
             gone = load.so_far();
@@ -912,8 +916,8 @@ async fn lost_or_stale_config_files_do_not_change_the_metadata() {
     cluster.end().await;
 }
 
-/// Before its first start as a dledger member, the store directory was used by a broker in another
-/// mode.
+/// In this test, each store directory was used by a broker in another mode, before the broker's
+/// first start as a dledger member.
 #[apply(simulated_test!)]
 async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_group() {
     let dir = tempfile::tempdir().unwrap();
@@ -938,7 +942,8 @@ async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_
     let leader = cluster.taking().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
 
-    // The rows are in the log now, so a member with an empty volume gets them from there.
+    // The topic and the group are in the log now, so a member with an empty volume gets them from
+    // the log.
     let lost = cluster.others(leader)[0];
     cluster.nodes[lost].kill();
     fs::remove_dir_all(&cluster.nodes[lost].store).unwrap();

@@ -22,8 +22,8 @@ use crate::history::HistoryRecorder;
 
 const MEMBERS: usize = 3;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
-/// A wait of several election timeouts. If a member is going to disturb the others, it does so
-/// within this time.
+/// A duration of several election timeouts. If a network fault causes a member to disturb the other
+/// members, that happens within this time.
 const A_WHILE: Duration = Duration::from_secs(5);
 
 /// The proxies, by sender and receiver.
@@ -272,7 +272,7 @@ async fn a_fully_or_partly_partitioned_follower_does_not_disrupt_the_group() {
             0 => group.network.isolate(follower),
             1 => group.network.cut(leader, follower),
             2 => group.network.cut(follower, leader),
-            // The third member still has contact with both.
+            // The third member still has contact with both the leader and the follower.
             3 => group.network.cut_both(leader, follower),
             _ => group.network.cut_both(follower, other),
         }

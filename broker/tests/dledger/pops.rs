@@ -87,7 +87,7 @@ async fn a_new_leader_knows_the_leases_of_popped_messages() {
         "{:?}",
         next.remark
     );
-    // The consumer gives its message back to the new leader.
+    // The consumer releases its message at the new leader, by setting the invisible time to 0.
     let free = change(request_code::CHANGE_MESSAGE_INVISIBLETIME, &held, "1");
     let free = named(free).with_ext("invisibleTime", "0");
     assert_eq!(call(&address, free).await.code, response_code::SUCCESS);

@@ -100,7 +100,7 @@ async fn sends_buffered_at_a_paused_leader_are_not_acknowledged_by_it() {
 async fn a_stopping_preferred_leader_is_not_made_leader_again_while_it_drains() {
     let dir = tempfile::tempdir().unwrap();
     // A new leader waits for some time before it transfers the leadership to the preferred member.
-    // Make the drain time longer than that wait.
+    // Make the preferred member's shutdown drain time longer than that wait.
     let more = "preferredLeaderId=n0\nshutdownDrainMs=3000\n";
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "ASYNC_FLUSH", more).await;
     let load = cluster.load();

@@ -67,7 +67,8 @@ impl FailoverGroup {
         }
     }
 
-    /// Lets this client make the administrative requests.
+    /// Uses `client` for the test's administrative requests from now on, so that `client` signs
+    /// them.
     pub(crate) fn sign_with(&mut self, client: RemotingClient) {
         self.admin = admin_client_on(client, self.names.as_ref().unwrap().address().to_string());
     }

@@ -1,5 +1,5 @@
-//! Tests of broker groups in controller mode. Each member runs as a separate process, and most
-//! tests simulate these processes.
+//! Tests of broker groups in controller mode. Each member is a separate process. In most tests,
+//! these processes are simulated.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a panic is how a test fails
 

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::common::load::{AcknowledgedMessages, TOPIC, check, message, place, read_all};
 use crate::group::{ASYNC, FailoverGroup, GROUP};
 
-/// The minimum time for which a test watches a master to confirm that the master keeps running.
-/// This time is several times the master's `shutdownDrainMs`.
+/// The minimum time for which a test checks that a master keeps running. This time is several times
+/// the master's `shutdownDrainMs`.
 const WATCH_TIME: Duration = Duration::from_millis(1_500);
 
 async fn until_has_topic(group: &FailoverGroup, at: usize) {
@@ -70,8 +70,8 @@ impl ProxiedPair {
         acknowledged
     }
 
-    /// Waits until the controller has either removed the slave from the in-sync set or elected the
-    /// slave as master.
+    /// Waits until the controller has removed the slave from the in-sync set. Panics if the
+    /// controller elects the slave as master instead.
     async fn until_decided(&self, master: usize) {
         eventually("the controller's decision", async || {
             let groups = self.group.admin.controller_groups().await.unwrap();
@@ -98,8 +98,8 @@ impl ProxiedPair {
         }
     }
 
-    /// Sends messages until the master has handled its SIGTERM and refuses them. Records the
-    /// messages that the master acknowledged until then.
+    /// Sends messages until the master refuses them, which shows that it has handled its SIGTERM.
+    /// Adds the messages that the master acknowledged until then to `acknowledged`.
     async fn until_refuses_sends(&self, master: usize, acknowledged: &mut AcknowledgedMessages) {
         let client = self.group.client(master);
         eventually("it refuses sends", async || {
@@ -204,7 +204,8 @@ async fn a_slave_that_stops_without_the_controller_is_not_elected_before_it_has_
     let master = group.settled().await;
     let slave = 1 - master;
 
-    // Send a first message, because a member with an empty log is never trusted.
+    // Send a first message, because a member with an empty log is never trusted as a candidate for
+    // master.
     let sent = group.client(master).send(message("first")).await;
     assert!(sent.is_success());
     until_has_topic(&group, slave).await;

@@ -1,4 +1,5 @@
-//! The state that a group keeps, and the requests that it rejects, when its master changes.
+//! Tests which state a broker group keeps when its master changes, and which requests the group
+//! rejects.
 
 use std::fs;
 use std::sync::Arc;
@@ -43,8 +44,8 @@ async fn topics_groups_offsets_and_waiting_messages_reach_the_next_master() {
     client
         .produce(TOPIC, 2, "timer", "TIMER_DELAY_SEC\u{1}2\u{2}")
         .await;
-    // The master responds only once the slave has the new topic. The slave then has all earlier
-    // changes too.
+    // The master responds to this request only once the slave has the new topic. By then, the slave
+    // has all earlier changes too.
     client.create_topic("last", 1).await;
     group.members[first].kill();
 
@@ -107,8 +108,8 @@ async fn a_slave_that_is_behind_is_promoted_only_with_the_loss_accepted() {
     group.members[new].kill();
     group.in_sync(&[old]).await;
     client.produce(TOPIC, 0, "given up", "").await;
-    // Delete the topic while the other member is down. This deletion will be lost in the failover,
-    // so the former master must get the topic's queues back.
+    // Delete the topic while the other member is down. The other member will later become master
+    // without knowing of the deletion. The former master must then get the topic's queues back.
     let deletion = request(code::DELETE_TOPIC_IN_BROKER, &[("topic", TOPIC)]);
     assert!(client.send(deletion).await.is_success());
     group.members[old].kill();
@@ -225,8 +226,8 @@ async fn a_member_without_authentication_still_forwards_user_and_subscription() 
     call(tagged("subscribed")).await;
     assert!(!group.client(1).send(tagged("unsigned")).await.is_success());
 
-    // The consumer sends its heartbeat only to the slave, so the master does not know its
-    // subscription.
+    // The consumer sends its heartbeat only to the slave, so the master does not know the
+    // consumer's subscription.
     let subscription = format!(r#"{{"topic":"{TOPIC}","subString":"subscribed"}}"#);
     let consumer =
         format!(r#"{{"groupName":"{CONSUMERS}","subscriptionDataSet":[{subscription}]}}"#);

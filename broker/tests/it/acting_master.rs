@@ -249,7 +249,8 @@ async fn messages_due_without_a_master_are_delivered_once_through_another_group(
 
     let master = cluster.start("a", 0, |_| {}).await;
     assert!(!slave.state.acting_master.is_acting());
-    // A late commit from the producer itself must not deliver the message again.
+    // The producer's own commit arrives late, after the transaction has already been committed. It
+    // must not deliver the message a second time.
     decide(&client(&master), &open, COMMIT).await;
     cluster.clock.set_forward(Duration::from_hours(6));
     eventually("the late messages", async || {
@@ -350,9 +351,11 @@ async fn a_master_that_was_frozen_takes_the_progress_of_its_slave_before_it_deli
     // Simulate a master that was frozen for a minute: in the meantime, the slave has delivered one
     // message, and the master's lease has expired.
     let state = &slave.state;
-    state.state_log.detach(state.state_log.end_offset(), || {
-        state.schedule.apply_logged(&[(5, 1)].into());
-    });
+    state
+        .state_log
+        .detach_unless_grown(state.state_log.end_offset(), || {
+            state.schedule.apply_logged(&[(5, 1)].into());
+        });
     cluster.clock.freeze(Duration::from_secs(70));
     eventually("a delivery", async || {
         master.state.store.max_offset("T", 0) > 0

@@ -1,4 +1,4 @@
-//! Addresses that are changed while the broker runs, without a configuration file.
+//! Tests that change a running broker's addresses without using a configuration file.
 
 use admin::AdminClient;
 use harness::{TestCluster, eventually, name_server, send_request};
@@ -49,7 +49,8 @@ async fn a_published_address_is_registered_and_the_broker_listens_where_it_did()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_joins_a_new_name_server_and_leaves_one_that_is_no_longer_listed() {
-    // The resolve interval is so long that only the config change can cause a lookup.
+    // Make the periodic lookup of the name servers so rare that only the config change can trigger
+    // a lookup during the test.
     let cluster =
         TestCluster::start_with(|config| config.namesrv_resolve_interval_ms = 600_000).await;
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Topics with `cleanup.policy=COMPACTION`, in which the newest message of each key outlives its
-//! log file.
+//! Tests topics with `cleanup.policy=COMPACTION`. In such a topic, the newest message of each key
+//! is kept even after its log file has been deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,8 +13,9 @@ use crate::support::TestClient;
 type HeaderFields = &'static [(&'static str, &'static str)];
 
 const QUEUE: HeaderFields = &[("topic", "T"), ("queueId", "0")];
-/// Marks a reply as forwarded. Without this field, each reply would wait for a heartbeat of the
-/// requesting client.
+/// A header field that marks a reply message as forwarded by another broker. Without this field,
+/// the broker would hold each reply while it waits for a heartbeat from the client that the reply
+/// is addressed to.
 const PASSED_ON: (&str, &str) = ("passedOn", "true");
 const SEND: HeaderFields = &[
     ("producerGroup", "P"),
@@ -241,8 +242,9 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
             ("consumerGroup", "G"),
             ("topic", "T"),
             ("queueId", "-1"),
-            // `maxMsgNums` is one above the limit, so the broker rejects the request. Otherwise the
-            // variant with a huge poll time would wait for messages.
+            // `maxMsgNums` is one above the limit, so that the broker rejects the request at once.
+            // Otherwise the broker would wait for messages when the test sets `pollTime` to a huge
+            // value.
             ("maxMsgNums", "33"),
             ("invisibleTime", "60000"),
             ("pollTime", "0"),
@@ -384,8 +386,8 @@ fn values() -> Vec<String> {
     fixed.map(str::to_owned).into_iter().chain([long]).collect()
 }
 
-/// Returns invalid request bodies. Each request that expects a body is also sent with each of
-/// these.
+/// Returns a list of invalid request bodies. If a request expects a body, the test also sends that
+/// request once with each invalid body.
 fn bodies() -> Vec<Vec<u8>> {
     vec![
         vec![],

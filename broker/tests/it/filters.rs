@@ -110,7 +110,8 @@ async fn an_expression_is_refused_at_the_start_and_by_pulls_but_not_by_a_heartbe
     broker.shutdown().await;
 }
 
-/// A push consumer commits the offset past the filtered messages only when a pull returns empty.
+/// A push consumer commits its offset past filtered-out messages only when a pull returns no
+/// messages. So the broker must send such an empty response soon.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_consumer_soon_learns_that_the_rest_was_skipped() {
     const LONG_MS: u64 = 10 * TIMEOUT.as_millis() as u64;
@@ -184,7 +185,8 @@ async fn a_waiting_pull_is_woken_by_a_message_that_matches_its_expression() {
     broker.shutdown().await;
 }
 
-/// The test's log spans several files, and most of it is on disk only, not in memory.
+/// In this test, the log spans several files. Most of the log is no longer in memory, and must be
+/// read from disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_filtered_pull_scans_many_messages_and_misses_no_match() {
     let directory = tempfile::tempdir().unwrap();

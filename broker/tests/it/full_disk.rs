@@ -151,8 +151,8 @@ async fn the_last_of_the_disk_reserve_is_kept_for_deliveries_that_free_the_oldes
     until_producers_are_refused(&rig).await;
     eventually("both are due", async || state.node.clock.now_ms() > due).await;
 
-    // The delivery thread tries delay level 1 ("new") before level 2 ("old"). Still, only "old"
-    // must be delivered.
+    // The delivery thread tries delay level 1 ("new") before level 2 ("old"). Still, it must
+    // deliver only "old", because only that delivery helps to free the oldest log file.
     rig.broker
         .master_services()
         .start(&broker_core::delay::delivery::DueMessageDestination::OwnLog)

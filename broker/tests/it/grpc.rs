@@ -1,4 +1,4 @@
-//! Clients that speak gRPC (5.x), with the calls of the published clients.
+//! Tests with gRPC clients (5.x). The test client makes the same calls as the published clients.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -445,8 +445,8 @@ async fn the_highest_priority_is_delivered_first_and_backoff_follows_the_group_p
         let sent = client.send("P", &priority.to_string(), system).await;
         assert_eq!(sent.status.unwrap().code, code::OK);
     }
-    // The messages are in different queues, and one receive may return those of only one queue. So
-    // receive until all three have arrived.
+    // The messages are in different queues, and one receive call may return messages from only one
+    // queue. So keep receiving until all three messages have arrived.
     let mut all = Vec::new();
     while all.len() < 3 {
         all.extend(client.receive(poll("G", "P")).await.unwrap());
@@ -616,7 +616,7 @@ async fn after_a_restart_only_the_push_consumers_that_return_keep_their_messages
         got.extend(client.receive(push.clone()).await.unwrap());
     }
     let directory = rig.stop().await;
-    // The broker stays down for longer than the lease of a received message lasts.
+    // The broker stays down until the lease of the received message has expired.
     clock.set_forward(Duration::from_mins(5));
     let port = free_port();
     let rig = TestBroker::builder()
@@ -912,7 +912,8 @@ async fn large_calls_wait_for_the_memory_budget_and_small_ones_do_not() {
     send("first").await;
     assert_eq!(client.receive(poll("G", "T")).await.unwrap().len(), 1);
 
-    // Large reservations may not use the last eighth of a pool.
+    // Fill seven eighths of the request memory pool. Large requests may not use the last eighth of
+    // a pool, so they have to wait, while a small request still succeeds.
     let others = memory.requests.charge(memory.requests.limit() / 8 * 7);
     let large = futures::future::join_all((0..CALLS).map(|_| send(&body)));
     tokio::join!(large, async {

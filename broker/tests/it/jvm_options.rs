@@ -1,5 +1,5 @@
-//! Upstream reads security settings and store paths from several places. In each of these places,
-//! such a setting must either take effect or make the broker's startup fail.
+//! Upstream reads security settings and store paths from several places. Wherever such a setting is
+//! given, this broker must either apply it or fail to start.
 
 use std::process::Command;
 

@@ -14,8 +14,8 @@ use protocol::{RemotingCommand, json, request_code};
 use crate::ha::support::{level, points_at};
 use crate::support::TestClient;
 
-/// A number of topics that is too large for one registration frame, and also for two pages of a
-/// topic list.
+/// A topic count so large that the topics fit neither into one registration frame nor into two
+/// pages of a topic list.
 const MANY: usize = 12_001;
 
 fn name(n: usize) -> String {
@@ -61,9 +61,10 @@ async fn a_topic_table_larger_than_a_frame_is_registered_and_stays_registered() 
     assert_eq!(known.len(), broker.state.metadata.topics.table().len());
     assert!(known.contains(&name(0)) && known.contains(&name(MANY - 1)));
 
-    // A new topic must have a route at once. After that, the write permission is removed on the
-    // name server only. It must stay removed, because a broker whose topic table has not changed
-    // registers without its topics.
+    // A new topic must have a route at once. The test then removes the write permission of all the
+    // broker's topics, but only on the name server. Later registrations must not restore that
+    // permission for unchanged topics, because a broker leaves its topics out of a registration if
+    // its topic table has not changed.
     let made = TopicConfig::new("made-later", 3, 6);
     admin.create_topic(&client.address, &made).await.unwrap();
     let perm = |route: Option<TopicRouteData>| route.map(|r| r.queue_datas[0].perm);
@@ -89,8 +90,8 @@ async fn a_topic_table_larger_than_a_frame_is_registered_and_stays_registered() 
     server.shutdown().await;
 }
 
-/// Reads a paged list as the Java clients and tools of RocketMQ 5.4 and 5.5 do. They stop
-/// requesting pages as soon as at most one row is still missing.
+/// Reads a paged list as the Java clients and tools of RocketMQ 5.4 and 5.5 do. These clients stop
+/// one row too early: they request no further page if exactly one row is still missing.
 async fn as_java_reads(
     client: &TestClient,
     code: i32,
@@ -285,8 +286,8 @@ impl Drop for ServerProcess {
     }
 }
 
-/// Prints the table of docs/benchmarks.md: `cargo build --release -p namesrv && cargo test
-/// --release -p broker --test it -- --ignored --nocapture figures`
+/// Prints the figures for the table in docs/benchmarks.md. Run it with `cargo build --release -p
+/// namesrv && cargo test --release -p broker --test it -- --ignored --nocapture figures`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prints figures, and says something only with --release"]
 async fn figures_of_a_hundred_thousand_topics() {

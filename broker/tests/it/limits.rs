@@ -1,4 +1,4 @@
-//! Tests the size limits of the broker's tables to which requests can add entries.
+//! Tests the size limits of those broker tables that can grow through requests.
 
 use harness::{TestBroker, apply, eventually, pull_request, request, send_request, simulated_test};
 use protocol::{RemotingCommand, request_code as code, response_code};

@@ -1,4 +1,4 @@
-//! Tests of lite topics, which send the same requests as upstream's proxy.
+//! Tests of lite topics. The tests send the same requests as upstream's proxy.
 
 mod failover;
 mod full_disk;
@@ -485,8 +485,9 @@ async fn a_pull_of_a_lite_topic_obeys_the_settings_of_its_parent() {
     let limited = rig.admin.until_pulled("G", QUEUE, 0, 0).await;
     assert_eq!(records(&limited).count(), 1);
 
-    // As in upstream, the broker checks whether a group is forbidden to read only if the pull
-    // relies on the subscription from a heartbeat.
+    // A pull either carries its own subscription, or relies on the subscription from a heartbeat.
+    // As in upstream, the broker checks whether the group is forbidden to read only in the second
+    // case. So send a heartbeat first.
     let heartbeat = json!({"clientID": "one", "consumerDataSet": [{
         "groupName": "G",
         "subscriptionDataSet": [{"topic": QUEUE, "subString": "*"}],
@@ -512,8 +513,9 @@ async fn all_lite_topics_are_rescanned_after_the_leases_are_loaded() {
     produce(&rig, &["a0"]).await;
     let client = LiteClient::new(&rig, "G", "one");
     client.sync("PARTIAL_ADD", &["a"]).await;
-    // Simulate a pop whose lease was lost in a master change. Such a pop leaves no lease behind,
-    // but it has cleared the mark that says that the lite topic has messages ready.
+    // Simulate a pop whose lease was lost in a master change. Such a pop leaves no lease behind.
+    // But it has cleared the lite topic's ready mark, which says that the topic has messages to
+    // deliver.
     state.lite_subscriptions.take_ready(LiteClientKey {
         parent_topic: "chat",
         group: "G",
@@ -543,9 +545,9 @@ async fn subscriptions_outlast_a_restart_but_not_their_client() {
     client.acknowledge(&popped[1..]).await;
     assert_eq!(client.consume(1).await, ["b1"]);
     eventually("the subscriptions expire", async || {
-        // Advance the clock on every attempt. The thread that loads the leases restarts the
-        // clients' timeouts afterwards, and it may do so after an earlier attempt has advanced the
-        // clock.
+        // Advance the clock on every attempt, because advancing it once may not be enough. Another
+        // thread loads the leases and then restarts the clients' timeouts. That restart may come
+        // after the first attempt.
         clock.freeze(Duration::from_hours(25));
         rig.broker.state.pop_leases.signal().wake();
         rig.broker.state.lite_subscriptions.is_empty()

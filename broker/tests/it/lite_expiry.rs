@@ -1,6 +1,6 @@
-//! Checks that lite topics are removed on every replica when they expire or their parent is
-//! deleted. Also checks that their consumer offsets stay cheap to keep, however many lite topics
-//! there are.
+//! Checks that a lite topic is removed on every replica when it expires or its parent topic is
+//! deleted. Also checks that storing the consumer offsets of lite topics stays cheap, however many
+//! lite topics there are.
 
 use std::fs;
 use std::sync::Arc;

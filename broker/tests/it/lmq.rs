@@ -94,8 +94,8 @@ async fn a_message_is_in_each_queue_that_it_names_also_after_a_loss_of_the_queue
         assert_eq!(records(&response.body).count(), 1, "{:?}", response.remark);
     }
 
-    // Names with a slash are skipped, and duplicate names are ignored. Retries do not enter a light
-    // queue again.
+    // In the list of light queues, names with a slash are skipped, and duplicate names are ignored.
+    // A message that is sent to a retry topic is not added to its light queues again.
     let names = named(&["%LMQ%a/b", ODD, "plain", ODD]);
     rig.admin.produce("T", 0, "last", &names).await;
     let expected = ("last".to_owned(), "0,13,0,0".to_owned());

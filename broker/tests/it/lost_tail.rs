@@ -12,14 +12,15 @@ use crate::admin::support::consumer;
 use crate::ha::support::{level, master, points_at, slave};
 
 const LIGHT_QUEUE: &str = "%LMQ%all";
-/// The queue has this many messages before the fork, and as many after it.
+/// The number of messages in the queue before the fork, which is the point at which the log lost
+/// its tail. The same number of messages follows the fork.
 const KEPT: i64 = 10;
 
 fn configure(config: &mut BrokerConfig) {
     config.enable_lmq = true;
     config.enable_multi_dispatch = true;
-    // Make the topic behave like an old one: the broker does not tell a group without an offset to
-    // begin at the first message.
+    // Make the broker treat the topic as an old one. For an old topic, the broker does not tell a
+    // group that has no offset to begin at the first message.
     config.access_message_in_memory_max_ratio = 0;
 }
 
@@ -122,8 +123,8 @@ async fn a_consumer_that_has_read_up_to_the_fork_may_seek_past_it() {
     rig.stop().await;
 }
 
-/// The first commit may come from an admin tool, or from a running consumer that has not sent a
-/// heartbeat yet. The broker cannot distinguish these cases.
+/// A group's first offset commit may come from an admin tool, or from a running consumer that has
+/// not sent a heartbeat yet. The broker cannot distinguish these cases.
 #[tokio::test]
 async fn the_first_commit_of_a_group_is_stored_but_lets_no_consumer_past_the_fork() {
     let rig = restarted(true).await;
@@ -151,8 +152,9 @@ async fn a_push_consumer_is_rewound_to_its_first_unprocessed_message() {
     rig.stop().await;
 }
 
-/// A push consumer sends its commit offset without the commit flag when it pulls from a slave, and
-/// while its offset is 0.
+/// A push consumer includes its commit offset in every pull, but does not always set the commit
+/// flag. The flag is missing when the consumer pulls from a slave, and while the consumer's offset
+/// is 0.
 #[tokio::test]
 async fn the_commit_offset_of_a_push_consumer_is_used_without_the_commit_flag() {
     let rig = restarted(true).await;
@@ -163,8 +165,9 @@ async fn the_commit_offset_of_a_push_consumer_is_used_without_the_commit_flag() 
     rig.stop().await;
 }
 
-/// After a broker restart, the first group member that sends a heartbeat takes all queues. The
-/// former owner of a queue keeps consuming from it until that consumer rebalances.
+/// After a broker restart, the first group member that sends a heartbeat takes all queues.
+/// Meanwhile, the former owner of a queue keeps consuming from that queue until its own next
+/// rebalance.
 #[tokio::test]
 async fn a_former_owner_cannot_skip_what_the_new_owner_has_not_processed() {
     let rig = restarted(true).await;

@@ -1,5 +1,5 @@
-//! Tests of the memory budget. They send large messages to many consumers, and use peers that tie
-//! up the broker's memory.
+//! Tests of the broker's memory budget. The tests send large messages to many consumers, and use
+//! peers that tie up the broker's memory.
 
 use std::sync::Arc;
 
@@ -357,7 +357,7 @@ async fn small_pops_that_wait_for_the_log_are_counted_and_limited() {
     let store = &rig.broker.state.store;
     let pool = responses(&rig);
     store.set_confirm(ConfirmMode::External);
-    store.hold_confirm();
+    store.cap_confirm_at_log_end();
     let _others = pool.charge(pool.limit() - 4 * BODY.len());
     let mut peer = slow_peer(&rig).await;
     let frames = pop_request("P", "T", "1", "0").to_frame().repeat(POPS);

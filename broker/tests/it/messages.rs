@@ -27,7 +27,7 @@ fn config(directory: &Path, name: &str, namesrv: Option<&NameServer>) -> BrokerC
     }
 }
 
-/// Starts a broker, and waits for its registration if there is a name server.
+/// Starts a broker. If a name server is configured, waits until the broker has registered.
 async fn start(config: BrokerConfig) -> Arc<Broker> {
     let registers = !config.namesrv_addr.is_empty();
     let broker = harness::start_broker(config).await;
@@ -259,7 +259,7 @@ async fn waiting_pulls_end_as_usual_after_many_others_were_answered() {
     let [woken, expired, closed] =
         [(&client, 1), (&client, 2), (&gone, 3)].map(|(from, queue)| wait(from, queue, 0, 100_000));
 
-    // Complete so many pulls that the table of waiting pulls rebuilds its indexes.
+    // Complete enough pulls to make the broker's table of waiting pulls rebuild its indexes.
     for offset in 1..=12 {
         let answered = Vec::from_iter((0..100).map(|_| wait(&client, 0, offset, 90_000)));
         waiting(103).await;

@@ -63,7 +63,8 @@ async fn backlogs_are_counted_in_messages_and_in_time() {
         let labels = [&*group, "topic=\"T\"", "is_retry=\"false\""];
         metric(&metrics, &format!("rocketmq_consumer_{name}"), &labels)
     };
-    // The second message was stored two hours ago, which was one hour after the first message.
+    // The oldest message that group "G" has not consumed is the second one, which was stored two
+    // hours ago. So the lag latency is two hours.
     assert_eq!(of("lag_messages", "G"), Some(3.0), "{metrics}");
     let hours = of("lag_latency_milliseconds", "G").unwrap() / HOUR.as_millis() as f64;
     assert!((2.0..2.5).contains(&hours), "{hours}");
@@ -73,7 +74,8 @@ async fn backlogs_are_counted_in_messages_and_in_time() {
     let hours = of("queueing_latency_milliseconds", "pops").unwrap() / HOUR.as_millis() as f64;
     assert!((1.0..1.5).contains(&hours), "{hours}");
 
-    // The counter is exported as zero first, so that the first dead letter shows as an increase.
+    // The broker exports the dead-letter counter as zero before there is any dead letter, so that
+    // the first dead letter shows as an increase.
     let dead = |metrics: &str| {
         let name = "rocketmq_send_to_dlq_messages_total";
         metric(metrics, name, &["consumer_group=\"G\""])

@@ -128,8 +128,9 @@ async fn a_master_that_fails_to_copy_its_missing_log_does_not_serve() {
     let slave = spawn_broker(slave_config).await;
     await_registration(&slave).await;
 
-    // With a different file size, the master cannot copy the slave's log. Start the master twice:
-    // at the second start its consume queues are gone too, and it must still not serve.
+    // Give the master a different log file size, so that it cannot copy the slave's log. Start the
+    // master twice. At the second start, its consume queues are missing as well as its log, and it
+    // must still refuse to serve.
     let other_file_size = BrokerConfig {
         mapped_file_size_commit_log: 2 * master_config.mapped_file_size_commit_log,
         ..master_config.clone()
@@ -150,16 +151,16 @@ async fn a_master_that_fails_to_copy_its_missing_log_does_not_serve() {
     name_server.shutdown().await;
 }
 
-/// If the master served a partial log, its slave would reconnect and truncate its own log, which is
-/// the only complete copy.
+/// A master that has copied only a part of its missing log must not serve that part. Otherwise its
+/// slave would reconnect and truncate the slave's log, which is the only complete copy.
 #[apply(simulated_test!)]
 async fn a_master_does_not_serve_a_part_of_its_missing_log() {
     let directory = tempfile::tempdir().unwrap();
     let name_server = name_server(directory.path()).await;
     let [master_config, slave_config] = stopped_pair(directory.path(), &name_server).await;
 
-    // Create the marker that a master's store has if the slave failed while the master was copying
-    // the log from it.
+    // Create the marker file `log-missing`. This file remains in a master's store if the slave
+    // fails while the master is copying the slave's log.
     let store = Path::new(&master_config.store_path_root_dir);
     fs::write(store.join("log-missing"), "").unwrap();
     let master = spawn_broker(master_config).await;

@@ -21,12 +21,13 @@ use store::{Clock, SystemClock};
 use crate::admin::support::{consumer, property};
 
 const MINUTE: Duration = Duration::from_mins(1);
-/// A poll time, in milliseconds, so long that only a message ends the poll.
+/// A very long poll time, in milliseconds. In a test, such a poll ends only when a message arrives.
 const LONG: &str = "60000";
 /// The number of messages in each queue in the fairness tests.
 const BACKLOG: usize = 100;
 
-/// A popped message with the handle that Java's consumer builds from the response.
+/// A popped message, together with the receipt handle that Java's consumer builds from the pop
+/// response.
 #[derive(Clone, Debug)]
 pub(crate) struct PoppedMessage {
     body: String,
@@ -227,7 +228,8 @@ async fn a_popped_message_is_redelivered_only_if_it_is_not_acknowledged() {
     rig.stop().await;
 }
 
-/// This matters because the operator checks for unread messages before it removes a broker group.
+/// A popped message must count as unread until it is acknowledged, because the operator checks for
+/// unread messages before it removes a broker group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     let clock = Arc::new(AdjustableClock::default());
@@ -265,8 +267,8 @@ async fn a_popped_message_is_unread_until_it_is_acknowledged() {
     rig.stop().await;
 }
 
-/// Clients learn of a new leader late, so they send an acknowledgement to the broker from which
-/// they popped the message.
+/// A client sends an acknowledgement to the broker from which it popped the message. That broker
+/// may no longer be the master, because clients learn of a new master late.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() {
     let directory = tempfile::tempdir().unwrap();
@@ -288,8 +290,8 @@ async fn an_acknowledgement_reaches_the_master_from_every_broker_of_the_group() 
     asked.produce("T", 0, "a", "").await;
     let popped = pop(&asked, "G", "1", LONG).await;
     let acknowledged = async {
-        // Retry until it succeeds, because right after its start the slave has no route to the
-        // master.
+        // Retry the acknowledgement until it succeeds. A slave that has just started has no route
+        // to the master yet.
         let fields = change("G", &popped[0]);
         while other.call(code::ACK_MESSAGE, &fields).await.code != response_code::SUCCESS {}
     };
@@ -342,8 +344,9 @@ async fn a_consumer_that_pops_two_topics_in_turn_gets_messages_of_all_queues() {
     rig.stop().await;
 }
 
-/// One pop in five reads the retry topic first. With five queues in rotation, those pops could
-/// always fall on the turn of the same queue, and starve that queue.
+/// Each pop starts at a different one of five queues, and one pop in five reads the retry topic
+/// first. If the two choices were in step, the retry topic would always take the turn of the same
+/// queue, and that queue would starve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_do_not_always_take_the_turn_of_the_same_queue() {
     let clock = Arc::new(AdjustableClock::default());
@@ -620,7 +623,8 @@ async fn a_reset_moves_a_pop_group_and_cancels_its_leases() {
     acknowledge(&rig.admin, "G", &old[1]).await;
     assert_eq!(committed(&rig, "G", "0").await, "1");
 
-    // Reset again, and restart the broker before any pop. The reset must survive.
+    // Reset the offset again, and restart the broker before any pop. The reset must survive the
+    // restart.
     let fields = [
         fields[0],
         fields[1],
@@ -820,7 +824,8 @@ async fn retries_keep_their_priority_with_separate_retry_queues() {
 
 #[apply(simulated_test!)]
 async fn a_light_queue_is_popped_with_leases_retries_and_dead_letters_across_restarts() {
-    // The second name has the special characters of MQTT topic filters and client ids.
+    // The second queue name contains the special characters that occur in MQTT topic filters and
+    // client ids.
     for queue in ["%LMQ%shared", "%LMQ%t%+%#@设备"] {
         let clock = Arc::new(AdjustableClock::default());
         let builder = || {
@@ -878,7 +883,8 @@ async fn a_light_queue_is_popped_with_leases_retries_and_dead_letters_across_res
         let dead = rig.admin.pull("G", "%DLQ%G", 0, 0).await.body;
         let dead: Vec<_> = records(&dead).map(|record| record.unwrap().body).collect();
         assert_eq!(dead, [b"d"]);
-        // Neither a retry nor a dead letter enters a light queue again.
+        // Retries and dead letters are not dispatched to the light queues of the original message
+        // again.
         assert_eq!(rig.broker.state.store.max_offset("%LMQ%other", 0), 6);
 
         for (group, topic, expected) in [
@@ -977,7 +983,7 @@ async fn an_attempt_that_is_repeated_within_a_millisecond_gets_a_valid_handle() 
     rig.stop().await;
 }
 
-/// A clock on which hours pass at once.
+/// A clock that a test can advance by hours in an instant.
 #[derive(Default)]
 struct JumpingClock(AtomicU64);
 
@@ -1177,8 +1183,8 @@ async fn an_acknowledgement_wakes_the_ordered_pop_that_waits_for_its_queue() {
     let rig = rig(&Arc::default()).await;
     produce_all(&rig, &["a", "b"]).await;
     let ordered = |queue: &str| {
-        // The poll time is longer than the client's timeout, so the pop succeeds only if it is
-        // woken up.
+        // The poll time is longer than the client's timeout. So the pop succeeds only if the broker
+        // wakes it before the poll time is over.
         let request = pop_request("G", "T", "1", "120000")
             .with_ext("order", "true")
             .with_ext("queueId", queue);
@@ -1249,7 +1255,8 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
         let popped = rig.admin.send(pop_request(group, topic, "1", LONG)).await;
         let popped = messages(group, &popped);
         if number == 2 && popped[0].times > 0 {
-            // The earlier retry was delivered first, so pop again for the new message.
+            // The pop returned the retry of an earlier message, so pop again to get the new
+            // message.
             rig.admin.send(pop_request(group, topic, "1", LONG)).await;
         }
         clock.set_forward(MINUTE);

@@ -1,5 +1,5 @@
-//! Quotas of users, topics and groups, over both protocols. The monotonic clock of these brokers
-//! stands still, so each wait is known exactly, however slow the machine is.
+//! Tests the quotas of users, topics and groups, over remoting and gRPC. The brokers' monotonic
+//! clock is frozen, so the wait that a quota imposes is known exactly, even on a slow machine.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -180,7 +180,7 @@ fn pull(offset: i64, suspend_ms: u64) -> RemotingCommand {
     pull_request("g", "T", 0, offset, "*", suspend_ms)
 }
 
-/// The status of a gRPC call with this many messages for `T`.
+/// Sends `messages` messages to the topic `T` in one gRPC call, and returns the call's status code.
 async fn grpc_send(client: &GrpcTestClient, messages: usize) -> i32 {
     grpc_send_to(client, "T", messages, 1).await
 }
@@ -281,8 +281,9 @@ async fn limited_sends_delay_no_other_topic_and_only_the_acknowledged_are_stored
             assert!(response.remark.as_ref().unwrap().starts_with("[QUOTA]"));
         }
     }
-    // Six sends are admitted at once. Four more follow at intervals of 0.2 s. Their waits of 0.2,
-    // 0.4, 0.6 and 0.8 s add up to the longest allowed wait.
+    // The quota admits six sends at once, and four more at intervals of 0.2 s. Those four wait 0.2,
+    // 0.4, 0.6 and 0.8 s. The sum of these waits equals the longest allowed wait, so all later
+    // sends are refused.
     assert!((9..=10).contains(&acknowledged.len()), "{acknowledged:?}");
     assert_eq!(body_lengths(&rig).await, acknowledged);
     let counts = ["charged_total", "refused_requests_total"].map(|of| rig.metric(of, MessagesIn));
@@ -411,8 +412,9 @@ async fn the_waits_of_grpc_sends_are_bounded_by_their_deadline_and_their_bytes()
 
 #[apply(simulated_test!)]
 async fn grpc_sends_that_are_refused_in_the_queue_are_counted_and_name_their_quota() {
-    // Small sends are refused when they reach their deadline. Large sends are refused when they
-    // reach the limit on waiting bytes.
+    // Both kinds of send have to wait for the quota. The small sends are refused when they reach
+    // their deadline. The large sends are refused because the total size of the waiting sends
+    // reaches its limit.
     for (count, bytes) in [(30, 1), (12, 900 << 10)] {
         let rig = QuotaFixture::start().await;
         rig.limit("T", &[(MessagesIn, 5)]).await;
@@ -460,8 +462,8 @@ async fn oneway_sends_apply_backpressure_to_their_connection_and_none_is_lost() 
     let pool = &rig.broker.state.pools.throttled_oneway_sends;
     eventually("a full pool", async || pool.try_reserve(LARGE).is_none()).await;
 
-    // This send is charged to the quota before the broker finds that there is no room for it to
-    // wait.
+    // The pool for throttled one-way sends is now full. The broker charges the next send to its
+    // quota first, and only then finds that the pool has no room for the send.
     let oneway = quiet.client.oneway(&quiet.address, send("U", LARGE));
     oneway.await.unwrap();
     eventually("all are stored", async || {
@@ -566,7 +568,8 @@ async fn pulls_pops_and_receives_share_a_quota_and_skip_no_message() {
     assert_eq!(rig.metric("delay_seconds_total", MessagesOut), 0.2);
     assert_eq!(rig.metric("charged_total", MessagesOut), 40.0);
 
-    // With this quota, one message causes a longer wait than any of these polls allows.
+    // With a quota of one byte per second, a single message makes the next poll wait longer than
+    // any of the following polls allows.
     rig.limit("noisy", &[(BytesOut, 1)]).await;
     assert_eq!(offsets(pull(20, 0)).await, (SUCCESS, vec![20]));
     assert_eq!(offsets(pull(21, 15_000)).await, (SYSTEM_BUSY, vec![]));
@@ -698,7 +701,7 @@ async fn quotas_hold_on_a_slave_after_a_restart_and_after_a_failover() {
     set_quota(&root, "T", &[(BytesOut, 1)]).await.unwrap();
     set_quota(&root, "g", &[(Connections, 9)]).await.unwrap();
 
-    // Each of these messages uses up hours of the quota.
+    // Each message that this closure sends is large enough to use up the quota for several hours.
     let limits_sends = async |broker: &Broker| {
         let noisy = client(broker, "noisy", PASSWORD);
         assert_eq!(noisy.call(send("T", 10_000)).await.code, SUCCESS);

@@ -34,8 +34,8 @@ use crate::users::{acl, user};
 
 /// When the brokers that write the fixtures start, in milliseconds since 1970.
 const WRITTEN_AT_MS: i64 = 1_000_000_000_000;
-/// An age of a fixture at which none of its pending messages is due yet. They all become due an
-/// hour after the fixture was written.
+/// The age at which a fixture is opened, so that none of its pending messages is due yet. These
+/// messages all become due an hour after the fixture was written.
 const BEFORE_DUE: Duration = Duration::from_mins(20);
 const AFTER_DUE: Duration = Duration::from_hours(2);
 const LEVEL_OF_AN_HOUR: &str = "17";
@@ -379,7 +379,8 @@ async fn fill(group: &RunningGroup) {
     acknowledge(client, GROUP, &pop(client, GROUP, "1", "0").await[0]).await;
 }
 
-/// Checks all that [`fill`] has stored, before and after the waiting messages are due.
+/// Checks that the broker group serves everything that [`fill`] has stored. The checks run both
+/// before and after the pending messages become due.
 async fn check(layout: Layout, directory: &Path) {
     let group = RunningGroup::start(layout, directory, BEFORE_DUE).await;
     let client = &group.client;
@@ -450,8 +451,8 @@ fn outside_simulation(work: impl AsyncFnOnce() + Send) {
     });
 }
 
-/// Returns the absolute path of the fixtures, because a simulated test has another working
-/// directory.
+/// Returns the path of the fixtures directory. The path is absolute, because a simulated test runs
+/// in a different working directory.
 fn fixtures() -> PathBuf {
     Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("tests/fixtures/stores")
 }

@@ -121,8 +121,8 @@ async fn a_reply_finds_the_producer_through_any_master() {
 
 #[apply(simulated_test!)]
 async fn a_reply_is_forwarded_with_the_identity_of_its_sender() {
-    // Also cover the case that the master which first receives the reply does not authenticate
-    // users yet.
+    // Run the test twice. In the second run, the master that first receives the reply does not
+    // authenticate users yet.
     for is_enforcing in [true, false] {
         let directory = tempfile::tempdir().unwrap();
         let names = name_server(directory.path()).await;

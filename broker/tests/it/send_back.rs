@@ -1,5 +1,5 @@
-//! Tests send-backs. Either the broker stores the message that a consumer sends back, or the
-//! consumer gets no response and keeps the message.
+//! Tests send-backs, with which a consumer returns a failed message to the broker. Either the
+//! broker stores the message, or the consumer gets no response and keeps the message.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -80,8 +80,8 @@ async fn start_group(
     .await
 }
 
-/// Makes the leaving broker group read-only. Returns a send-back request for a message that is
-/// stored in that group.
+/// Begins a scale-in: makes the broker group that is being removed read-only. Returns a send-back
+/// request for a message that is stored in that group.
 async fn begin_scale_in(
     name_server: &NameServer,
     at_leaving: &RecordingClient,
@@ -100,8 +100,8 @@ async fn begin_scale_in(
     send_back
 }
 
-/// If the read-only broker stored the retries itself, a message that always fails would prevent the
-/// scale-in from ever finishing.
+/// During a scale-in, the broker that is being removed is read-only. If that broker stored retries
+/// itself, a message that always fails would keep the scale-in from ever finishing.
 #[apply(simulated_test!)]
 async fn a_read_only_broker_leaves_retries_and_dead_letters_to_another_group() {
     let directory = tempfile::tempdir().unwrap();
@@ -126,7 +126,8 @@ async fn a_read_only_broker_leaves_retries_and_dead_letters_to_another_group() {
     name_server.shutdown().await;
 }
 
-/// The other group has no slave, so it cannot store a message as safely as its role promises.
+/// The other group's master is a `SYNC_MASTER` without a slave, so it cannot store the retry
+/// durably. The read-only broker must therefore store the retry itself.
 #[apply(simulated_test!)]
 async fn a_retry_is_left_to_another_group_only_if_it_is_durable_there() {
     let directory = tempfile::tempdir().unwrap();
@@ -173,8 +174,8 @@ async fn assert_unanswered(rig: &TestBroker, send_back: &RemotingCommand, reason
     }
 }
 
-/// Without a response, the Java client would time out, close its connection, and so leave its
-/// group.
+/// If a send-back got no response, the Java client would time out and close its connection. Closing
+/// the connection would remove the client from its consumer group.
 #[apply(simulated_test!)]
 async fn a_java_group_member_gets_an_error_response_for_a_failed_send_back() {
     let rig = TestBroker::start().await;

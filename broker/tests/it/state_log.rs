@@ -451,7 +451,8 @@ async fn a_log_that_ends_within_a_batch_of_due_messages_delivers_each_once() {
         for n in 0..MESSAGES {
             first.admin.produce("T", 0, &n.to_string(), delay).await;
         }
-        // All messages are due at the next start.
+        // Advance the clock while the broker is stopped, so that all messages are due when it
+        // starts again.
         let directory = first.stop().await;
         clock.set_forward(Duration::from_hours(2));
         let second = start().directory(directory).start().await;

@@ -140,8 +140,8 @@ async fn a_static_topic_grows_but_its_queues_stay_and_its_route_ends_with_it() {
         assert!(remark.contains(sentence), "{remark}");
     }
     create(&client, "3", mapping("broker-a", 6, &[1, 3, 5])).await;
-    // rocketmq-streams updates its static state topics with the request for ordinary topics. The
-    // queue mapping must survive such an update.
+    // rocketmq-streams keeps its state in static topics, but updates these topics with the request
+    // that is meant for ordinary topics. The queue mapping must survive such an update.
     client.create_topic("S", 8).await;
     routed(Some(vec![(1, 0), (3, 1), (5, 2)])).await;
     let smaller = topic_request(code::UPDATE_AND_CREATE_TOPIC, "2");

@@ -146,14 +146,16 @@ async fn a_running_consumer_gets_the_messages_sent_after_the_log_was_lost() {
     let subscription = "4";
     let with_commit = "5";
     assert_eq!(next(with_commit, "100").await.as_deref(), Some("2"));
-    // These pulls also ask for an offset beyond the queue's end, but do not commit such an offset.
-    // The consumer may just want to start at the end, so the broker sends it there.
+    // The next two pulls also ask for an offset beyond the queue's end. Unlike the previous pull,
+    // they commit no offset beyond that end. Such a consumer may just want to start at the end of
+    // the queue, so the broker responds with the end offset.
     assert_eq!(next(with_commit, "5").await.as_deref(), Some("5"));
     assert_eq!(next(subscription, "100").await.as_deref(), Some("5"));
     broker.shutdown().await;
 }
 
-/// The log was replaced by an older copy, or lost its end.
+/// The log was replaced by an older copy, or lost its end. The stored offsets then lie beyond the
+/// ends of their queues, and must be moved back to those ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offsets_beyond_shortened_queues_continue_at_their_end() {
     let directory = tempfile::tempdir().unwrap();

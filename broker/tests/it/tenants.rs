@@ -24,8 +24,8 @@ use crate::{accounts, fields, users};
 
 mod grpc;
 
-/// A marker that shows leaks. It appears in the owning tenant's messages, and in names that must
-/// never be revealed to the other tenant.
+/// A marker text that shows when data has leaked. The marker appears in the messages of the tenant
+/// `OWNER`, and in names that must never be revealed to the other tenant.
 const SECRET: &str = "SECRET";
 const PASSWORD: &str = "password";
 const ADMINISTRATOR: &str = "administrator";
@@ -37,8 +37,8 @@ const POP_RETRIES: &str = "%RETRY%shop_blue_ledger";
 const PULL_RETRIES: &str = "%RETRY%shop_blue";
 const CLIENT: &str = "owner-client";
 
-/// The tenant that must not reach the owner's data. Its group and topic names are chosen so that
-/// they produce the same retry topic name as the owner's group and topic.
+/// The tenant that must not reach the owner's data. The names of this tenant's group and topic are
+/// chosen to collide with the owner's: both pairs of names produce the same retry topic name.
 const NEIGHBOUR: &str = "the-neighbour";
 const NEIGHBOURS_TOPIC: &str = "blue_ledger";
 const NEIGHBOURS_GROUPS: [&str; 2] = ["shop", "shop_blue_ledger"];
@@ -73,7 +73,8 @@ enum AccessControl {
     Users,
 }
 
-/// A user's connection. It records the broker's requests and answers them with success.
+/// A user's connection to the broker. It records the requests that the broker sends to the client,
+/// and answers them with success.
 struct SigningClient {
     recording: RecordingClient,
     credentials: Credentials,
@@ -290,12 +291,12 @@ impl TenantBroker {
             .await;
     }
 
-    /// The records with the owner's content, in any topic.
+    /// Returns the stored records, from all topics, that contain the owner's content.
     fn owners_records(&self) -> Vec<Bytes> {
         let store = &self.broker.state.store;
         let mut position = 0;
         let mut found = Vec::new();
-        while let Some(bytes) = store.record_at_known(position).unwrap() {
+        while let Some(bytes) = store.record_at_known_position(position).unwrap() {
             position += bytes.len() as u64;
             if MessageRecordView::parse(&bytes).unwrap().body == SECRET.as_bytes() {
                 found.push(bytes);
@@ -316,7 +317,7 @@ impl TenantBroker {
         for name in OWNERS_TOPICS {
             let config = metadata.topics.get(name).map(|topic| topic.config.clone());
             let offsets = [GROUP, NEIGHBOURS_GROUPS[0], NEIGHBOURS_GROUPS[1]]
-                .map(|group| metadata.offsets.position(group, name, 0));
+                .map(|group| metadata.offsets.take_reset_and_query(group, name, 0));
             add(name, &(config, state.store.max_offset(name, 0), offsets));
         }
 
@@ -334,7 +335,10 @@ impl TenantBroker {
             "replies",
             &state.clients.producers.connection_of_client(CLIENT),
         );
-        add("transactions", &state.half_messages.open(0, 100, 100));
+        add(
+            "transactions",
+            &state.half_messages.open_offsets(0, 100, 100),
+        );
 
         let leases = state.pop_leases.find(GROUP, TOPIC).and_then(|leases| {
             let lease_queues = leases.lock()?;
@@ -416,7 +420,8 @@ fn generated(code: i32, names: &RequestNames<'_>) -> RemotingCommand {
         }
     }
 
-    // Java's tools also send a topic, which need not be the message's topic.
+    // Java's tools add a topic to these requests. That topic need not be the topic of the message
+    // that the request refers to.
     if let code::VIEW_MESSAGE_BY_ID | code::END_TRANSACTION | code::CONSUME_MESSAGE_DIRECTLY = code
     {
         command = command.with_ext("topic", names.topic);
@@ -457,10 +462,12 @@ fn name_pairs() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// Sends all generated requests as `user`. Returns the requests that revealed or changed the
 /// owner's data.
 async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
-    /// Requests that contain a name but do not use it to select any of the owner's data.
-    /// CHECK_CLIENT_CONFIG only checks the syntax of a filter. In CONSUMER_SEND_MSG_BACK, the name
-    /// only states the origin of the message. In QUERY_CORRECTION_OFFSET, it only excludes groups
-    /// from the minimum offset.
+    /// The codes of requests that contain a topic or group name, but do not use the name to select
+    /// any of the owner's data:
+    /// - CHECK_CLIENT_CONFIG only checks the syntax of a filter.
+    /// - CONSUMER_SEND_MSG_BACK uses the name only to state where the message came from.
+    /// - QUERY_CORRECTION_OFFSET uses the name only to exclude groups when it computes the minimum
+    ///   offset.
     const IGNORED_NAMES: [i32; 3] = [
         code::CHECK_CLIENT_CONFIG,
         code::CONSUMER_SEND_MSG_BACK,
@@ -508,8 +515,9 @@ async fn remoting_findings(rig: &TenantBroker, user: &str) -> BTreeSet<String> {
             };
             let names_owner = OWNERS_TOPICS.into_iter().chain([GROUP]).any(is_named);
 
-            // If the request has no topic or consumer group, add the neighbour's own. The broker
-            // must not authorize a request because of a name that the request does not use.
+            // If the request has no topic or no consumer group, add the neighbour's own topic or
+            // group. The request does not use the added name, so the broker must not authorize the
+            // request because of that name.
             for (name, own) in [
                 ("topic", NEIGHBOURS_TOPIC),
                 ("consumerGroup", NEIGHBOURS_GROUPS[0]),
@@ -752,7 +760,7 @@ async fn only_super_users_read_system_topics_that_hold_other_topics_messages() {
 
         let store = &rig.broker.state.store;
         let mut position = 0;
-        while let Some(bytes) = store.record_at_known(position).unwrap() {
+        while let Some(bytes) = store.record_at_known_position(position).unwrap() {
             let record = MessageRecordView::parse(&bytes).unwrap();
             let names = RequestNames {
                 topic: NEIGHBOURS_TOPIC,

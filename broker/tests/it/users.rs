@@ -130,7 +130,8 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     let said = refusal(&billing, of_slaves).await;
     assert!(said.contains("only super users"), "{said}");
 
-    // Any user with the permission can list users, but only super users see the passwords.
+    // Any user who has the permission to list users can do so, but only super users see the
+    // passwords.
     let (own, _) = admin(&broker, "billing", "secret");
     let seen = own.users(&at, "bill").await.unwrap();
     assert_eq!((seen.len(), &seen[0].password), (1, &None));
@@ -144,7 +145,8 @@ async fn users_do_what_their_permissions_allow_and_survive_a_restart() {
     let seen = root.acls(&at, "User:billing", "Topic:").await.unwrap();
     assert_eq!(seen, [acl_as_answered()]);
 
-    // The decisions cached for the connection are discarded when the rules change.
+    // The broker caches access decisions for each connection. It must discard them when the rules
+    // change.
     let denied = acl("billing", &[("Topic:orders", "Pub", "Deny")]);
     root.grant(&at, &denied).await.unwrap();
     let said = refusal(&billing, send("orders")).await;
@@ -193,7 +195,8 @@ async fn a_slave_replicates_users_and_forwards_changes_to_its_master() {
     assert!(of(&first, "two"), "the master made the change");
     eventually("the slave has it, too", async || of(&second, "two")).await;
 
-    // A user who may not make this change at the master cannot make it through the slave either.
+    // A user who lacks the permission to delete users on the master cannot delete them through the
+    // slave either.
     let (one, at) = admin(&second, "one", "secret");
     assert!(one.delete_user(&at, "two").await.is_err());
     assert!(of(&first, "two"));
@@ -230,8 +233,8 @@ async fn a_promoted_slave_applies_revocations_made_since_its_last_sync() {
 
     let users = first.state.metadata.users.snapshot().users;
     assert_eq!(users.len(), 1);
-    // With other credentials, the broker cannot decrypt the users in the log. It then reads them
-    // from the users file instead.
+    // If the broker starts with different credentials, it cannot decrypt the users in the log. The
+    // broker then reads the users from the users file instead.
     for secret in ["inner", "rotated", "inner"] {
         let mut promoted = secured(config(&dir.join("slave1")));
         promoted.inner_client_authentication_credentials = RedactedString(format!(
@@ -267,8 +270,8 @@ async fn users_in_the_log_stay_readable_during_broker_password_rotation() {
 
     for (own, other, has_file) in [
         (2, Some(1), false),
-        // A member that still uses the old password is elected after a member that has already
-        // restarted with the new one.
+        // Next, a member that still uses the old password is elected. Its predecessor had already
+        // restarted with the new password.
         (1, Some(2), false),
         // The users are re-encrypted with the new password even if they have not changed, because
         // the old password will be removed.

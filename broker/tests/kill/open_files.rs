@@ -55,8 +55,8 @@ impl LimitedBroker {
     /// client.
     async fn connect(&self, first_request: RemotingCommand) -> Option<RemotingClient> {
         let client = RemotingClient::default();
-        // Use a short timeout. During a longer wait, the broker would make room for this client by
-        // closing idle connections.
+        // Use a short timeout. If the client waited longer, the broker would close idle connections
+        // to make room for it, and the client would not be refused.
         let response = client
             .invoke(&self.address, first_request, TIMEOUT / 4)
             .await;
@@ -114,7 +114,8 @@ async fn clients_leave_descriptors_for_the_store_other_servers_and_probes() {
     let expected_share = LOW_LIMIT / 4 + 1..LOW_LIMIT / 2;
     assert!(expected_share.contains(&clients.len()), "{}", clients.len());
 
-    // Use more queues than the broker may have open files, and fill about 20 new log files.
+    // Send to more queues than the broker's limit on open files. The messages also fill about 20
+    // new log files.
     for queue_id in 0..QUEUES {
         broker.send(&producer, queue_id, 4_000).await;
     }

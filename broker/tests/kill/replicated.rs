@@ -139,8 +139,8 @@ async fn an_asynchronous_slave_lacks_only_the_log_tail_and_catches_up_when_the_m
 
     for round in 0..env_number("ROCKETCLUSTER_KILLS").unwrap_or(4) {
         load.acknowledged(100 + rng.u64(..400)).await;
-        // Wait until the slave is replicating. Otherwise the measured lag would stem from an
-        // earlier kill.
+        // Wait until the slave has nearly caught up. Otherwise the lag that this round measures
+        // could be left over from an earlier kill.
         let begun = Instant::now();
         eventually("the slave follows", async || {
             let status = admin.ha_status(&master.address).await;

@@ -18,7 +18,7 @@ use crate::common::process::BrokerProcess;
 const SENDERS: u64 = 8;
 const ROUNDS: u64 = 3;
 /// The minimum number of messages that are acknowledged before the broker is killed. Each round of
-/// the test waits for a different number of additional messages.
+/// the test adds a different number of messages to this minimum.
 const ACKNOWLEDGED_BEFORE_KILL: u64 = 400;
 
 /// Writes the broker's properties file. Returns the path of the file and the broker's address.
@@ -54,7 +54,8 @@ async fn storm(flush: &str) {
     check(flush, &acknowledged, &read_all(&address).await);
 }
 
-/// An auto-created topic is as durable as the message that created it.
+/// If an acknowledged send has auto-created a topic, the topic must be as durable as the sent
+/// message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_auto_created_by_an_acknowledged_send_survives_a_kill() {
     for round in 0..ROUNDS {
@@ -161,8 +162,8 @@ async fn metadata_files_have_all_confirmed_changes_after_a_stop_or_an_export() {
     create("killed").await;
     assert!(!export().status.success(), "the store is in use");
     broker.kill();
-    // Restore the old content of the files, as if the broker had been killed before it could update
-    // them.
+    // Restore the old content of the metadata files, as if the broker had been killed before it
+    // could update them.
     for (file, text) in files.iter().zip(before) {
         fs::write(file, text).unwrap();
     }

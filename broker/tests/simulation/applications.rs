@@ -16,7 +16,8 @@ use crate::client::{REQUEST_TIMEOUT, messages, remoting_client};
 use crate::session::{RETRY_PAUSE, Session, bodies};
 use crate::topology::group_name;
 
-/// An invisible time for popped messages that is longer than any episode of the simulation.
+/// How long a popped message stays invisible, in ms. This is longer than any episode of the
+/// simulation.
 const INVISIBLE_MS: &str = "600000";
 const LONG_POLL_MS: u64 = 15_000;
 const COMMIT: &str = "8";
@@ -53,7 +54,8 @@ impl Application {
         Self::ExpireLiteTopic,
     ];
 
-    /// Whether the application takes longer to run than everything else in a simulated history.
+    /// Whether this application is slow, which means that it alone takes longer than all the rest
+    /// of a simulated history.
     pub(crate) fn is_slow(self) -> bool {
         matches!(self, Self::ExpireLiteTopic)
     }
@@ -189,8 +191,9 @@ async fn send_back(session: &mut Session) -> Result<()> {
     session.create_group(json!({})).await?;
     for (prefix, level) in levels {
         let sent = session.send(prefix, &[]).await?;
-        // With asynchronous replication, a message becomes visible only once the slave has it. Wait
-        // for that with a long poll.
+        // With asynchronous replication, the send is acknowledged before the slave has the message,
+        // but consumers see the message only once the slave has it. Use a long poll to wait until
+        // the message is visible.
         let offset = sent.ext("queueOffset").unwrap().parse()?;
         let pull = harness::pull_request(&session.name, &session.name, 0, offset, "*", 2_000);
         session.call(pull).await?;
@@ -355,8 +358,9 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     sleep(Duration::from_secs(70)).await;
     session.expect_messages(&queue, &[]).await;
     session.send("new", &[("__LITE_TOPIC", "a")]).await?;
-    // The queue's offsets restart at 0 only after the master has removed the queue's consumer
-    // offsets and leases. The new message can therefore have offset 0 or 1.
+    // The lite queue has expired, but its offsets restart at 0 only after the master has removed
+    // the queue's consumer offsets and leases. The master may not have done so yet, so the new
+    // message can have offset 0 or 1.
     let admin = &session.clients.admin;
     let address = &session.address;
     let offset = harness::eventually("the new message is visible", async || {
@@ -370,8 +374,8 @@ async fn expire_lite_topic(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// Consumes in order. The first message is acknowledged during the faults, and the second stays in
-/// flight.
+/// Tests ordered consumption. The consumer acknowledges the first message during the faults, and
+/// leaves the second message in flight.
 async fn consume_in_order(
     session: &mut Session,
     properties: &[(&str, &str)],

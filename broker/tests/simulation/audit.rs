@@ -1,5 +1,5 @@
-//! Compares a repaired cluster with the ledger. If a check returns `Err`, it may still succeed on a
-//! retry. If a check panics, the failure is final.
+//! Compares a cluster with the simulation's ledger after all faults have been repaired. If a check
+//! returns `Err`, the check may still succeed on a retry. If a check panics, the failure is final.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,11 +23,12 @@ struct ReplicaContent {
     queues: BTreeMap<Queue, Vec<MessageId>>,
     offset: Option<i64>,
     resources: BTreeSet<(ResourceKind, String)>,
-    /// The number of messages in each topic that is a resource in the ledger.
+    /// The number of messages in each topic, for the topics that the ledger tracks as resources.
     topic_sizes: BTreeMap<String, usize>,
 }
 
-/// The master's address, if all members are in sync and every name server lists them.
+/// Returns the address of a group's master once the group has settled: all members are in sync, and
+/// every name server lists all members.
 pub(crate) async fn settled_master(
     clients: &Clients,
     group: u8,
@@ -123,8 +124,9 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
             let pull = admin.pull(address, topic, queue_id, queue.len() as i64, PULL_BATCH);
             let (messages, mut header) = pull.await?;
 
-            // A log file is deleted shortly before its queue entries, so the first returned message
-            // may lie past the reported minimum offset.
+            // Retention deletes a log file shortly before it deletes the queue entries that point
+            // to the file. So the first returned message may have a higher offset than the reported
+            // minimum offset.
             if let Some(first) = messages.first() {
                 header.min_offset = first.queue_offset;
             }
@@ -160,7 +162,8 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
         }
     }
 
-    // Unlike the query for a single offset, this request is never forwarded.
+    // Read this member's own consumer offsets. A member may forward the query for a single offset,
+    // but never forwards GET_ALL_CONSUMER_OFFSET.
     let request = harness::request(protocol::request_code::GET_ALL_CONSUMER_OFFSET, &[]);
     let table = harness::json_body(&admin.call(address, request).await?);
     let offset =
@@ -206,8 +209,9 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
     Ok(content)
 }
 
-/// Pulls once at the end of each queue, which moves the consumers past any log fork of this
-/// episode. Otherwise that fork would rewind the consumers in a later episode.
+/// Pulls once at the end of each queue, so that the consumers move past any fork of the log that
+/// occurred in this episode. Without these pulls, the master would rewind the consumers to the fork
+/// in a later episode.
 async fn cross_forks(clients: &Clients, group: u8, master: &str) -> Result<()> {
     for consumers in ["readers", &consumer_group(group)] {
         for (topic, queue_id) in &QUEUES[..2] {

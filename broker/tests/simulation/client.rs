@@ -18,8 +18,8 @@ use crate::topology::{NAME_SERVER_PORT, PASSWORD, ServerId, Topology, USER, grou
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const SEND_ATTEMPTS: usize = 3;
 const ROUTE_LIFETIME_MS: u64 = 30_000;
-/// The maximum padding of a message body, in bytes. The padding makes a history fill several log
-/// files, so that snapshots of the state log are needed.
+/// The maximum padding of a message body, in bytes. With the padding, one simulated history fills
+/// several log files. The brokers then have to write snapshots of the state log.
 pub(crate) const MAX_PADDING: usize = 2_000;
 pub(crate) const POLL_MS: u64 = 1_000;
 pub(crate) const HALF_MESSAGE_PROPERTIES: &str = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}producers\u{2}";
@@ -122,9 +122,9 @@ impl Clients {
             Err(error) => return SendOutcome::Unknown(error.to_string()),
         };
 
-        // Producers treat these response codes as "stored". With fixed roles, the codes guarantee
-        // only one copy of the message, so they count as stored only in groups that elect their
-        // master.
+        // Producers treat these response codes as "stored". But with fixed roles, these codes
+        // guarantee only one copy of the message. So the simulation counts the message as stored
+        // only if the group elects its master.
         let is_stored = [
             response_code::FLUSH_DISK_TIMEOUT,
             response_code::SLAVE_NOT_AVAILABLE,
@@ -285,7 +285,8 @@ impl Clients {
         }
     }
 
-    /// Sends a message that enters its queue later. Returns the response if it is a success.
+    /// Sends a message that the broker does not put into its queue right away. Returns the response
+    /// if it is a success.
     pub(crate) async fn send_deferred(
         &self,
         target: &Target,
@@ -417,8 +418,9 @@ impl Clients {
             let ack = request(code::ACK_MESSAGE, &queue).with_ext("offset", offset.to_string());
             let response = self.call(target, ack.with_ext("extraInfo", handle)).await;
 
-            // As in upstream, ACK_MESSAGE succeeds even after the invisible time has expired on the
-            // master's wall clock.
+            // A successful ACK_MESSAGE does not prove that the message is consumed. As in upstream,
+            // the request succeeds even after the invisible time has expired on the master's wall
+            // clock. So record the message as consumed only if that time cannot have expired yet.
             let mut ledger = self.ledger.lock();
             let latest_ms = runtime::time::unix_ms() + ledger.expectations.clock_lead_ms;
             let ends_ms = time.parse::<i64>().unwrap() + INVISIBLE_MS.cast_signed();
@@ -428,7 +430,8 @@ impl Clients {
         }
     }
 
-    /// Commits the end offset that queue 0 had at the last audit.
+    /// Commits a consumer offset for queue 0. The offset is the end of that queue as of the
+    /// simulation's last audit.
     pub(crate) async fn commit_offset(&self, target: &Target) {
         let offset = self.audited_end(target.group);
         let address = &target.address;
@@ -476,8 +479,9 @@ impl Clients {
         audited.map_or(0, Vec::len) as i64
     }
 
-    /// Queries the consumer offset and the end of the queue. A broker may reject these queries. If
-    /// it answers, the offset must not be lower than one that all members had at an earlier audit.
+    /// Queries the consumer offset and the end offset of the queue. A broker may reject these
+    /// queries. If it answers, its offsets must not be lower than the offsets that all members had
+    /// at an earlier audit.
     pub(crate) async fn query_offsets(&self, target: &Target) {
         let address = &target.address;
         let group = consumer_group(target.group);
@@ -490,8 +494,8 @@ impl Clients {
         }
 
         let audited = self.audited_end(target.group);
-        // Query the end only in groups that elect their master, because clients send this query
-        // only to a broker that is or was the master.
+        // Query the end of the queue only in groups that elect their master. Real clients send this
+        // query only to a broker that is or was the master.
         if self.topology.mode.elects_master()
             && let Ok(end) = self.admin.max_offset(address, TOPIC, 0).await
         {

@@ -158,9 +158,9 @@ impl Cluster {
         ledger.acknowledgements.clear();
     }
 
-    /// Checks that each acknowledged message has a second copy, in the modes that guarantee two
-    /// copies. The log of another member must have extended past the message at some time between
-    /// the send and the acknowledgement.
+    /// In the modes that guarantee two copies, checks that each acknowledged message has a second
+    /// copy. At some time between the send and the acknowledgement, the log of a member other than
+    /// the master must have reached past the message's position.
     fn check_copies(&self, ledger: &Ledger) {
         let mode = self.topology.mode;
         if !mode.requires_two_copies() && mode != Mode::FixedSync {
@@ -393,9 +393,9 @@ impl Cluster {
         let volume = &self.server(id).volume;
         volume.set_used_percent(percent);
 
-        // These files are not written through the store's `Disk`, so filling that disk does not
-        // affect them. To make their writes fail, create a directory at the path of each file's
-        // temporary file.
+        // The following state files are not written through the store's `Disk`, so filling that
+        // disk does not affect them. Each of them is written by way of a temporary file. To make
+        // the write fail, create a directory at the temporary file's path.
         let names = match id {
             ServerId::Broker(..) => ["epochFileCheckpoint", "memberState"].map(str::to_owned),
             ServerId::NameServer(n) => {

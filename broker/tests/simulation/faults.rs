@@ -18,7 +18,7 @@ pub(crate) enum Fault {
     /// Kills the server, and replaces its machine by one with an empty volume and another address.
     ReplaceMachine(ServerId),
     TakeSnapshot(ServerId),
-    /// Kills the server, and restores its volume from the snapshot.
+    /// Kills the server, and restores its volume from the snapshot that `TakeSnapshot` has taken.
     RestoreSnapshot(ServerId),
     BackUp(ServerId),
     /// Kills the broker, and restores its backup onto an empty volume.
@@ -33,8 +33,9 @@ pub(crate) enum Fault {
     SkewClock(ServerId, i64),
     /// Applies the fault to all links from the first list of servers to the second.
     Links(Vec<ServerId>, Vec<ServerId>, LinkFault),
-    /// Waits until the first server serves as master. Then sends messages to it until its log ends
-    /// at exactly the same position as the log of the second server, a slave.
+    /// Waits until the first server serves as master. Then sends messages to that master until its
+    /// log ends at exactly the same position as the log of the second server. The second server is
+    /// a slave.
     FillLogLike(ServerId, ServerId),
     /// Starts or resumes the server.
     Recover(ServerId),
@@ -42,9 +43,11 @@ pub(crate) enum Fault {
     WaitMs(u64),
     /// Waits for this many ms without client requests.
     IdleMs(u64),
-    /// Waits under load until the role of a broker changes, with a short timeout.
+    /// Waits until the role of a broker changes, or until a short timeout expires. Clients keep
+    /// sending requests during the wait.
     AwaitRoleChange,
-    /// Waits under load until this master has a slave in its in-sync set. Fails if none joins.
+    /// Waits until this master has a slave in its in-sync set, and fails if no slave joins. Clients
+    /// keep sending requests during the wait.
     AwaitInSync(ServerId),
     /// Waits without client requests until the stopping servers have exited.
     AwaitExits,
@@ -65,8 +68,8 @@ impl Episode {
         })
     }
 
-    /// The servers that the faults hit, once per fault. For a link fault, these are the source
-    /// servers.
+    /// Returns the servers that the episode's faults hit. A server is listed once for each fault
+    /// that hits it. A link fault hits the servers at the source of the links.
     pub(crate) fn victims(&self) -> Vec<ServerId> {
         use Fault::*;
         let victims = self.0.iter().flat_map(|fault| match *fault {
@@ -116,7 +119,7 @@ impl Episode {
         matches!(Vec::from_iter(self.faults())[..], [Kill(id) | Stop(id)] if matches!(id, ServerId::Broker(_, 0)))
     }
 
-    /// Whether the episode has no fault that justifies replacing this master.
+    /// Whether `master` should stay master, because no fault in the episode justifies replacing it.
     pub(crate) fn spares(&self, master: ServerId, topology: Topology) -> bool {
         let is_between_brokers = |fault: &Fault| matches!(fault, Fault::Links(from, to, _) if from.iter().chain(to).all(|id| id.group().is_some()));
         let victims = Vec::from_iter(BTreeSet::from_iter(self.victims()));
@@ -132,8 +135,9 @@ impl Episode {
             || self.hits_one_node() && self.faults().all(|fault| matches!(fault, Fault::Stop(_)))
     }
 
-    /// Whether the routes must list a master at all times during the episode. This holds for a
-    /// planned episode, and for a promotion in which only the successor's registration is delayed.
+    /// Whether the routes must list a master at all times during the episode. This is required for
+    /// a planned episode. It is also required for a promotion whose only accompanying fault delays
+    /// the new master's registration with a name server.
     pub(crate) fn keeps_routes(&self) -> bool {
         match Vec::from_iter(self.faults())[..] {
             [
@@ -166,9 +170,9 @@ impl Episode {
         matches!(Vec::from_iter(self.faults())[..], [Fault::Kill(_)])
     }
 
-    /// Whether the cluster must accept messages while the faults last. If a master may continue
-    /// without its slaves, only one fault on its group is tolerated: a second fault could hit the
-    /// master while it holds the only copy.
+    /// Whether the cluster must accept messages while the episode's faults last. In modes in which
+    /// a master may continue without its slaves, a group tolerates only one fault. A second fault
+    /// could hit the master while the master holds the only copy of some messages.
     pub(crate) fn is_tolerated(&self, topology: Topology) -> bool {
         let hits = self.victims().into_iter().filter_map(ServerId::group);
         topology.tolerates_one_failure()
@@ -178,7 +182,8 @@ impl Episode {
             && (topology.mode.requires_two_copies() || hits.count() <= 1)
     }
 
-    /// Whether a link or a disk still works, but too slowly for clients.
+    /// Whether the episode has a gray failure: a link or a disk still works, but is too slow for
+    /// clients.
     pub(crate) fn has_gray_failure(&self) -> bool {
         use Fault::{Links, SlowDisk};
         self.faults().any(|f| {
@@ -189,8 +194,8 @@ impl Episode {
         })
     }
 
-    /// Whether a name server may fail to notice a fault. A name server that is cut off only from
-    /// the brokers keeps its routes: see `docs/client-failover.md`.
+    /// Whether a name server may fail to notice a fault. A name server that is cut off from the
+    /// brokers, but not from the clients, keeps its routes: see `docs/client-failover.md`.
     pub(crate) fn may_hide_fault_from_name_server(&self) -> bool {
         let is_broker = |id: &ServerId| id.group().is_some();
         self.faults().count() > 1
@@ -199,8 +204,8 @@ impl Episode {
             })
     }
 
-    /// Whether a master may be cut off from all its slaves. Such a broker stays master, because it
-    /// still reaches the controller.
+    /// Whether the episode may cut off a master from all its slaves. That master is not replaced,
+    /// because it still reaches the controller.
     fn may_cut_off_all_slaves(&self) -> bool {
         self.faults().any(|fault| {
             matches!(fault, Fault::Links(_, to, _) if to.len() > 1 && to.iter().all(|id| id.group().is_some()))

@@ -6,14 +6,15 @@ use crate::cluster::LinkFault;
 use crate::faults::{Episode, Fault};
 use crate::topology::{Mode, ServerId, Topology};
 
-/// A long wait. It exceeds the lifetime of a lock, the lifetime of a route, and the registration
-/// interval.
+/// A long wait. It is longer than each of these: the lifetime of a lock, the lifetime of a route,
+/// and the registration interval.
 const LONG_MS: u64 = 68_000;
 
 pub(crate) struct EpisodeGenerator<'a> {
     pub(crate) rng: &'a mut Rng,
     pub(crate) topology: Topology,
-    /// The master of the broker group at which most faults are aimed.
+    /// The master of the target group. The target group is the broker group at which most faults
+    /// are aimed.
     pub(crate) master: ServerId,
 }
 
@@ -108,8 +109,8 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
-    /// Replication is slow, so the master dies in the middle of a record, or while a slave catches
-    /// up.
+    /// Slows down replication, and then kills the master. The master dies while a slave has
+    /// received only part of a record, or while a slave is catching up.
     fn interrupted_copy(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let mut faults = Vec::new();
@@ -147,8 +148,7 @@ impl EpisodeGenerator<'_> {
         faults
     }
 
-    /// The slaves rejoin the in-sync set over slow links, and all members are killed just after
-    /// that.
+    /// The slaves rejoin the in-sync set over slow links. Right after that, all members are killed.
     pub(crate) fn interrupted_join(&mut self) -> Vec<Fault> {
         let slaves = self.slaves();
         let latency_ms = self.rng.u64(100..240);
@@ -190,7 +190,8 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
-    /// A master with a fixed role has a shorter log than its slave, and starts first.
+    /// In a group with fixed roles, the master ends up with a shorter log than its slave. The
+    /// master then restarts before the slave does.
     fn master_behind_its_slave(&mut self) -> Vec<Fault> {
         vec![
             Fault::SlowDisk(self.master, 2_500),
@@ -202,8 +203,8 @@ impl EpisodeGenerator<'_> {
         ]
     }
 
-    /// An asynchronous master loses the end of its log, and then appends new records of the same
-    /// length. Meanwhile the slaves, which have just started, are cut off or paused.
+    /// An asynchronous master loses the end of its log, and then appends new records that are as
+    /// long as the lost ones. Meanwhile the slaves, which have just started, are cut off or paused.
     pub(crate) fn replaced_end_of_log(&mut self, cuts_off: bool) -> Vec<Fault> {
         let master = self.master;
         let slaves = self.slaves();
@@ -262,8 +263,8 @@ impl EpisodeGenerator<'_> {
         }
     }
 
-    /// Picks a fault that destroys the data of one server. In a settled cluster, another server has
-    /// a copy of the same messages.
+    /// Picks a fault that destroys the data of one server. If the cluster has settled, another
+    /// server has a copy of the destroyed messages.
     fn destructive(&mut self) -> Fault {
         let server = match self.topology.mode {
             Mode::Unreplicated => self.name_server(),
@@ -306,8 +307,9 @@ impl EpisodeGenerator<'_> {
         steps.flat_map(|step| [step, self.wait()]).collect()
     }
 
-    /// A slave falls behind, and then the name servers' volumes are rolled back to a time before
-    /// that. The slave itself must remember that it fell behind: see `docs/failover.md`.
+    /// A slave falls behind. The name servers' volumes are then rolled back to a time when the
+    /// slave was still in sync. So the slave itself must remember that it fell behind: see
+    /// `docs/failover.md`.
     fn rollback_of_controller(&mut self) -> Vec<Fault> {
         let name_servers = self.topology.name_servers();
         let slave = self.slave();
@@ -430,7 +432,7 @@ impl EpisodeGenerator<'_> {
         .concat()
     }
 
-    /// An episode that changes an elected master.
+    /// Returns an episode that causes a change of master, for a group that elects its master.
     pub(crate) fn change_of_master(&mut self) -> Episode {
         let node = [self.master, self.name_server()];
         Episode(match self.rng.u8(..4) {
@@ -479,8 +481,8 @@ impl EpisodeGenerator<'_> {
                 ]
             }
             17 | 18 => {
-                // The disk fills up while clients are idle. Without requests, nobody notices that
-                // the member cannot write.
+                // The disk fills up while clients are idle. Since no requests arrive, nobody
+                // notices that the broker with the full disk cannot write.
                 let full = Fault::FillDisk(self.broker(), self.pick(&[95, 100, 100]));
                 let restart = self.pick(&[Fault::Kill, Fault::Stop])(self.master);
                 let pause = Fault::IdleMs(self.rng.u64(..2_000));

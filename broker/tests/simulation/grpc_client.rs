@@ -89,8 +89,8 @@ pub(crate) async fn query_route(target: &Target) -> bool {
     matches!(response.as_deref(), Ok([QueryRouteResponse { status, .. }]) if is_ok(status))
 }
 
-/// Sends a half message that the simulation's ledger does not track. Returns the request that ends
-/// the message's transaction.
+/// Sends a half message that the simulation's ledger does not track. Returns the request with which
+/// the caller can commit or roll back the message's transaction.
 pub(crate) async fn begin_transaction(
     clients: &Clients,
     target: &Target,
@@ -133,8 +133,8 @@ pub(crate) async fn end_transaction(target: &Target, request: EndTransactionRequ
 }
 
 impl Clients {
-    /// Sends a message over gRPC. Like stock clients, it retries immediately if the response says
-    /// that the group has no master.
+    /// Sends a message over gRPC. If the response says that the group has no master, the send is
+    /// retried immediately, as stock clients do.
     pub(crate) async fn send_over_grpc(&self, target: &Target, topic: &'static str) {
         for attempt in 1..=SEND_ATTEMPTS {
             let is_ordered = topic == ORDERED_TOPIC;

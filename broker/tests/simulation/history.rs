@@ -25,21 +25,22 @@ use crate::workload::{Operation, QUOTA_PER_SECOND, Workload};
 const MIN_EPISODES: usize = 3;
 const APPLICATIONS_PER_EPISODE: usize = 2;
 const MIN_OPERATIONS: usize = 120;
-/// The mean time between two client operations shortly before and after a fault. `CALM_INTERVAL_MS`
-/// applies at other times.
+/// The mean time between two client operations in the busy periods, which are shortly before and
+/// after a fault. `CALM_INTERVAL_MS` applies at other times.
 const BUSY_INTERVAL_MS: u64 = 25;
 const CALM_INTERVAL_MS: u64 = 120;
 const BUSY_MS: u64 = 500;
 const PROBE_INTERVAL_MS: u64 = 250;
 /// `shutdownDrainMs`: a stopping broker keeps serving its clients for at least this long.
 const DRAIN_MS: u64 = 2_000;
-/// How long clients keep sending to all brokers after a planned change.
+/// How long clients keep sending to all brokers after a planned change, such as a promotion or a
+/// shutdown.
 const PLANNED_CHANGE_MS: u64 = 3_500;
-/// For this long after a pause, a member rejects requests that may have been waiting in its
-/// sockets.
+/// After a paused member is resumed, it rejects requests for this long, because they may have been
+/// waiting in its sockets during the pause.
 const BACKLOG_MS: u64 = 1_000;
-/// The time within which a group that elects its master must accept messages again. It is measured
-/// from the last fault, or from a single kill.
+/// The time within which a group that elects its master must accept messages again, measured from
+/// the last fault. `KILL_RECOVERY_LIMIT_MS` applies instead if the only fault is a single kill.
 pub(crate) const RECOVERY_LIMIT_MS: u64 = 10_000;
 const KILL_RECOVERY_LIMIT_MS: u64 = 3_500;
 /// The time within which an election must end. A leader must also notice within this time that it
@@ -260,8 +261,8 @@ impl History {
     }
 
     /// Sends messages until the master's log ends at the same position as the slave's log. The
-    /// master's log can overshoot that position if the gap is smaller than two records, or if the
-    /// master writes records of its own.
+    /// master's log can overshoot that position in two cases: if the two ends are less than two
+    /// records apart, or if the master writes records of its own.
     fn fill_log_like(&mut self, master: ServerId, slave: ServerId) {
         let group = master.group().unwrap();
         self.finish_operations();
@@ -316,9 +317,9 @@ impl History {
         });
     }
 
-    /// Runs an episode while test applications use the cluster. Returns how many applications
-    /// reached their checks. No application runs if the episode may lose acknowledged data,
-    /// misdirect a request to another group, or skew a clock.
+    /// Runs an episode while test applications use the cluster. Returns how many applications got
+    /// as far as checking their results. No application runs if the episode may lose acknowledged
+    /// data, misdirect a request to another group, or skew a clock.
     pub(crate) fn run_with_applications(
         &mut self,
         episode: &Episode,
@@ -543,8 +544,8 @@ impl History {
             expectations.sends_succeed_at = self.addresses().concat();
         }
 
-        // Sends must keep succeeding only if a name server survives. The first keyed send to a
-        // topic needs a name server to find the other broker groups.
+        // Expect sends to keep succeeding, but only if at least one name server survives. The first
+        // send with a key to a topic needs a name server in order to find the other broker groups.
         if episode.only_ends_name_servers()
             && topology
                 .name_servers()
@@ -565,8 +566,8 @@ impl History {
         expectations
     }
 
-    /// Checks that clients find a master that accepts their messages, as long as only one node
-    /// fails.
+    /// Checks that clients find a master that accepts their messages. This check applies to
+    /// episodes in which only one node fails.
     fn check_availability(&mut self, episode: &Episode) {
         self.await_sends(if episode.is_single_kill() {
             KILL_RECOVERY_LIMIT_MS
@@ -602,8 +603,9 @@ impl History {
         });
     }
 
-    /// If a group has failed to elect a master, checks that each running member reports what is
-    /// missing for an election. The simulation then follows that advice to repair the group.
+    /// If a group has failed to elect a master, checks that each running member reports a remedy,
+    /// such as starting another server. The simulation then applies that remedy to repair the
+    /// group.
     fn check_remedy(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
@@ -618,8 +620,8 @@ impl History {
             _ if topology.mode == Mode::DLedger => vec!["voters are needed"],
             _ if !topology.mode.has_controller() => return,
             3 => vec![start_members],
-            // With two running name servers, either remedy is valid, because a name server with an
-            // empty volume does not count towards the majority.
+            // With two running name servers, either remedy is valid. The two may or may not form a
+            // majority, because a name server with an empty volume does not count.
             2 => vec![start_members, start_name_servers],
             _ => vec![start_name_servers],
         };
@@ -639,8 +641,8 @@ impl History {
         }
     }
 
-    /// Checks the masters that require two copies of a message but have no slave. Each of them must
-    /// report this problem to producers.
+    /// Checks each master that must store two copies of every message but has no slave. Such a
+    /// master must report the missing slave to producers.
     fn check_remedy_of_lone_masters(&mut self) {
         let topology = self.cluster.topology;
         let is_running = |id: &ServerId| self.cluster.running(*id).is_some();
@@ -753,8 +755,8 @@ impl History {
         let mut full = topology.brokers();
         full.retain(|id| self.cluster.servers[id].volume.used_percent() > 0);
         if full.len() == 1 && topology.tolerates_one_failure() {
-            // A stopping member cannot take over as master, so let those members exit before the
-            // time limit starts.
+            // A stopping member cannot take over as master. So wait until all stopping members have
+            // exited, and only then start the time limit for the recovery.
             self.await_exits();
             self.last_fault_ms = self.cluster.now_ms();
             self.await_sends(RECOVERY_LIMIT_MS);
@@ -770,10 +772,12 @@ impl History {
         });
     }
 
-    /// Simulates an administrator who promotes a member with `--accept-loss`, if the status of the
-    /// member `id` advises that. This is needed if the member has no `brokerId` above 0. The
-    /// controller then cannot know that the member replaces the former member for which the
-    /// controller is waiting.
+    /// Simulates an administrator who runs a promotion with `--accept-loss`, if the status of the
+    /// member `id` recommends that option.
+    ///
+    /// The controller may be waiting for a former member that `id` has replaced. If `id` has no
+    /// `brokerId` above 0, the controller cannot recognize it as the replacement, so the
+    /// administrator has to step in.
     fn give_up_former_member(&mut self, id: ServerId) {
         self.load(RECOVERY_LIMIT_MS / 2);
         if let Some(Err(why)) = self.cluster.readiness(id)
@@ -816,8 +820,8 @@ impl History {
                 let volume = &mut cluster.server(id).volume;
                 volume.restore_snapshot();
                 if id.group().is_some() {
-                    // The snapshot was taken during another boot of the machine, so simulate a
-                    // power cut.
+                    // The snapshot was taken during an earlier boot of the machine. Simulate a
+                    // power cut, so that the broker sees a new boot.
                     volume.cut_power(0);
                 }
             }

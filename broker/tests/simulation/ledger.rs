@@ -48,8 +48,8 @@ pub(crate) struct SendRecord {
     /// address came from a stale route.
     pub(crate) group: Option<u8>,
     pub(crate) queue: Queue,
-    /// The id of the connection on which the message was sent, if the order of that connection's
-    /// messages must be preserved.
+    /// The id of the connection on which the message was sent. It is set only if the messages of
+    /// that connection must stay in order.
     pub(crate) connection: Option<u64>,
     /// The broker's address. Empty until the send is answered or abandoned.
     pub(crate) address: String,
@@ -74,17 +74,18 @@ pub(crate) struct GroupLedger {
     pub(crate) delivered: BTreeMap<(Queue, usize), MessageId>,
     /// The messages that all members had in each queue at the last audit.
     pub(crate) audited: BTreeMap<Queue, Vec<MessageId>>,
-    /// The consumer group's offset that all members had at the last audit. This offset never
-    /// decreases.
+    /// The consumer offset that all members of the broker group had at the last audit. This offset
+    /// never decreases.
     pub(crate) audited_offset: Option<i64>,
     /// The lowest consumer offset that the next audit may find.
     pub(crate) committed_offset: Option<i64>,
     /// The number of keys in the compacted topic.
     pub(crate) keys: usize,
-    /// For each resource, whether its last change created it (`true`) or deleted it (`false`). A
-    /// resource has no entry if the outcome of its last change is unknown.
+    /// For each resource: `true` if the last change created the resource, and `false` if the last
+    /// change deleted it. A resource has no entry if the outcome of its last change is unknown.
     pub(crate) resources: BTreeMap<(ResourceKind, String), bool>,
-    /// For each consumer group, the time until which the owner holds the queue lock.
+    /// For each consumer group, the time until which the owner of the queue lock must keep the
+    /// lock.
     pub(crate) locks: BTreeMap<String, u64>,
     /// Consumer groups that have unlocked their queue.
     pub(crate) unlocked: Vec<String>,
@@ -99,27 +100,27 @@ pub(crate) struct Expectations {
     /// Whether messages that no consumer has seen may be lost. That happens when an asynchronous
     /// master is replaced.
     pub(crate) may_lose_unconfirmed: bool,
-    /// Whether acknowledged timer messages must survive. With failover they must, because even an
-    /// asynchronous master waits until its slaves have a timer message.
+    /// Whether acknowledged timer messages must survive. This is true with failover, because even
+    /// an asynchronous master then acknowledges a timer message only after its slaves have it.
     pub(crate) keeps_timer_messages: bool,
     /// Whether state other than messages may be lost, such as pop acknowledgements, queue locks and
     /// administrative changes. For example, a `Required` group accepts such changes while it has
     /// only one copy, and that copy may be destroyed.
     pub(crate) may_lose_state: bool,
-    /// Whether a message may be lost if consumers have seen it, but its producer has not received
-    /// an acknowledgement yet.
+    /// Whether a message may be lost after consumers have seen it, provided that its producer has
+    /// not received an acknowledgement yet.
     pub(crate) may_lose_unacknowledged: bool,
-    /// Whether a master may suspect that it has lost data, and rewind consumers to the position at
-    /// which its log ended.
+    /// Whether a master may record a fork. It does so if it suspects that its log has lost data,
+    /// and then rewinds consumers to the position at which the log ended.
     pub(crate) may_fork: bool,
-    /// Whether a message may be lost although all members had it at the last audit. The members may
-    /// not have flushed it by then.
+    /// Whether a message may be lost although all members had it at the last audit. That is
+    /// possible if the members had not flushed the message yet.
     pub(crate) may_lose_audited: bool,
     /// Whether a slave with a fixed role may serve older consumer offsets after a power cut. The
     /// slave may have lost the newer offsets in the power cut, and its master may be gone.
     pub(crate) may_show_older_offsets: bool,
-    /// The group whose master is partitioned but still running, while its slave may act for that
-    /// master. Both brokers then deliver the messages that become due.
+    /// The broker group whose master is cut off by a partition but still running. The group's slave
+    /// may act for that master meanwhile. Both brokers then deliver the messages that become due.
     pub(crate) isolated_fixed_group: Option<u8>,
     /// By how much the wall clock of a broker may be ahead.
     pub(crate) clock_lead_ms: i64,
@@ -228,7 +229,7 @@ impl Ledger {
             .any(|until| recent.contains(until))
     }
 
-    /// Marks sends as refused if they timed out while the member at `address` was paused. The
+    /// Marks the sends that timed out while the member at `address` was paused as refused. The
     /// member must not forward those sends when it resumes.
     pub(crate) fn expire_sends(&mut self, address: &str, paused_at_ms: u64) {
         for send in &mut self.sends {
@@ -267,8 +268,8 @@ impl Ledger {
         }
     }
 
-    /// Records a power cut in a group. If the power cut may lose state, the ledger forgets the most
-    /// recent pop acknowledgements, including those from an earlier episode.
+    /// Records a power cut in a broker group. If the test allows state to be lost, the ledger
+    /// forgets the most recent pop acknowledgements, even if they are from an earlier episode.
     pub(crate) fn cut_power(&mut self, group: u8, at_ms: u64) {
         if self.expectations.may_lose_state {
             let synced_until_ms = at_ms.saturating_sub(UNSYNCED_MS);
@@ -278,8 +279,8 @@ impl Ledger {
         }
     }
 
-    /// Returns the time of the group's first acknowledgement of a send that began at or after
-    /// `since_ms`.
+    /// Returns the earliest time at which the broker group acknowledged a send. Only sends that
+    /// began at or after `since_ms` are considered.
     pub(crate) fn first_acknowledgement(&self, group: u8, since_ms: u64) -> Option<u64> {
         let recent = self.sends.iter().rev();
         recent

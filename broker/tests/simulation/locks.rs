@@ -12,8 +12,8 @@ use crate::ledger::{TOPIC, now_ms};
 use crate::topology::group_name;
 
 const LOCK_LIFETIME_MS: u64 = 60_000;
-/// How long a consumer trusts a lock after a renewal. A partitioned master may keep granting
-/// renewals for a while.
+/// How long a consumer trusts a lock after a renewal. Note that a master may keep granting renewals
+/// for a while after a partition has cut it off.
 const RENEWAL_LIFETIME_MS: u64 = 30_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -53,8 +53,9 @@ impl Clients {
         );
     }
 
-    /// Locks the queue as the owner in the new consumer group `group`. Then picks a random older
-    /// group, whose rival client tries to take that group's lock from its owner.
+    /// Creates a lock: the owner client of the new consumer group `group` locks the queue. Then
+    /// attacks an older lock: in a random older group, the rival client tries to take the lock from
+    /// the owner.
     pub(crate) async fn lock_queue(&self, target: &Target, group: String) {
         let locks = self.ledger.lock().group(target.group).locks.clone();
         self.lock_as_owner(target, &group, LOCK_LIFETIME_MS).await;
@@ -84,7 +85,8 @@ impl Clients {
         }
     }
 
-    /// Checks that rivals can lock exactly the queues that were unlocked.
+    /// Checks that a rival client cannot take a lock that the owner still holds. Also checks that
+    /// the rival is not refused a queue that the owner has unlocked.
     pub(crate) async fn check_locks(&self, target: &Target) {
         let locks = self.ledger.lock().group(target.group).locks.clone();
         join_all(

@@ -16,7 +16,8 @@ use crate::topology::{Mode, ServerId, Topology};
 
 /// The name of both the topic and the consumer group.
 const NAME: &str = "running";
-/// Long enough for the log to be synced and copied.
+/// A time in ms that is long enough for the master's log to be synced to disk and copied to the
+/// other members.
 const SYNC_MS: u64 = 11_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -110,8 +111,8 @@ fn lose_tail(history: &mut History, loss: Loss, offset: &mut i64) {
 
     match loss {
         Loss::Restore => apply_to_members(history, Fault::RestoreBackup),
-        // Simulate the power cut by restoring the snapshot. That loses all ten messages, whereas a
-        // random power cut might keep some.
+        // Simulate the power cut by restoring the snapshot. This reliably loses all ten messages,
+        // whereas the simulator's random power cut might keep some of them.
         Loss::PowerCut => apply_to_members(history, Fault::RestoreSnapshot),
         Loss::VolumeOfMaster => {
             history.apply(&Fault::EmptyVolume(master));
@@ -168,8 +169,9 @@ fn a_running_consumer_receives_every_message_that_follows_a_lost_tail() {
         }
         assert_eq!(read(history, &mut offset), new, "{loss:?} in {mode:?}");
 
-        // The broker has already moved the consumer's offset back once. After another restart it
-        // must not do so again, although the consumer has never committed an offset.
+        // The broker has already moved the consumer's offset back once, because of the lost
+        // messages. After another restart, the broker must not move the offset back again, even
+        // though the consumer has never committed an offset.
         restart_master(history);
         let later = send(history, "later", 1);
         assert_eq!(read(history, &mut offset), later, "{loss:?} in {mode:?}");

@@ -17,8 +17,8 @@ const MODES: [Mode; 4] = [
     Mode::FixedSync,
     Mode::FailoverAsync,
 ];
-/// The properties of a timer message and a delayed message. Both delays are longer than it takes to
-/// fill the disk.
+/// The properties of a timer message and a delayed message. Both delays are longer than the time
+/// that the test needs to fill the disk.
 const DELAYS: [&str; 2] = ["TIMER_DELAY_SEC\u{1}120\u{2}", "DELAY\u{1}6\u{2}"];
 const DELAY_MS: u64 = 120_000;
 /// The number of log files to write. Each log file takes 1 % of the disk, so together they need
@@ -79,7 +79,8 @@ async fn add_key(clients: &Clients, group: u8, address: &str) {
 }
 
 /// A scenario in which a slave has to delete log files long before its master does. The oldest file
-/// holds a pending delayed message, and the only message for one key of a compacted topic.
+/// holds two messages that must survive: a pending delayed message, and the only message for one
+/// key of a compacted topic.
 pub(crate) fn run(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let topology = Topology::of(MODES[seed as usize % MODES.len()]);
@@ -124,8 +125,8 @@ pub(crate) fn run(seed: u64) {
         history.idle(pause_ms);
     }
 
-    // If the group elects its master, promote the slave that has deleted the file, so that this
-    // member has to deliver the delayed message.
+    // If the group elects its master, promote the slave that has deleted the oldest log file. That
+    // member then has to deliver the delayed message.
     history.eventually(STALL_LIMIT_MS, |clients, groups| async move {
         let address = groups[0][usize::from(slave.ordinal())].clone();
         settled_master(&clients, 0, &groups[0]).await?;
@@ -152,8 +153,9 @@ pub(crate) fn run(seed: u64) {
     });
 }
 
-/// Creates topics until the first log file is full. That file expires before the master has
-/// appended the topics' state log rows again. Then a slave loses its volume.
+/// Creates topics until the first log file is full. That file holds the topics' state log rows, and
+/// it expires before the master has appended new copies of those rows. Then a slave loses its
+/// volume.
 pub(crate) fn refill_after_expiry(seed: u64) {
     let topology = Topology {
         expires_files: true,

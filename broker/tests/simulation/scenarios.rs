@@ -1,5 +1,5 @@
-//! Hand-written simulation scenarios. They cover fault sequences that random histories rarely
-//! produce, and guarantees that are stronger than those that a random history checks.
+//! Hand-written simulation scenarios. Some cover fault sequences that random histories rarely
+//! produce. Others check stronger guarantees than random histories do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,8 +201,8 @@ fn a_synchronous_master_confirms_no_change_while_its_slave_is_silent() {
     });
 }
 
-/// `mqadmin -c` also sends a user change to the slaves, which must forward it to their master. A
-/// slave may learn of a new master up to a second late.
+/// `mqadmin -c` sends a user change to all brokers, including the slaves. A slave must forward the
+/// change to its master, even though the slave may learn of a new master up to a second late.
 #[test]
 fn a_slave_that_starts_before_its_master_forwards_user_changes() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -223,8 +223,8 @@ fn a_slave_that_starts_before_its_master_forwards_user_changes() {
     });
 }
 
-/// The test creates the consumer groups in advance. Otherwise the handover would delay the creation
-/// of a group, and with it the group's offset commit.
+/// The test creates the consumer groups in advance. Otherwise each offset commit would first have
+/// to create its group, and the handover would delay that creation.
 #[test]
 fn a_planned_change_keeps_every_concurrent_offset_commit() {
     run_seeds(selected_seeds(0..2), |seed| {
@@ -685,8 +685,8 @@ fn an_acting_slave_keeps_due_messages_while_the_other_master_is_unreachable() {
     });
 }
 
-/// One slave has acted as master, and has delivered a message from its log. The other members have
-/// since replaced that part of the log.
+/// One slave has acted as master, and has delivered a message from its log. Since then, the other
+/// members have written different messages at that position of their logs.
 #[test]
 fn an_acting_slave_takes_no_progress_from_a_log_that_has_diverged() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -791,8 +791,8 @@ fn a_group_without_the_controller_resumes_after_its_master_was_paused() {
     });
 }
 
-/// The controller's leader has lost its majority, but still holds its lease when it learns that the
-/// master was killed.
+/// In this scenario, the controller's leader learns that the master was killed. At that moment, the
+/// leader has already lost its majority, but its lease has not expired yet.
 #[test]
 fn a_controller_without_its_majority_elects_no_master() {
     run_seeds(selected_seeds(0..1), |seed| {
@@ -886,8 +886,8 @@ fn a_master_is_elected_while_the_controllers_leader_reaches_no_broker() {
     });
 }
 
-/// The controller notices a broker's exit immediately only if the broker sends its heartbeats
-/// directly to the controller's leader.
+/// Forwarded heartbeats would slow down failover. The controller notices a broker's exit
+/// immediately only if the broker sends its heartbeats directly to the controller's leader.
 #[test]
 fn heartbeats_are_not_forwarded_after_an_election_of_the_controllers_leader() {
     run_seeds(selected_seeds(0..2), |seed| {
@@ -933,8 +933,8 @@ fn a_route_keeps_its_master_until_the_successor_has_registered() {
     });
 }
 
-/// A change may be a no-op on the isolated master, but not on the master that replaces it, because
-/// their metadata may differ.
+/// An isolated master may already have been replaced, and the new master's metadata may differ. So
+/// a change that is a no-op on the isolated master may be a real change on the new master.
 #[test]
 fn an_isolated_master_does_not_confirm_a_no_op_metadata_change() {
     run_seeds(selected_seeds(0..10), |seed| {
@@ -1140,8 +1140,8 @@ fn a_master_that_knows_it_is_isolated_rejects_offset_commits() {
     });
 }
 
-/// Random histories do not prove that applications survive, because there an application may give
-/// up before it runs its checks.
+/// Random histories do not prove that applications survive, because a random history allows an
+/// application to give up before the application has run its checks.
 #[test]
 fn every_application_survives_the_loss_of_its_master() {
     run_seeds(selected_seeds(0..3), |seed| {

@@ -26,8 +26,8 @@ pub(crate) struct Session {
     /// The name of both the session's topic and its consumer group.
     pub(crate) name: String,
     pub(crate) group: u8,
-    /// The address of the broker that gets the session's requests. The session keeps this address
-    /// as long as the broker serves the requests, even if that broker is no longer the master.
+    /// The address of the broker to which the session sends its requests. The session keeps using
+    /// this broker as long as the broker serves the requests, even if it is no longer the master.
     pub(crate) address: String,
     pub(crate) settled: watch::Receiver<SettledGroups>,
     /// The longest pause before each request. The pauses let a fault occur between any two
@@ -42,8 +42,9 @@ pub(crate) fn bodies(messages: &[MessageExt]) -> Vec<&str> {
 }
 
 impl Session {
-    /// Builds a request for queue 0 of the session's topic and consumer group. Request codes use
-    /// different header fields for the topic and the group, so all of these fields are set.
+    /// Builds a request for queue 0 of the session's topic and consumer group. The names of the
+    /// header fields for the topic and the group depend on the request code, so this method sets
+    /// all variants.
     pub(crate) fn request(&self, code: i32) -> RemotingCommand {
         let fields = ["topic", "group", "consumerGroup"].map(|field| (field, &*self.name));
         request(code, &fields).with_ext("queueId", "0")
@@ -161,8 +162,8 @@ impl Session {
         messages
     }
 
-    /// Waits until every member responds to the request `code` with a table that has the value
-    /// `expected` at the JSON pointer `pointer`.
+    /// Sends a request with this `code` to every member of the group. Waits until each member's
+    /// response has the value `expected` at the JSON pointer `pointer`.
     pub(crate) async fn expect_row(&self, code: i32, pointer: &str, expected: serde_json::Value) {
         for address in &self.members {
             eventually("the state of an application", async || {

@@ -111,10 +111,10 @@ pub(crate) struct Topology {
     /// under the operator.
     pub(crate) has_ha_master_address: bool,
     pub(crate) authenticates: bool,
-    /// Whether, during each episode, retention deletes the log files of the earlier episodes.
+    /// Whether each episode lets retention delete the log files that earlier episodes have written.
     pub(crate) expires_files: bool,
-    /// Whether the spare files, which reserve disk space for a member's state files, are removed
-    /// when the simulation fills a disk.
+    /// Whether the simulation removes a member's spare files when it fills the member's disk. Spare
+    /// files reserve disk space for the member's state files.
     pub(crate) lacks_spare_files: bool,
 }
 

@@ -111,13 +111,14 @@ impl Workload {
 
         if !cluster.topology.mode.elects_master() {
             match operation {
-                // With fixed roles, queue locks are not replicated through the log.
+                // Skip lock operations, because with fixed roles, queue locks are not replicated
+                // through the log.
                 Operation::LockQueue | Operation::LockAndUnlock => return,
                 Operation::Pull | Operation::CommitOffset | Operation::QueryOffsets => {}
                 // Tools send this request to a slave while the route has no master.
                 Operation::Administer(ResourceKind::ConsumerOffset) => {}
-                // Send all other operations to the master. With fixed roles, a slave was never the
-                // master, so no client would send these operations to it.
+                // Send all other operations to the master. With fixed roles, a slave has never been
+                // the master, so no client would send these operations to a slave.
                 _ => broker = ServerId::Broker(broker.group().unwrap(), 0),
             }
         }

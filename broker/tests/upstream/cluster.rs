@@ -19,8 +19,8 @@ use remoting::client::RemotingClient;
 pub(crate) const QUEUES: i32 = 4;
 pub(crate) const TOPIC: &str = "Moved";
 pub(crate) const GROUP: &str = "movers";
-/// A delay level that is short enough for a scenario, see `messageDelayLevel` in
-/// [`MixedCluster::conf`].
+/// The delay level for delayed messages in the tests. Its delay is short enough to pass during a
+/// scenario; see `messageDelayLevel` in [`MixedCluster::conf`].
 pub(crate) const DELAY_LEVEL: i32 = 2;
 /// How long a wait may last without progress. The wait fails only if no scenario has sent or
 /// received a message for this long. The value is high because JVMs start slowly on a small
@@ -35,9 +35,10 @@ const JVM: &[&str] = &[
     "-Xms64m",
     "-Xmx384m",
 ];
-/// A setting that makes Apache's 5.x broker flush its timer wheel rarely. Each flush compares 37
-/// MiB byte by byte, which takes a third of a core at the default interval. With this setting, the
-/// wheel on disk is stale when the broker stops, which can also happen on a busy machine.
+/// A setting that makes Apache's 5.x broker rarely flush its timer wheel. Each flush compares 37
+/// MiB byte by byte, so flushing at the default interval would use a third of a CPU core. With this
+/// setting, the timer wheel on disk is stale when the broker stops. The same can happen without the
+/// setting on a busy machine.
 pub(crate) const RARE_TIMER_FLUSH: &str = "timerFlushIntervalMs=600000";
 
 pub(crate) struct MixedCluster {
@@ -146,8 +147,9 @@ impl MixedCluster {
         ServerProcess::start(command, conf)
     }
 
-    /// Returns an address for one of Apache's servers. These servers may listen on all local
-    /// addresses, so the port and its neighbouring ports must be free on all of them.
+    /// Returns an address for one of Apache's servers. Apache's servers may listen on all local IP
+    /// addresses, so the chosen port and its neighbouring ports must be free on every local IP
+    /// address.
     pub(crate) fn java_address(&self) -> String {
         format!("127.0.0.1:{}", free_port())
     }
@@ -169,7 +171,8 @@ pub(crate) fn mqbroker() -> PathBuf {
     }
 }
 
-/// The output of `rocketctl store` for the broker with this configuration file, or its error.
+/// Runs `rocketctl store` for the broker whose configuration file is `conf`. Returns the command's
+/// output, or its error message.
 pub(crate) fn store_command(args: &[&str], conf: &Path) -> Result<String, String> {
     let mut command = Command::new(mqbroker().with_file_name("rocketctl"));
     let output = command.arg("store").args(args).arg("-c").arg(conf).output();
@@ -182,14 +185,15 @@ pub(crate) fn store_command(args: &[&str], conf: &Path) -> Result<String, String
     }
 }
 
-/// Uses `rocketctl store compare` to check whether the stopped broker with the configuration file
-/// `conf` may become master in place of the broker with the file `other`.
+/// Runs `rocketctl store compare` to check whether a stopped broker may replace another broker as
+/// master. `conf` is the configuration file of the stopped broker, and `other` is that of the
+/// broker to be replaced.
 pub(crate) fn compare_stores(conf: &Path, other: &Path) -> Result<String, String> {
     let end = store_command(&["inspect"], other)?;
     store_command(&["compare", "--other", &end], conf)
 }
 
-/// Waits until the new master serves every message of the load that was acknowledged.
+/// Waits until the new master serves every acknowledged message of `load`.
 pub(crate) async fn verify(load: &InFlightLoad, master: &str) {
     harness::eventually("all that was acknowledged", async || {
         load.verify(master).await

@@ -16,8 +16,8 @@ const BROKER_NAME: &str = "broker-a";
 const MESSAGES: i32 = 150;
 
 /// A broker group in controller mode. Its config files contain the keys from
-/// `conf/controller/quick-start` in Apache's distribution. They also set the test's addresses,
-/// small file sizes, and the key that `docs/migration.md` requires.
+/// `conf/controller/quick-start` in Apache's distribution. The files also set the test's addresses,
+/// small file sizes, and `timerEnableRetryUntilSuccess`, which `docs/migration.md` requires.
 struct ControllerGroup {
     scene: MixedCluster,
     controller: String,
@@ -103,9 +103,9 @@ impl ControllerGroup {
         let follower = scene.start_java(VERSION, &self.confs[slave]);
         scene.sent(&self.addresses[master], 0, "back", "").await;
         self.elected(master, 2).await;
-        // Compare the ends of the logs instead of pulling. A pull from Apache's slave fails
-        // occasionally, because the slave deletes all its topics before it copies the master's
-        // topics.
+        // To see whether the slave has caught up, compare the ends of the two logs instead of
+        // pulling from the slave. A pull from Apache's slave fails occasionally, because the slave
+        // deletes all its topics before it copies the master's topics.
         until("the slave has the whole log", async || {
             let end = scene.end_of_log(&self.addresses[master]).await;
             end.is_some() && end == scene.end_of_log(&self.addresses[slave]).await
@@ -114,7 +114,8 @@ impl ControllerGroup {
         [name_server, leader, follower]
     }
 
-    /// Waits until the group's status in our controller meets a condition, and returns it.
+    /// Waits until our controller reports a group status that meets a condition. Returns that
+    /// status.
     async fn status_when(
         &self,
         what: &str,
@@ -139,7 +140,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     let scene = &group.scene;
     let [first, second] = &group.addresses;
 
-    // Apache's first master dies, so its store lacks the second epoch.
+    // Run the group on Apache's servers, and kill the first master. The second master begins a
+    // second epoch, which is missing from the first master's store.
     let name_server = scene.start_java_name_server(VERSION, &group.name_server_conf);
     let shorter = scene.start_java(VERSION, &group.confs[0]);
     group.elected(0, 1).await;
@@ -168,7 +170,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     scene.same(second, first).await;
     assert_eq!(scene.messages(second).await, of_apache);
 
-    // A member joins the in-sync set a moment before it can be elected (ADR 0010).
+    // A member can be elected only once it is trusted, which happens a moment after it joins the
+    // in-sync set (ADR 0010). So wait until both members are trusted.
     let are_trusted = |status: &BrokerGroupFailoverStatus| {
         status
             .members
@@ -197,7 +200,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     load.during(first, close).await;
     compare_stores(&group.confs[1], &group.confs[0]).unwrap();
 
-    // Apache's controller still has its own state, in which only the second member is in sync.
+    // Apache's controller still has its state from before the takeover. In that state only member 1
+    // is in sync, so member 1 becomes the master.
     let _servers = group.start_apache_again(1).await;
     verify(&load, second).await;
     let at_last = scene.messages(second).await;

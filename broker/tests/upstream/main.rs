@@ -1,6 +1,6 @@
-//! Tests of our broker together with Apache's broker. Each of the two follows the other as a slave.
-//! A running cluster is migrated with the commands of `docs/migration.md`. The tests also record
-//! how Apache's broker decides about users and permissions.
+//! Tests of our broker together with Apache's broker. Our broker runs as a slave of Apache's
+//! broker, and vice versa. A running cluster is migrated with the commands of `docs/migration.md`.
+//! The tests also record the decisions that Apache's broker makes about users and permissions.
 //!
 //! `cargo test --workspace --test clients replication` runs these tests, and downloads the jars of
 //! Apache's servers. `UPSTREAM_SERVERS` is a directory with `servers-4.9.7/lib` and

@@ -17,8 +17,8 @@ const VERSION: &str = "4.9.7";
 const TOOLS: &str = "java-4.9.8";
 /// Number of messages in the cluster before the migration.
 const BEFORE: i32 = 600;
-/// The longest allowed time without an acknowledged send. During the migration, producers use the
-/// other broker group.
+/// The longest time that the producer may go without an acknowledged send. While one broker group
+/// is being migrated, the producer sends to the other group.
 const LONGEST_GAP: Duration = Duration::from_secs(3);
 /// The longest time for which the messages of the migrated broker group may be unreadable.
 const LONGEST_SILENCE: Duration = Duration::from_secs(20);
@@ -45,8 +45,8 @@ struct ProducerProgress {
     stop: AtomicBool,
 }
 
-/// A producer that updates its route for each message and uses the writable queues of brokers with
-/// a master.
+/// Runs a producer. Before each message, it fetches the topic's route and picks a writable queue in
+/// a broker group that has a master.
 async fn produce(names: String, sent: Arc<ProducerProgress>) {
     let admin = admin::AdminClient::new(remoting::client::RemotingClient::default(), names)
         .with_timeout(Duration::from_secs(2));
@@ -98,8 +98,8 @@ async fn produce(names: String, sent: Arc<ProducerProgress>) {
     }
 }
 
-/// A consumer of the migrated group. It reads from the slave while there is no master, and commits
-/// its offsets to any broker that accepts them.
+/// The progress of a consumer that reads from the migrated broker group. The consumer reads from
+/// the slave while there is no master, and commits its offsets to any broker that accepts them.
 #[derive(Default)]
 struct ConsumerProgress {
     found: std::sync::Mutex<BTreeMap<(i32, i64), String>>,
@@ -172,8 +172,8 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
         scene.end_of_log(&old).await.is_some()
     })
     .await;
-    // The startup time shows how slow the machine is, so the test also tolerates traffic gaps of
-    // this length.
+    // Measure how long the broker took to start, which shows how slow the machine is. The test
+    // later tolerates gaps in the traffic of up to this length.
     let start = began.elapsed();
     scene.fill(&old, "old", BEFORE).await;
     scene.fill(&other, "other", QUEUES).await;
@@ -203,7 +203,7 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
             original.id()
         ),
     );
-    // Waits for the process, as a shell would do.
+    // Reap the process of Apache's broker when it exits, as a shell would do.
     let reaper = tokio::task::spawn_blocking(move || original.wait());
     let path = format!(
         "{}:{}",
@@ -222,7 +222,8 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
             .env("OLD", &old)
             .env("NEW", &new)
             .env("NEW_HOST", new_host)
-            // The test's producer updates its route before every message.
+            // A short drain is enough, because the test's producer updates its route before every
+            // message.
             .env("DRAIN_SECONDS", "2");
         async move {
             let output = tokio::task::spawn_blocking(move || command.output().unwrap());
@@ -241,7 +242,7 @@ pub(crate) async fn as_documented(scene: MixedCluster) -> String {
     let stop = BrokerStopGuard(home.to_owned());
     follow("live-start").await;
     follow("live-catch-up").await;
-    // This message is due after the migration.
+    // Send a delayed message that becomes due only after the migration.
     let delayed = format!("DELAY\u{1}{DELAY_LEVEL}\u{2}");
     scene.sent(&old, 1, "delayed-live", &delayed).await;
     let committed = scene

@@ -13,8 +13,9 @@ use crate::cluster::*;
 /// log files.
 const BEFORE: i32 = 1_000;
 const AFTER: i32 = 200;
-/// How long the master stays closed to writes. In this time, Apache's timer could give up on a
-/// message, and a slave could copy the timer's progress.
+/// How long the master stays closed to writes. This is long enough to expose a possible message
+/// loss: Apache's timer could drop a due message that it cannot append, and the slave could then
+/// copy the timer's progress past that message.
 const CLOSED_FOR: Duration = Duration::from_secs(6);
 const CHECK_GROUP: &str = "CID_RMQ_SYS_TRANS";
 /// Settings that make a master check open transactions immediately, and never discard a
@@ -38,7 +39,8 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     let names = scene.name_server().await;
     let master = scene.java_address();
     let slave = scene.our_address(30911);
-    // Slaves see the progress of the timer only after a flush.
+    // Flush the timer's progress every two seconds, because slaves see that progress only after a
+    // flush.
     let role = "brokerId=0\nbrokerRole=ASYNC_MASTER\ntimerFlushIntervalMs=2000\n";
     let ha = master.rsplit_once(':').unwrap().1.parse::<u16>().unwrap() + 1;
     let conf = scene.conf(
@@ -73,8 +75,8 @@ pub(crate) async fn ours_follows(scene: MixedCluster, version: &'static str) -> 
     let all = scene.same(&master, &slave).await;
     assert_eq!(all, (BEFORE + AFTER + AFTER + 3) as usize);
 
-    // Close the master to writes in the same way as the operator, and keep it closed while timer
-    // messages become due.
+    // Close the master to writes in the same way as the operator does, and keep it closed while
+    // timer messages become due.
     let load = scene.in_flight_load(version);
     let close = async {
         until("the slave knows of checked transactions", async || {

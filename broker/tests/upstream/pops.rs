@@ -91,8 +91,8 @@ impl MixedCluster {
         );
     }
 
-    /// Pops and acknowledges until each of these messages has been delivered. Returns any other
-    /// messages that were delivered.
+    /// Pops and acknowledges messages until all expected messages have been delivered. Returns the
+    /// unexpected messages that were delivered too.
     async fn receive(
         &self,
         address: &str,
@@ -134,8 +134,8 @@ fn pop_request(group: &str, topic: &str, invisible_ms: &str) -> RemotingCommand 
     with_fields(request_code::POP_MESSAGE, &fields)
 }
 
-/// How a broker behaves in two POP scenarios. The test compares this between our broker and
-/// Apache's.
+/// How a broker behaves in two POP scenarios. The test compares the behaviour of our broker with
+/// that of Apache's broker.
 #[derive(Debug, PartialEq)]
 struct PopBehaviour {
     /// Whether the broker accepts POP mode for a group that does not exist, and creates the group.
@@ -192,8 +192,8 @@ async fn behaviour(scene: &MixedCluster, address: &str, name: &str) -> PopBehavi
 
     for end in [2, 4] {
         for _ in 0..2 {
-            // Retry the send request, because Apache's broker refuses one that has waited 200 ms
-            // for a thread.
+            // Retry the send, because Apache's broker rejects a request that has waited 200 ms for
+            // a thread.
             until("a send", async || {
                 admin.call(address, send(name, 0, "m", "")).await.is_ok()
             })
@@ -269,7 +269,7 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     for n in 0..MESSAGES {
         scene.sent(&theirs, n % QUEUES, &n.to_string(), "").await;
     }
-    // Three batches are in flight, and every third message is acknowledged.
+    // Pop three batches, and acknowledge every third message. The other messages stay in flight.
     let mut popped = Vec::new();
     until("three batches", async || {
         popped.extend(scene.pop(&theirs, GROUP).await);
@@ -289,8 +289,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     scene.acknowledge(&theirs, &in_order[0]).await;
     original.stop().await;
 
-    // Save the configuration file, which has the address of Apache's broker, so that it can be
-    // restored when that broker starts again.
+    // Save the configuration file before it is overwritten. The file has the address of Apache's
+    // broker, and is restored when that broker starts again.
     let at_start = std::fs::read_to_string(&conf).unwrap();
     let more = format!("{role}{}", scene.only_ours());
     scene.conf("broker", "mixed-a", &ours, &names, &more);
@@ -303,8 +303,8 @@ pub(crate) async fn taken_over(scene: MixedCluster) -> String {
     assert_eq!(twice, [""; 0], "the first of them was done");
     assert_eq!(behaviour(&scene, &ours, "Ours").await, expected);
 
-    // Now hand the store back to Apache's broker, while some of the following messages are in
-    // flight.
+    // Prepare to hand the store back to Apache's broker. Some of the messages that are sent here
+    // will be in flight at the handover.
     let open: BTreeSet<String> = (0..MESSAGES).map(|n| format!("back-{n}")).collect();
     for (n, body) in (0..).zip(&open) {
         scene.sent(&ours, n % QUEUES, body, "").await;

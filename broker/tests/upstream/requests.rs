@@ -1,6 +1,6 @@
 //! A sample request for each request code, and the users who send these requests.
-//! `decisions-5.3.3.txt` records how Apache's broker answered them. The test of our own broker's
-//! request table sends the same requests.
+//! `decisions-5.3.3.txt` records how Apache's broker answered each request. The same requests are
+//! also used to test our own broker's request table.
 
 use std::fmt::Write as _;
 
@@ -13,8 +13,9 @@ pub(crate) const ADMINISTRATOR: &str = "administrator";
 /// The password of all users.
 pub(crate) const PASSWORD: &str = "secret-of-all";
 
-/// The senders of the requests. Each tuple has the name of the sender's column in the decision
-/// table, the user, the password, and the topic and group that the request names.
+/// The senders of the sample requests. Each tuple holds five values: the name of the sender's
+/// column in the decision table, the user name, the password, the topic in the request, and the
+/// group in the request.
 const ASKERS: [(&str, &str, &str, &str, &str); 7] = [
     ("anonymous", "", "", "own", "own"),
     ("signature", "owner", "wrong", "own", "own"),
@@ -91,8 +92,8 @@ pub(crate) fn asks(request: i32) -> Vec<UserRequest> {
 }
 
 /// Formats the row of a request code in the decision table. The row has `yes` or `no` for each
-/// sender, followed by the actions that are each sufficient to allow the request. `allowed` has the
-/// broker's decision for each of the [`asks`].
+/// sender. It then lists each action that is enough on its own to allow the request. `allowed`
+/// holds the broker's decision for each request that [`asks`] returns.
 pub(crate) fn row(request: i32, allowed: &[bool]) -> String {
     let mut row = format!("{request:<7} {:<42}", code::name(request));
     let (by_name, by_action) = allowed.split_at(ASKERS.len());
@@ -120,8 +121,8 @@ pub(crate) fn title() -> String {
     format!("{:<7} {:<42} {columns} actions", "code", "request")
 }
 
-/// Builds a request with this code. It has `topic` and `group` in all fields in which Apache's
-/// broker requires a topic or a group.
+/// Builds a request with the code `request`. Wherever Apache's broker requires a topic or a group
+/// in such a request, the field is set to `topic` or `group`.
 fn naming(request: i32, topic: &str, group: &str) -> RemotingCommand {
     let mut command = RemotingCommand::request(request);
     let texts = [

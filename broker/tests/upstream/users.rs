@@ -163,7 +163,8 @@ pub(crate) async fn recorded(scene: MixedCluster) -> String {
 
     let mut codes: Vec<i32> = served().chain(SERVED_DIRECTLY).collect();
     codes.sort_unstable();
-    // Warm up the broker: its first decisions are slow, so they are not recorded.
+    // Warm up the broker, because its first authorization decisions are slow. The results of the
+    // warm-up are not recorded.
     for ask in requests::asks(codes[0]) {
         let signed = as_user(&scene.admin, ask.user, ask.password).with_timeout(NO_ANSWER);
         let _ = signed.invoke(&java, ask.request).await;

@@ -93,10 +93,11 @@ impl AdminClient {
         .await
     }
 
-    /// Asks the leader to transfer its leadership to the member `target`, or to the follower with
-    /// the most complete log if `target` is `None`. Returns when the transfer has begun. The leader
-    /// refuses if the target is too far behind. A member that is not the leader responds with
-    /// `SERVICE_NOT_AVAILABLE` (14) and names the leader.
+    /// Asks the leader to transfer its leadership to the member `target`. If `target` is `None`,
+    /// the follower with the most complete log is chosen. Returns when the transfer has begun.
+    ///
+    /// The leader refuses if the target is too far behind. If the request goes to a member that is
+    /// not the leader, that member responds with `SERVICE_NOT_AVAILABLE` (14) and names the leader.
     pub async fn dledger_transfer_leadership(
         &self,
         leader: &str,

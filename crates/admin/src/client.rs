@@ -21,8 +21,8 @@ use tracing::Instrument as _;
 use crate::error::{AdminError, Result};
 use crate::paging::{MetadataPageAssembler, MetadataPagingStep, MetadataTablePage};
 
-/// The number of rows in one page of a table. A page of this size fits into a frame, even if its
-/// rows have the longest possible names.
+/// The number of rows to request per page when a broker's table is read in pages. A page of this
+/// size fits into a frame, even if its rows have the longest possible names.
 const PAGE_SIZE: usize = 2_000;
 /// How long a read request waits for one name server before the request is also sent to the next
 /// name server. The delay is short because brokers make such requests on behalf of clients, which
@@ -154,10 +154,9 @@ impl AdminClient {
         let mut last_error = AdminError::NoNameServer;
         // An error without a response code means that the server gave no usable response. Such an
         // error is not fatal either, because another server may respond.
-        let is_non_fatal = |error: &AdminError| {
-            error
-                .code()
-                .is_none_or(|code| non_fatal_codes.contains(&code))
+        let is_non_fatal = |error: &AdminError| match error.code() {
+            Some(code) => non_fatal_codes.contains(&code),
+            None => true,
         };
 
         loop {

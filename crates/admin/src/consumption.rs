@@ -1,10 +1,10 @@
 //! What each consumer group has done with one message.
 //!
-//! A group commits its offset past a message even if consuming the message has failed. So a
-//! committed offset means "consumed" only if the message has no copy among the group's retries and
-//! dead letters.
+//! A group's committed offset advances past a message even if the group has failed to consume it.
+//! The offset alone therefore does not prove that the message was consumed. There must also be no
+//! copy of the message among the group's retries and dead letters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{join, join_all, join3};
@@ -37,11 +37,11 @@ pub enum MessageConsumptionState {
     Waiting,
     /// A consumer has fetched the message, but the committed offset has not passed it.
     InFlight,
-    /// The committed offset has passed the message, and its consumption has not failed.
+    /// The committed offset has passed the message, and consuming the message did not fail.
     Consumed,
     /// Consumption has failed, and a retry is pending.
     Retrying,
-    /// Consumption has failed, and a retry has been consumed.
+    /// Consuming the message failed at first, but a retry has since been consumed.
     ConsumedAfterRetry,
     /// The group has given up on the message.
     DeadLetter,
@@ -57,7 +57,7 @@ pub enum MessageConsumptionState {
 }
 
 impl MessageConsumptionState {
-    /// All states. Used for translating them.
+    /// All states, listed so that their texts can be translated.
     pub const ALL: [Self; 10] = [
         Self::Waiting,
         Self::InFlight,
@@ -125,11 +125,12 @@ struct FailedCopies {
     is_complete: bool,
 }
 
-/// Whether `copy`, which has the same unique key as `message`, really is a copy of `message`. It
-/// could also be a copy of a message that was forwarded to another topic.
+/// Whether `copy` really is a retry or dead letter of `message`. The two have the same unique key,
+/// but that is no proof: a message that was forwarded to another topic can have the same key too.
 ///
-/// A copy names its original topic in `RETRY_TOPIC`, where clients may leave out the namespace. If
-/// `message` is itself a retry, its original topic is compared with that of `copy`.
+/// This function therefore compares topics. A copy names its original topic in the property
+/// `RETRY_TOPIC`, possibly without the namespace. If `message` is itself a retry, the `RETRY_TOPIC`
+/// properties of the two are compared.
 fn has_same_origin(copy: &MessageExt, message: &MessageExt) -> bool {
     let original_topic = |m: &MessageExt| m.properties.get(property::RETRY_TOPIC).cloned();
     original_topic(copy).is_none_or(|copy_origin| {
@@ -178,9 +179,10 @@ fn newest_copy<'a>(
 /// `broker_name` is the broker that stores the message. `members` are the group's connections and
 /// `stats` are its offsets on that broker; each is `None` if the broker has not reported it.
 ///
-/// `stats` must have been read before `failed_copies`. The broker stores the copy of a failed
-/// message before the committed offset moves past that message. With this order of reads, a failed
-/// message therefore cannot appear to be consumed.
+/// The caller must read `stats` before it searches for `failed_copies`. Otherwise a message that
+/// fails between the two reads would look consumed: committed, and without a copy. The required
+/// order rules that out, because the broker stores the copy before it commits the failed message's
+/// offset.
 fn consumption_state(
     broker_name: &str,
     message: &MessageExt,
@@ -225,16 +227,21 @@ fn consumption_state(
     let is_fetched = queue_offsets(message)
         .and_then(|offsets| offsets.pull_offset)
         .is_some_and(|pull_offset| pull_offset > message.queue_offset);
+    let has_queue_offsets = stats.is_some_and(|stats| stats.lite_lag.is_none());
     let state = if members.is_some_and(|m| m.message_model == MessageModel::Broadcasting) {
         State::Broadcasting
-    } else if stats.is_none_or(|stats| stats.lite_lag.is_some()) {
+    } else if !has_queue_offsets {
         // The offsets are missing, or the group reads lite topics, whose offsets are not listed.
         State::Unknown
     } else if is_filtered(message, members) == Some(true) {
         State::Filtered
     } else if is_committed(message) {
-        // The committed offset also moves past messages that have failed or were filtered out. The
-        // message counts as consumed only if both cases can be ruled out.
+        // The committed offset also moves past messages that have failed or were filtered out. So
+        // the message counts as `Consumed` only if both cases can be ruled out, and otherwise
+        // merely as `Committed`.
+        // - A failure is ruled out if the search for copies was complete.
+        // - Filtering is ruled out if `is_filtered` has a result. It has none for an SQL92 filter,
+        //   which is not evaluated here.
         let is_filter_known = is_filtered(message, members).is_some();
         if failed_copies.is_complete && is_filter_known {
             State::Consumed
@@ -250,6 +257,19 @@ fn consumption_state(
         State::Waiting
     };
     (state, None)
+}
+
+/// Returns the retry topics of a group: `pull_retry_topic`, and every retry topic in which the group
+/// has offsets. A group that uses pop has a separate retry topic for each topic that it consumes.
+fn retry_topics_of_group(pull_retry_topic: &str, stats: Option<&ConsumeStats>) -> BTreeSet<String> {
+    let mut retry_topics: BTreeSet<String> = stats
+        .into_iter()
+        .flat_map(|stats| stats.offset_table.keys())
+        .filter(|queue| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
+        .map(|queue| queue.topic.clone())
+        .collect();
+    retry_topics.insert(pull_retry_topic.to_owned());
+    retry_topics
 }
 
 impl AdminClient {
@@ -272,10 +292,11 @@ impl AdminClient {
             self.copies_in(address, &message.topic, message),
         )
         .await;
-        // The retries and dead letters of a message are copies of it, which are found through the
-        // broker's index. Test the index by looking up the message itself. That lookup finds
-        // nothing if the message has no unique key or the broker has no index, and the copies
-        // cannot be found then either.
+
+        // The retries and dead letters of a message are copies of it, and copies are found through
+        // the broker's index. `index_lookup` has tested the index by looking up the message itself.
+        // That lookup finds nothing if the message has no unique key or the broker has no index.
+        // The search for copies is then incomplete.
         let is_indexed = index_lookup.is_ok_and(|messages| !messages.is_empty());
 
         let describe_consumption = |group: String| async move {
@@ -366,15 +387,7 @@ impl AdminClient {
         let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
         let dead_letter_topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
 
-        // A group that uses pop has a separate retry topic for each topic that it consumes. So
-        // collect every retry topic in which the group has offsets.
-        let mut retry_topics: BTreeSet<String> = stats
-            .into_iter()
-            .flat_map(|stats| stats.offset_table.keys())
-            .map(|queue| queue.topic.clone())
-            .collect();
-        retry_topics.retain(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
-        retry_topics.insert(pull_retry_topic.clone());
+        let retry_topics = retry_topics_of_group(&pull_retry_topic, stats);
 
         // Retries stay on the message's broker. They are in a retry topic, or in the schedule topic
         // while they are not due yet.
@@ -392,7 +405,8 @@ impl AdminClient {
         let mut is_complete = dead_letter_route.is_ok();
         if let Ok(copies) = &mut scheduled {
             // The schedule topic holds the retries of all groups. If the query has returned the
-            // maximum number of copies, this group's copies may have been cut off.
+            // maximum number of copies, this group's copies may have been cut off. Keep only the
+            // copies whose destination (`REAL_TOPIC`) is this group's retry topic.
             is_complete &= copies.len() < MAX_COPIES.into();
             copies.retain(|copy| {
                 copy.properties.get(property::REAL_TOPIC) == Some(&pull_retry_topic)
@@ -412,17 +426,10 @@ impl AdminClient {
         let mut dead_letter_brokers =
             route_brokers(&dead_letter_route.ok().flatten().unwrap_or_default());
         dead_letter_brokers.insert(broker_name.to_owned(), address.to_owned());
-        let short_timeout_client = self.clone().with_timeout(DEAD_LETTER_TIMEOUT);
-        let mut dead_letter_queries = Vec::new();
-        for broker_address in dead_letter_brokers.values() {
-            dead_letter_queries.push(short_timeout_client.copies_in(
-                broker_address,
-                &dead_letter_topic,
-                message,
-            ));
-        }
-        let dead_letters = join_all(dead_letter_queries).await;
-        responses.extend(dead_letter_brokers.into_keys().zip(dead_letters));
+        responses.extend(
+            self.query_dead_letters(dead_letter_brokers, &dead_letter_topic, message)
+                .await,
+        );
 
         let mut copies = Vec::new();
         for (responding_broker, response) in responses {
@@ -434,6 +441,23 @@ impl AdminClient {
             copies,
             is_complete,
         }
+    }
+
+    /// Queries the dead-letter topic `topic` on each of `brokers`, which maps broker names to
+    /// addresses, for copies of `message`. Returns each broker's name with its response.
+    async fn query_dead_letters(
+        &self,
+        brokers: BTreeMap<String, String>,
+        topic: &str,
+        message: &MessageExt,
+    ) -> Vec<(String, Result<Vec<MessageExt>>)> {
+        let short_timeout_client = self.clone().with_timeout(DEAD_LETTER_TIMEOUT);
+        let mut queries = Vec::new();
+        for address in brokers.values() {
+            queries.push(short_timeout_client.copies_in(address, topic, message));
+        }
+        let responses = join_all(queries).await;
+        brokers.into_keys().zip(responses).collect()
     }
 }
 
@@ -449,8 +473,8 @@ mod tests {
 
     const RETRIES: &str = "%RETRY%g";
 
-    /// Returns the test message as it is stored in `topic`, at offset 5 of its queue. The original
-    /// is in `T`, and a message in another topic is a copy.
+    /// Returns the test message as it is stored in `topic`, at offset 5 of its queue. If `topic` is
+    /// `T`, the result is the original message. For any other topic, the result is a copy of it.
     fn stored(topic: &str, time: i64) -> MessageExt {
         let host = SocketAddr::from(([127, 0, 0, 1], 1));
         let origin = (property::RETRY_TOPIC.to_owned(), "T".to_owned());
@@ -524,7 +548,7 @@ mod tests {
         // A message can be a dead letter before the committed offset passes it. In a group that
         // uses pop, an earlier unacknowledged message holds the offset back.
         assert_eq!(state(&[("T", 0, 9)], &["%DLQ%g"]), DeadLetter);
-        // The message in question is itself a retry.
+        // In these cases, the message that is looked up is itself a retry.
         assert_eq!(state_of(RETRIES, None, &pending, &[], true), Retrying);
         assert_eq!(
             state_of(RETRIES, None, &done, &["%DLQ%g"], true),

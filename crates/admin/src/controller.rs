@@ -30,7 +30,7 @@ impl AdminClient {
         self.header(address, request).await
     }
 
-    /// All groups as the controller's leader sees them.
+    /// Returns the failover status of all broker groups, as the controller's leader sees them.
     pub async fn controller_groups(&self) -> Result<Vec<BrokerGroupFailoverStatus>> {
         let request = RemotingCommand::request(request_code::CONTROLLER_GROUP_STATUS);
         let (address, response) = self.read_controller(request).await?;
@@ -44,11 +44,13 @@ impl AdminClient {
         body(&address, &response)
     }
 
-    /// Makes a member the master of its group, and waits until it has taken over. Without `member`,
-    /// the controller chooses the best member other than the current master. With `accept_loss`, a
-    /// group without a master may elect a member that lacks acknowledged messages.
+    /// Makes `member` the master of its broker group, and waits until the member has taken over. If
+    /// no member is given, the controller chooses the best member other than the current master. If
+    /// `accept_loss` is set and the group has no master, even a member that lacks acknowledged
+    /// messages may be elected.
     ///
-    /// If the controller has an account, this client must sign its requests with that account.
+    /// If the controller is configured with an account, this client must sign its requests with the
+    /// credentials of that account.
     pub async fn promote(
         &self,
         group: &str,
@@ -96,14 +98,15 @@ impl AdminClient {
 
     /// Returns the address of a name server that has just reached the controller's leader.
     ///
-    /// The caller sends its change request to that server only. The request must not be hedged
-    /// (sent to a second server as well), because a stalled server would still forward its copy
-    /// when it resumes.
+    /// A caller that wants to change the controller's state sends its request to this server only.
+    /// Such a request must not be hedged (sent to a second server as well). If one of the two
+    /// servers stalled, it would still forward the request when it resumed, and so repeat the
+    /// change later.
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
         match self.read_controller(request).await {
-            // A server that is too busy for reads may still accept a change, because changes have a
-            // separate limit.
+            // A server that is too busy for read requests may still accept a change request,
+            // because the server limits the two kinds of request separately.
             Ok((address, _))
             | Err(AdminError::Refused {
                 address,
@@ -141,7 +144,8 @@ impl AdminClient {
             }) = response.header()
         {
             match self.invoke(&leader, request.clone()).await {
-                // The leader's address may be unreachable from here, so keep the first response.
+                // The leader's address may be unreachable from this client. In that case, keep the
+                // first server's response.
                 Err(AdminError::Invoke(InvokeError::Connect(..))) => {}
                 other => response = other?,
             }

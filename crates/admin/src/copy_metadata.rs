@@ -12,13 +12,14 @@ use super::{AdminClient, Result, attribute_patch};
 /// Prefixes of topics that brokers create themselves when they need them.
 const AUTO_CREATED_PREFIXES: [&str; 4] =
     ["%RETRY%", "%DLQ%", "rmq_sys_", "TRANS_CHECK_MAX_TIME_TOPIC"];
-/// The number of topics or groups per request. A broker creates this many well within the timeout.
+/// The number of topics or groups that one request creates. A broker can create this many in much
+/// less time than the request timeout.
 const BATCH_SIZE: usize = 1_000;
 
 impl AdminClient {
     /// Returns the topics of a broker, except those that the broker created itself. Returns `None`
     /// if the broker's topic table still has the version `known_version`.
-    pub async fn user_topics(
+    pub async fn changed_user_topics(
         &self,
         broker: &str,
         known_version: Option<DataVersion>,
@@ -99,9 +100,9 @@ fn is_user_topic(topic: &str, system: &BTreeSet<String>) -> bool {
     !system.contains(topic) && !AUTO_CREATED_PREFIXES.iter().any(has_prefix)
 }
 
-/// Returns the config to send to the broker to which a topic is copied. If the topic already exists
-/// there, it keeps its settings, but gains any queues and permissions that it lacks. The attributes
-/// are expressed as changes, because the request expects that form.
+/// Returns the topic config to send to the target broker when a topic is copied. If the topic
+/// already exists on the target, the topic keeps its settings, but gains any queues and permissions
+/// that it lacks. The attributes are expressed as changes, because the request expects that form.
 fn merge_topic_config(source: &TopicConfig, existing: Option<&TopicConfig>) -> TopicConfig {
     let Some(existing) = existing else {
         return TopicConfig {

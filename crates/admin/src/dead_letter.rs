@@ -73,7 +73,7 @@ impl AdminClient {
 /// Encodes the properties for a resent copy of `message`.
 ///
 /// Properties that a producer or consumer has set are kept. The properties that the broker added to
-/// the failed message are dropped, because they would delay the copy or carry over the failure
+/// the failed message are dropped, because they would delay the copy or make it inherit the failure
 /// count. `WAIT` is always set, so that the broker responds only once the copy is stored.
 ///
 /// `origin` is the message's original topic. It is given only if the copy goes to a retry topic.

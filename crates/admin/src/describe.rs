@@ -38,14 +38,15 @@ pub struct ConsumerGroupSnapshot {
     pub master_address_by_broker: BTreeMap<String, String>,
     /// The progress in all queues.
     pub queue_progress: Vec<QueueProgressRow>,
-    /// The statistics of each broker that has responded. They are used to compute the lag in lite
-    /// topics.
+    /// The consumption statistics from each broker that has responded. These statistics are used to
+    /// compute the lag in lite topics.
     pub stats: Vec<ConsumeStats>,
     /// The group's settings on each broker that has the group.
     pub config_by_broker: BTreeMap<String, SubscriptionGroupConfig>,
     /// The group's connected members, as listed by each broker that has responded.
     pub connections_by_broker: BTreeMap<String, Option<ConsumerConnection>>,
-    /// The offset samples so far, including the current one. Empty if a broker has not responded.
+    /// The samples of the group's offsets that have been taken so far, including the sample from
+    /// this snapshot. Empty if a broker has not responded.
     pub history: ConsumerGroupHistory,
     /// The group's dead letters, or `None` if a broker has not reported them.
     pub dead_letters: Option<DeadLetterSummary>,
@@ -83,7 +84,7 @@ pub struct ConsumerGroupDescription {
     pub lite: Option<LiteTopicLagSummary>,
     /// The settings on the first broker.
     pub settings: Option<SubscriptionGroupConfig>,
-    /// Brokers whose queues or settings are missing.
+    /// The brokers that did not report the group's queues or settings.
     #[serde(flatten)]
     pub missing: UnresponsiveBrokers,
 }
@@ -132,12 +133,12 @@ impl ConsumerGroupSnapshot {
         R: Future<Output = Option<ConsumerRunningInfo>>,
         T: Future<Output = Option<Vec<String>>>,
     {
-        // A broker without a usable response may have the group, so the group counts as unknown
+        // A broker without a usable response may have the group. So the group is known to be absent
         // only if all brokers have responded.
-        let is_unknown_group = self.config_by_broker.is_empty()
+        let is_group_absent = self.config_by_broker.is_empty()
             && self.queue_progress.is_empty()
-            && self.unresponsive_brokers.silent.is_empty();
-        if is_unknown_group {
+            && self.unresponsive_brokers.is_empty();
+        if is_group_absent {
             return None;
         }
 
@@ -268,8 +269,8 @@ impl ConsumerGroupSnapshot {
         let trend = self.history.trend();
         let lite_lag = self.lite_lag();
 
-        // Each broker reports the group's consumer connections. All brokers agree on the message
-        // model and the consume type, so the first broker's report can supply both.
+        // Each broker reports the group's consumer connections, with their message model and
+        // consume type. All brokers agree on these two, so the first report supplies them.
         let first_connection = self.connections_by_broker.values().flatten().next();
         let are_members_known = !self.connections_by_broker.is_empty();
 
@@ -292,12 +293,15 @@ impl ConsumerGroupSnapshot {
             newest_tags_by_topic: tags_by_topic,
         });
 
-        // The pace says whether the group keeps up, and is measured from several samples of its
-        // offsets. Measuring it needs connected members and a response from every broker. It is
-        // impossible for lite topics, because brokers do not list their offsets.
+        // The *pace* says whether the group keeps up, and is measured from several samples of the
+        // group's offsets. The measurement needs connected members and a response from every
+        // broker. It is impossible for a group that consumes lite topics, because brokers do not
+        // list the offsets of lite topics.
         let can_measure_pace = !report_by_client.is_empty()
             && lite_lag.is_none()
-            && self.unresponsive_brokers.silent.is_empty();
+            && self.unresponsive_brokers.is_empty();
+
+        // Ask for more samples if the group shows signs of trouble and its pace is still unknown.
         let needs_more_samples = self.has_symptoms(report_by_client, now_ms)
             && trend.pace == ConsumerPace::Unknown
             && can_measure_pace;
@@ -367,27 +371,27 @@ impl AdminClient {
             join(join_all(requests), self.dead_letter_summary(group)).await;
         snapshot.dead_letters = dead_letters.ok();
 
+        // An error with a response code means that the broker has refused the request. An error
+        // without a code means that the broker has not responded.
+        let is_refusal = |error: &crate::AdminError| error.code().is_some();
         for (broker, (progress, members, config)) in
             snapshot.master_address_by_broker.keys().zip(responses)
         {
-            // An error with a response code is a refusal, and an error without a code means no
-            // response. A refusal of the config request is normal, because an ACL may allow reading
-            // the progress but not the config. So only an unanswered config request is reported.
-            let is_config_unanswered = config.as_ref().is_err_and(|error| error.code().is_none());
-            if progress.is_ok() && is_config_unanswered {
-                let is_refused = false;
-                snapshot.unresponsive_brokers.add(broker, is_refused);
-            }
-
+            // An ACL may allow reading the progress but not the config, so a refused config request
+            // is normal. The broker is therefore listed as failed only if the progress request has
+            // failed, or if the config request got no response.
+            let is_config_unanswered = config.as_ref().is_err_and(|error| !is_refusal(error));
             match progress {
                 Ok(progress) => {
+                    if is_config_unanswered {
+                        snapshot.unresponsive_brokers.add_unreachable(broker);
+                    }
                     snapshot.queue_progress.extend(progress.rows());
                     snapshot.stats.push(progress.stats);
                 }
-                Err(error) => {
-                    let is_refused = error.code().is_some();
-                    snapshot.unresponsive_brokers.add(broker, is_refused);
-                }
+                Err(error) => snapshot
+                    .unresponsive_brokers
+                    .add(broker, is_refusal(&error)),
             }
 
             if let Ok(members) = members {

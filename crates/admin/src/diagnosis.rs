@@ -59,8 +59,8 @@ pub const DIAGNOSIS_TEXTS: &[&str] = &[
     UNREAD,
     IDLE,
     UNLOCKED,
+    REPEATING,
     FAILING,
-    FAILED,
     BLOCKED,
     PAUSED,
     FILTERED,
@@ -83,8 +83,8 @@ const DIFFERENT: &str = "Members subscribe differently to {}: {}. Brokers use on
 const UNREAD: &str = "No member reads {}. Members may still be dividing the queues among themselves; if this stays, some of them see different members or brokers.";
 const IDLE: &str = "{} has no queue: there are more members than queues. Add queues to the topic, or remove members.";
 const UNLOCKED: &str = "{} consumes in order, but does not hold the lock of {}. Another member may still have it, for at most a minute.";
-const FAILING: &str = "{} gets the same message of {} again and again, because its code fails. With ordered consumption, the queue waits for it.";
-const FAILED: &str = "{} fails to consume messages of {}. They come again later, and become dead letters after too many failures.";
+const REPEATING: &str = "{} gets the same message of {} again and again, because its code fails. With ordered consumption, the queue waits for it.";
+const FAILING: &str = "{} fails to consume messages of {}. They are redelivered later, and become dead letters after too many failures.";
 const BLOCKED: &str =
     "{} has messages of {}, but has finished none for {} s. Its code hangs or is very slow.";
 const PAUSED: &str =
@@ -182,8 +182,8 @@ pub(crate) fn findings(evidence: &ConsumerDiagnosisInput<'_>) -> Vec<ConsumerDia
         findings.extend(check_tags(evidence, subscription));
     }
 
-    // Check the pace and the failures last, because these checks omit what an earlier finding
-    // already explains.
+    // Check the pace (whether the group keeps up) and the failures last. These two checks read
+    // `findings`, because they omit some symptoms if a cause has already been found.
     //
     // The pace is computed from the offsets that the members commit to the brokers. Broadcasting
     // members commit no offsets there, so their pace is not checked.
@@ -234,16 +234,16 @@ fn is_retry(row: &QueueProgressRow) -> bool {
     row.queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
 }
 
-/// Returns the age of the oldest unconsumed message. Returns `None` if that age is so small that
-/// the consumer may simply not have committed its offset yet.
+/// Returns the age of the oldest unconsumed message. Returns `None` if the message is very recent,
+/// because the consumer may then have consumed it without having committed its offset yet.
 pub(crate) fn longest_wait_ms(queues: &[QueueProgressRow]) -> Option<i64> {
     let lagging_queues = queues.iter().filter(|row| row.lag > 0 && !is_retry(row));
     let longest = lagging_queues.filter_map(|row| row.lag_ms).max()?;
     (Duration::from_millis(longest.unsigned_abs()) > MIN_PACE_WINDOW).then_some(longest)
 }
 
-/// Whether a retry message is waiting, or the group has consumed a retry message that was stored
-/// recently.
+/// Whether the consumer group has retried messages recently. That is the case if a retry message is
+/// waiting, or if the group has consumed a recently stored retry message.
 pub(crate) fn has_recent_retries(queues: &[QueueProgressRow], now_ms: i64) -> bool {
     let is_recent = |time_ms: i64| now_ms - time_ms < IDLE_MS;
     let mut retries = queues.iter().filter(|row| is_retry(row));
@@ -279,29 +279,35 @@ fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<Consumer
         (ConsumerPace::Unknown, Some(wait_seconds)) => {
             findings.push(finding("behind", Note, BEHIND, [wait_seconds]));
         }
-        (ConsumerPace::Unknown | ConsumerPace::KeepingUp, _) => {
-            // The group as a whole is not behind, but one unacknowledged message can still hold
-            // back the offset of a queue.
-            let is_held = |row: &&QueueProgressRow| {
-                let is_offset_stuck = row.moved == Some(false);
-                is_offset_stuck && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
-            };
-            let held_queues: Vec<String> = evidence
-                .queues
-                .iter()
-                .filter(is_held)
-                .map(|row| queue_label(&row.queue))
-                .collect();
-            if !held_queues.is_empty() {
-                findings.push(finding(
-                    "offsetHeld",
-                    Note,
-                    HELD,
-                    [abbreviated_list(held_queues)],
-                ));
-            }
+        (ConsumerPace::Unknown, None) | (ConsumerPace::KeepingUp, _) => {
+            findings.extend(check_held_offsets(evidence));
         }
     }
+}
+
+/// Reports the queues whose offset does not move. Even if the group as a whole is not behind, one
+/// unacknowledged message can hold back the offset of a queue.
+fn check_held_offsets(evidence: &ConsumerDiagnosisInput<'_>) -> Option<ConsumerDiagnosisFinding> {
+    let is_held = |row: &&QueueProgressRow| {
+        let is_offset_stuck = row.moved == Some(false);
+        is_offset_stuck && row.lag_ms.is_some_and(|ms| ms > IDLE_MS)
+    };
+    let held_queues: Vec<String> = evidence
+        .queues
+        .iter()
+        .filter(is_held)
+        .map(|row| queue_label(&row.queue))
+        .collect();
+    if held_queues.is_empty() {
+        return None;
+    }
+    let values = [abbreviated_list(held_queues)];
+    Some(finding(
+        "offsetHeld",
+        ConsumerDiagnosisSeverity::Note,
+        HELD,
+        values,
+    ))
 }
 
 /// Reports retries and dead letters.
@@ -311,7 +317,7 @@ fn check_failures(
 ) {
     use ConsumerDiagnosisSeverity::{Note, Problem};
 
-    // Skip the group's retry rate if an earlier finding already names a failing member.
+    // Do not report the group's retry rate if an earlier finding already names a failing member.
     if evidence.trend.retries_often && findings.iter().all(|earlier| earlier.reason != "failing") {
         let rate = rate_text(evidence.trend.retried_per_second);
         findings.push(finding("failing", Problem, RETRIES_OFTEN, [rate]));
@@ -432,16 +438,16 @@ fn check_queue_assignment(
         ));
     }
 
-    // A member is idle if it reads only queues of retry topics, or no queue at all. Idle members
-    // indicate that there are more members than queues, unless all members are idle.
-    let reads_only_retries = |info: &ConsumerRunningInfo| {
+    // A member is *idle* if it reads only queues of retry topics, or no queue at all. If only some
+    // of the members are idle, the group probably has more members than queues.
+    let is_idle = |info: &ConsumerRunningInfo| {
         queues_of(info)
             .iter()
             .all(|queue| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     };
     let idle_members: Vec<String> = members
         .iter()
-        .filter(|(_, info)| info.as_ref().is_some_and(reads_only_retries))
+        .filter(|(_, info)| info.as_ref().is_some_and(is_idle))
         .map(|(client, _)| client.clone())
         .collect();
     if !idle_members.is_empty() && idle_members.len() < members.len() {
@@ -492,29 +498,21 @@ fn stuck_queues<'a>(
             .get(&queue.topic)
             .is_some_and(|status| status.consume_failed_tps > 0.0);
 
+        let since_lock_ms = || ms_since(process_queue.last_lock_timestamp);
+        let since_consume_ms = || ms_since(process_queue.last_consume_timestamp);
+        let since_pull_ms = || ms_since(process_queue.last_pull_timestamp);
         if is_orderly && !process_queue.locked {
-            stuck
-                .unlocked
-                .push((queue, ms_since(process_queue.last_lock_timestamp)));
+            stuck.unlocked.push((queue, since_lock_ms()));
         } else if is_orderly && has_failures && has_lag && is_offset_stuck {
             // An orderly consumer retries a failed message in place, so the offset stays at that
             // message.
             stuck.repeating.push((queue, UNKNOWN_DURATION));
-        } else if process_queue.cached_msg_count > 0
-            && ms_since(process_queue.last_consume_timestamp) > IDLE_MS
-        {
+        } else if process_queue.cached_msg_count > 0 && since_consume_ms() > IDLE_MS {
             // The consumer has fetched messages, but finishes none of them.
-            stuck
-                .blocked
-                .push((queue, ms_since(process_queue.last_consume_timestamp)));
-        } else if has_lag
-            && process_queue.cached_msg_count == 0
-            && ms_since(process_queue.last_pull_timestamp) > IDLE_MS
-        {
+            stuck.blocked.push((queue, since_consume_ms()));
+        } else if has_lag && process_queue.cached_msg_count == 0 && since_pull_ms() > IDLE_MS {
             // Messages are waiting on the broker, but the consumer does not pull them.
-            stuck
-                .paused
-                .push((queue, ms_since(process_queue.last_pull_timestamp)));
+            stuck.paused.push((queue, since_pull_ms()));
         } else if !is_orderly && has_failures {
             stuck.failing.push((queue, UNKNOWN_DURATION));
         }
@@ -539,12 +537,13 @@ fn check_member(
     let is_orderly = property("PROP_CONSUMEORDERLY") == Some("true");
     let stuck = stuck_queues(evidence, info, is_orderly);
 
-    // For each cause: the `reason` and `text` of its finding, and the affected queues with the
-    // duration of the problem in ms.
+    // Each row is one cause of a stuck queue. A row has the `reason` and the `text` for the
+    // finding, and the list of affected queues. Each queue comes with the duration of its problem
+    // in ms.
     let causes = [
         ("locked", UNLOCKED, stuck.unlocked),
-        ("retryingTheSame", FAILING, stuck.repeating),
-        ("failing", FAILED, stuck.failing),
+        ("retryingTheSame", REPEATING, stuck.repeating),
+        ("failing", FAILING, stuck.failing),
         ("blocked", BLOCKED, stuck.blocked),
         ("paused", PAUSED, stuck.paused),
     ];

@@ -100,6 +100,16 @@ impl UnresponsiveBrokers {
         }
     }
 
+    /// Records a broker that has not answered at all.
+    pub fn add_unreachable(&mut self, broker: &str) {
+        self.silent.push(broker.to_owned());
+    }
+
+    /// Whether every broker has given a usable response.
+    pub fn is_empty(&self) -> bool {
+        self.silent.is_empty()
+    }
+
     /// Brokers that have not answered at all.
     pub fn unreachable(&self) -> Vec<String> {
         self.silent

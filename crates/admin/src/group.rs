@@ -107,14 +107,17 @@ impl AdminClient {
         broker: &str,
         known_version: Option<DataVersion>,
     ) -> Result<Option<SubscriptionGroupWrapper>> {
-        // Each page also carries a part of the table of forbidden topics, and these parts are
-        // collected here. If the data version changes, the paging starts over, and the parts
-        // collected so far are discarded.
-        let mut forbidden_version = DataVersion::default();
+        // The broker sends its groups in pages, and `fetch_paged_table` merges the groups of all
+        // pages. But each page also carries a part of a second table, `forbidden_table`, which says
+        // which topics are forbidden to which group. `split_page` collects these parts.
+        //
+        // If the data version changes between two pages, the paging starts over. So `split_page`
+        // then discards the parts that it has collected.
+        let mut collected_version = DataVersion::default();
         let mut forbidden_table = BTreeMap::new();
         let split_page = |page: SubscriptionGroupWrapper| {
-            if forbidden_version != page.data_version {
-                forbidden_version = page.data_version;
+            if collected_version != page.data_version {
+                collected_version = page.data_version;
                 forbidden_table = BTreeMap::new();
             }
             forbidden_table.extend(page.forbidden_table);

@@ -13,8 +13,8 @@ use serde::Serialize;
 use crate::client::{AdminClient, request};
 use crate::error::{AdminError, Result};
 
-/// A consumer group's lag (its unacknowledged messages) in its lite topics, combined from all
-/// brokers that have responded.
+/// A consumer group's lag in its lite topics, that is, the messages that the group has not
+/// acknowledged. The summary combines the reports of all brokers that have responded.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LiteTopicLagSummary {
@@ -81,8 +81,8 @@ impl AdminClient {
     /// Finds the queue that a lite topic belongs to, among the `queues` of its parent topic.
     ///
     /// Each of `queues` is paired with its master's address. The result is `None` if the lite
-    /// topic's queue is unavailable or cannot be determined. There is no fallback, because messages
-    /// that are sent to another broker would lose their order.
+    /// topic's queue is unavailable or cannot be determined. No other queue is chosen then, because
+    /// the lite topic's messages would lose their order.
     ///
     /// # Errors
     ///
@@ -97,16 +97,18 @@ impl AdminClient {
             return Ok(None);
         };
 
+        // Ask the masters how many queues the parent topic has in each broker group. `master_error` is
+        // the last error, if only some masters fail.
         let (queue_counts, master_error) = self
-            .collect_order_queues(queues, |topic| lite::is_parent(&topic.attributes))
+            .collect_queue_counts(queues, |topic| lite::is_parent(&topic.attributes))
             .await?;
         let Some(queue_counts) = queue_counts else {
             return Err(AdminError::NotLiteParent(first_queue.topic.clone()));
         };
 
-        // The lite topic's queue can be computed only from the queue counts of all brokers. An
-        // Apache master reports only its own count, so that count is missing if the master did not
-        // respond.
+        // The lite topic's queue can be computed only from the queue counts of all broker groups.
+        // Normally any master reports all counts. But an Apache master reports only its own, so a
+        // count can be missing if a master did not respond.
         let has_all_counts = queues
             .iter()
             .all(|(queue, _)| queue_counts.queues_of(&queue.broker_name) > 0);
@@ -133,8 +135,8 @@ impl AdminClient {
         self.json(broker, request).await
     }
 
-    /// Returns the lag of a group in one lite topic. Without `lite_topic`, returns its total lag
-    /// and lists of the `top_k` lite topics that lag the most.
+    /// Returns the lag of a group in one lite topic. If no `lite_topic` is given, returns the
+    /// group's total lag, and lists of the `top_k` lite topics with the highest lag.
     pub async fn lite_group_info(
         &self,
         broker: &str,

@@ -78,8 +78,9 @@ impl MessageExt {
         decompress(self.sys_flag, &self.body, max_bytes).map(Cow::Owned)
     }
 
-    /// Decodes this trace message, and returns its records about the message `msg_id`. The client
-    /// host of each record is set to the sender of the trace message.
+    /// Decodes this trace message, and returns the trace records in it that are about the message
+    /// `msg_id`. In each returned record, the client host is set to the host that sent the trace
+    /// message.
     pub fn trace_records(&self, msg_id: &str) -> Vec<TraceRecord> {
         let content = self.content(MAX_TRACE_CONTENT).unwrap_or_default();
         let mut records = trace::decode(&String::from_utf8_lossy(&content));
@@ -222,13 +223,14 @@ pub fn track_type(
         .properties
         .get("TAGS")
         .map_or("null", String::as_str);
-    let is_subscribed = members
-        .subscription_table
-        .get(&message.topic)
-        .is_none_or(|subscription| {
+    let is_subscribed = match members.subscription_table.get(&message.topic) {
+        Some(subscription) => {
             let tags = &subscription.tags_set;
             tags.is_empty() || tags.contains("*") || tags.contains(tag)
-        });
+        }
+        // Without a known subscription, assume that the group has no filter.
+        None => true,
+    };
     if is_subscribed {
         "CONSUMED"
     } else {

@@ -237,8 +237,8 @@ impl AdminClient {
         }
     }
 
-    /// Removes the write permission from every topic of a broker name, on one name server. Returns
-    /// the number of changed topics.
+    /// Removes the write permission from all topics of the broker group `broker_name`, on one name
+    /// server. Returns the number of changed topics.
     pub async fn wipe_write_perm_on(&self, name_server: &str, broker_name: &str) -> Result<i32> {
         let header = WipeWritePermOfBrokerRequestHeader {
             broker_name: broker_name.to_owned(),
@@ -249,8 +249,8 @@ impl AdminClient {
         Ok(response.wipe_topic_count)
     }
 
-    /// Restores the write permission of every topic of a broker name, on one name server. Returns
-    /// the number of changed topics.
+    /// Restores the write permission of all topics of the broker group `broker_name`, on one name
+    /// server. Returns the number of changed topics.
     pub async fn add_write_perm_on(&self, name_server: &str, broker_name: &str) -> Result<i32> {
         let header = AddWritePermOfBrokerRequestHeader {
             broker_name: broker_name.to_owned(),

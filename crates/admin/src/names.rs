@@ -26,9 +26,9 @@ pub fn client_address(reported: &str) -> &str {
 
 /// Returns the addresses of the masters, by broker name.
 ///
-/// For a group without a master, the address of another replica is returned. That replica answers
-/// reads and rejects most changes, but not all. Call [`require_masters`] before making a change
-/// that a slave would accept.
+/// For a broker group without a master, the address of another replica is returned. Such a replica
+/// answers read requests. It rejects most changes, but accepts some. Call [`require_masters`]
+/// before making a change that a slave would accept.
 pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, String> {
     brokers
         .iter()
@@ -36,9 +36,9 @@ pub fn masters(brokers: &BTreeMap<String, BrokerData>) -> BTreeMap<String, Strin
         .collect()
 }
 
-/// Checks that each of these broker groups has a master. Some changes need this check, because a
-/// slave acknowledges them although its master never learns of them: topic deletions, offset resets
-/// and config changes.
+/// Checks that each of these broker groups has a master. Call this before a topic deletion, an
+/// offset reset or a config change. A slave would acknowledge such a change, but its master would
+/// never learn of it.
 ///
 /// # Errors
 ///
@@ -103,7 +103,7 @@ pub fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= MAX_NAME_LENGTH && name.chars().all(allowed)
 }
 
-/// A permission as `rw`, `r-` or `-w`.
+/// Formats permission bits as `rw`, `r-` or `-w`.
 pub fn perm_text(perm: i32) -> String {
     let bit = |mask, letter| if perm & mask == 0 { '-' } else { letter };
     [bit(PERM_READ, 'r'), bit(PERM_WRITE, 'w')].iter().collect()
@@ -124,7 +124,8 @@ pub fn route_brokers(route: &TopicRouteData) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The first `count` queues of each broker of a route, with the broker's address.
+/// Returns queues of each broker in `route`, each with its broker's address. `count` returns how
+/// many queues to take from a broker, starting at queue id 0.
 pub(crate) fn route_queues(
     route: &TopicRouteData,
     topic: &str,

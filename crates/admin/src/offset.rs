@@ -64,9 +64,9 @@ pub struct QueueOffsetResetResult {
     pub queue: MessageQueue,
     /// The group's offset now.
     pub new_consumer_offset: i64,
-    /// The queue's offsets before the reset, and the target offset. Set only if this client
-    /// performed the reset itself, which it does when the broker declines to reset an offline
-    /// group.
+    /// The queue's offsets before the reset, and the target offset. A broker may decline to reset a
+    /// group that is offline. This client then performs the reset itself, and only in that case is
+    /// this field set.
     pub offline_old_and_target_offsets: Option<(OffsetWrapper, i64)>,
 }
 
@@ -168,16 +168,17 @@ impl AdminClient {
         let mut results = Vec::new();
         for (queue, old_offsets) in offsets_by_queue {
             let target_offset = self.target_offset(broker, &queue, target).await?;
-            let mut offset = old_offsets.consumer_offset;
-            let moves_forwards = target_offset > offset;
-            if force || !moves_forwards {
-                offset = target_offset;
-                self.update_consumer_offset(broker, group, topic, queue.queue_id, offset)
+            let moves_forwards = target_offset > old_offsets.consumer_offset;
+            let new_consumer_offset = if moves_forwards && !force {
+                old_offsets.consumer_offset
+            } else {
+                self.update_consumer_offset(broker, group, topic, queue.queue_id, target_offset)
                     .await?;
-            }
+                target_offset
+            };
             results.push(QueueOffsetResetResult {
                 queue,
-                new_consumer_offset: offset,
+                new_consumer_offset,
                 offline_old_and_target_offsets: Some((old_offsets, target_offset)),
             });
         }
@@ -352,8 +353,8 @@ impl AdminClient {
             queue_id: None,
         };
         let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
-        // The response is a JSON map whose keys are objects. The broker writes that form only for
-        // clients whose language can parse it, so claim to be a Java client.
+        // The response is a JSON map whose keys are objects. The broker uses that format only if
+        // the client's language is one that can parse it. So claim to be a Java client.
         request.language = LanguageCode::Java;
         Ok(self
             .json::<ResetOffsetBody>(broker, request)

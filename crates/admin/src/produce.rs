@@ -143,30 +143,36 @@ impl AdminClient {
     /// Returns a topic's number of write queues in every broker group, including groups that are
     /// currently absent.
     ///
-    /// `queues` is the result of [`publish_queues`]. `is_placed` says whether a topic with the
-    /// given config maps its keys to fixed queues. The result is `None` if `is_placed` is false for
-    /// the topic's config on every master. The call fails only if no master responds.
+    /// `queues` is the result of [`publish_queues`]. `has_fixed_key_mapping` gets one master's
+    /// config of the topic, and says whether the topic maps its keys to fixed queues. If it returns
+    /// false for every master, the result is `None`. The call fails only if no master responds.
     pub async fn order_queues(
         &self,
         queues: &[(MessageQueue, String)],
-        is_placed: fn(&TopicConfig) -> bool,
+        has_fixed_key_mapping: fn(&TopicConfig) -> bool,
     ) -> Result<Option<OrderTopicQueueCounts>> {
-        Ok(self.collect_order_queues(queues, is_placed).await?.0)
+        Ok(self
+            .collect_queue_counts(queues, has_fixed_key_mapping)
+            .await?
+            .0)
     }
 
-    /// Finds out how many write queues an ordered topic has in each broker group. Every master
-    /// stores these counts for all groups in its config of the topic. This function asks each
-    /// master in `queues`, and merges the responses.
+    /// Finds out how many write queues an ordered topic has in each broker group.
     ///
-    /// Only topic configs for which `is_placed` returns true are used. If there is no such config,
-    /// the returned counts are `None`.
+    /// Each master stores the counts of all groups in its config of the topic. `queues` lists the
+    /// topic's queues, each with the address of its master. This function asks each of these
+    /// masters, and merges the responses.
+    ///
+    /// Only configs that map each message key to a fixed queue are used, and
+    /// `has_fixed_key_mapping` tells whether a config does so. If no master has such a config, the
+    /// returned counts are `None`.
     ///
     /// The call fails only if all masters fail. If only some fail, the last error is returned
     /// beside the counts.
-    pub(crate) async fn collect_order_queues(
+    pub(crate) async fn collect_queue_counts(
         &self,
         queues: &[(MessageQueue, String)],
-        is_placed: fn(&TopicConfig) -> bool,
+        has_fixed_key_mapping: fn(&TopicConfig) -> bool,
     ) -> Result<(Option<OrderTopicQueueCounts>, Option<AdminError>)> {
         // The queues of one master are adjacent, so this makes one request per master.
         let requests = queues
@@ -177,21 +183,22 @@ impl AdminClient {
                 Ok((queue.broker_name.as_str(), config))
             });
 
-        let mut counts_by_group = Vec::new();
+        let mut counts_by_reporting_group = Vec::new();
         let mut has_response = false;
         let mut last_error = None::<AdminError>;
         for response in join_all(requests).await {
             has_response |= response.is_ok();
             match response {
-                Ok((group, Some(config))) if is_placed(&config) => {
+                Ok((group, Some(config))) if has_fixed_key_mapping(&config) => {
                     // After a change of the topic, the stored counts are outdated for a short time.
                     // So replace the count of this master's own group with its actual number of
                     // writable queues.
                     let mut counts = OrderTopicQueueCounts::of(&config).unwrap_or_default();
                     counts.set(group, config.writable_queues());
-                    counts_by_group.push((group, Some(counts)));
+                    counts_by_reporting_group.push((group, Some(counts)));
                 }
-                // This master lacks the topic, or its config does not satisfy `is_placed`.
+                // This master lacks the topic, or its config does not satisfy
+                // `has_fixed_key_mapping`.
                 Ok(_) => {}
                 Err(error) => last_error = Some(error),
             }
@@ -203,8 +210,8 @@ impl AdminClient {
         // Merge the counts in the same way as the masters do when they exchange their counts.
         let mut merged = OrderTopicQueueCounts::default();
         let lost_groups = &[];
-        merged.merge(&counts_by_group, lost_groups);
-        let counts = (!counts_by_group.is_empty()).then_some(merged);
+        merged.merge(&counts_by_reporting_group, lost_groups);
+        let counts = (!counts_by_reporting_group.is_empty()).then_some(merged);
         Ok((counts, last_error))
     }
 }

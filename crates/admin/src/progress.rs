@@ -14,8 +14,8 @@ use crate::names::{consumer_lag, is_system_group};
 use crate::produce::now_ms;
 use crate::trend::{COMMIT_INTERVAL, ConsumerGroupHistory};
 
-/// The maximum number of topics of one group for which brokers are asked how long messages have
-/// been waiting.
+/// A broker is asked separately for each topic how long a group's messages have been waiting. This
+/// is the maximum number of topics per group for which that request is made.
 const MAX_TIMED_TOPICS: usize = 8;
 
 /// What one broker knows of a consumer group.
@@ -40,8 +40,8 @@ pub struct QueueProgressRow {
     pub broker_offset: i64,
     /// Messages that are not consumed yet.
     pub lag: i64,
-    /// The lag as a percentage, relative to the other queues. It is set only by callers that draw
-    /// bar charts.
+    /// The length of this queue's bar in a bar chart of the group's lags, as a percentage. Only
+    /// callers that draw such a chart set this field.
     pub lag_percent: u32,
     /// The age of the oldest message that is not consumed yet.
     pub lag_ms: Option<i64>,
@@ -82,8 +82,8 @@ pub struct ConsumerGroupSummary {
     pub group: String,
     /// The number of connected consumers.
     pub members: usize,
-    /// The number of messages per second for which the group commits offsets, or `None` if the rate
-    /// is unknown.
+    /// The group's consumption rate in messages per second, as measured by its committed offsets.
+    /// `None` if the rate is unknown.
     pub consumed_per_second: Option<f64>,
     /// Messages that are not consumed yet.
     pub lag: i64,
@@ -203,8 +203,9 @@ impl AdminClient {
             .into_iter()
             .filter_map(|response| response.ok())
             .flatten()
-            // If the next message has already been deleted, brokers use −1 as its store time. The
-            // reported delay then exceeds `now`, the time since the epoch. Ignore such a delay.
+            // `delay_time` is the current time minus the store time of the next message. If that
+            // message has already been deleted, brokers use −1 as its store time, so `delay_time`
+            // exceeds `now`. Ignore such a value.
             .filter(|span| (0..now).contains(&span.delay_time))
             .map(|span| (span.message_queue, span.delay_time))
             .collect();

@@ -1,6 +1,6 @@
-//! The current roles of brokers, and how far each broker lags behind its master. The name servers
-//! say whether a broker is master or slave. The members of a dledger group say themselves whether
-//! they are leader or follower.
+//! The current roles of brokers, and how far each broker lags behind its master. Whether a broker
+//! is master or slave is read from the name servers. In a dledger group, each member itself reports
+//! whether it is leader or follower.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,8 @@ pub fn apply_dledger_status(
         let leader = group_statuses
             .filter(|other| other.state == DLedgerState::Leader)
             .max_by_key(|other| other.term);
-        let leaders_view = leader.and_then(|l| l.members.iter().find(|m| m.id == status.self_id));
+        let member_as_seen_by_leader =
+            leader.and_then(|l| l.members.iter().find(|m| m.id == status.self_id));
 
         let info = roles.entry(address.clone()).or_default();
         info.role = match status.state {
@@ -57,7 +58,7 @@ pub fn apply_dledger_status(
         info.lag_bytes = if status.state == DLedgerState::Leader {
             None
         } else {
-            leaders_view.map(|member| u64::try_from(member.lag_bytes).unwrap_or(0))
+            member_as_seen_by_leader.map(|member| u64::try_from(member.lag_bytes).unwrap_or(0))
         };
     }
 }

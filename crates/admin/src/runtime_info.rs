@@ -71,8 +71,8 @@ impl BrokerRuntimeInfo {
     }
 }
 
-/// Parses the first word of the value for `key`. The value of a rate has three words: the averages
-/// over ten seconds, one minute and ten minutes.
+/// Parses the first word of the value for `key`. For a rate, that word is the average over ten
+/// seconds. It is followed by the averages over one minute and ten minutes.
 fn parse<T: FromStr>(raw: &BTreeMap<String, String>, key: &str) -> Option<T> {
     raw.get(key)?.split_whitespace().next()?.parse().ok()
 }

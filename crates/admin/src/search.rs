@@ -50,8 +50,7 @@ pub enum MessageSearchEndReason {
     Limit,
     /// [`MessageSearchLimits::timeout`] has expired.
     Time,
-    /// The index has returned the maximum number of messages that was requested, so there may be
-    /// more.
+    /// The index has returned as many messages as the query allowed, so more messages may match.
     Most,
 }
 
@@ -66,8 +65,8 @@ pub struct MessageSearchCriteria {
     pub from_ms: i64,
     /// The latest store time, inclusive, in milliseconds.
     pub to_ms: i64,
-    /// How many of the messages with a store time of exactly `to_ms` are skipped. An earlier part
-    /// of the search has already read them.
+    /// The number of messages with a store time of exactly `to_ms` that the search skips. When a
+    /// search is resumed, these messages have already been read.
     pub already_read_count_at_to_ms: usize,
 }
 
@@ -104,7 +103,7 @@ pub struct MessageSearchResults<T> {
     /// Where to resume the search: the `to_ms` and the `already_read_count_at_to_ms` of the next
     /// [`MessageSearchCriteria`].
     pub next: Option<(i64, usize)>,
-    /// The brokers that did not respond, so that their messages may be missing from the results.
+    /// The brokers that did not respond. Their messages may be missing from the results.
     #[serde(flatten)]
     pub missing: UnresponsiveBrokers,
 }
@@ -205,9 +204,29 @@ impl ReverseQueueCursor {
 
     /// Returns the sort key of the cursor's next message. Newer messages have greater keys. The
     /// queue and the offset break ties, so that the order is the same in every search.
-    fn rank(&self) -> Option<(i64, &MessageQueue, i64)> {
+    fn next_message_key(&self) -> Option<(i64, &MessageQueue, i64)> {
         let head = self.buffered.last()?;
         Some((head.store_timestamp, &self.queue, head.queue_offset))
+    }
+}
+
+/// How far a search has come: a store time and a message count. The count is needed because several
+/// messages may have the same store time.
+struct SearchPosition {
+    /// The store time of the message that was read last.
+    store_ms: i64,
+    /// How many messages with that store time have been read.
+    read_count: usize,
+}
+
+impl SearchPosition {
+    /// Moves past one message with this store time.
+    fn advance(&mut self, store_ms: i64) {
+        if store_ms != self.store_ms {
+            self.store_ms = store_ms;
+            self.read_count = 0;
+        }
+        self.read_count += 1;
     }
 }
 
@@ -218,10 +237,7 @@ pub struct RunningMessageSearch<T> {
     to_row: fn(&str, &MessageExt) -> T,
     started_at: Instant,
     cursors: Vec<ReverseQueueCursor>,
-    /// The store time of the message that was read last.
-    last_store_ms: i64,
-    /// How many messages with the store time `last_store_ms` have been read.
-    read_count_at_last_store_ms: usize,
+    position: SearchPosition,
     /// The results so far.
     pub results: MessageSearchResults<T>,
 }
@@ -267,8 +283,10 @@ impl<T: Default> RunningMessageSearch<T> {
         }
 
         Self {
-            last_store_ms: criteria.to_ms,
-            read_count_at_last_store_ms: 0,
+            position: SearchPosition {
+                store_ms: criteria.to_ms,
+                read_count: 0,
+            },
             criteria,
             limits,
             to_row,
@@ -296,8 +314,7 @@ impl<T: Default> RunningMessageSearch<T> {
     fn record_end(&mut self, reason: MessageSearchEndReason) {
         let results = &mut self.results;
         let is_complete = reason == MessageSearchEndReason::Complete;
-        results.next =
-            (!is_complete).then_some((self.last_store_ms, self.read_count_at_last_store_ms));
+        results.next = (!is_complete).then_some((self.position.store_ms, self.position.read_count));
         results.end = if is_complete && !results.missing.silent.is_empty() {
             MessageSearchEndReason::Silent
         } else {
@@ -306,7 +323,7 @@ impl<T: Default> RunningMessageSearch<T> {
         results.missing.sort_and_dedup();
     }
 
-    /// Searches to the end.
+    /// Runs the search until it ends, and returns the results.
     pub async fn finish(mut self, admin: &AdminClient) -> MessageSearchResults<T> {
         while self.advance(admin).await {}
         self.results
@@ -321,7 +338,7 @@ impl<T: Default> RunningMessageSearch<T> {
         let newest = self
             .cursors
             .iter_mut()
-            .max_by(|a, b| a.rank().cmp(&b.rank()));
+            .max_by(|a, b| a.next_message_key().cmp(&b.next_message_key()));
         let Some(cursor) = newest.filter(|cursor| !cursor.buffered.is_empty()) else {
             return Some(MessageSearchEndReason::Complete);
         };
@@ -349,16 +366,13 @@ impl<T: Default> RunningMessageSearch<T> {
             cursor.unread_end_offset = cursor.min_offset;
         }
 
-        // A search can continue where an earlier search has stopped. Several messages may share a
-        // store time, so that position consists of a store time and the number of messages read at
-        // that time. Track this position, and skip the messages that the earlier search has read.
-        if message.store_timestamp != self.last_store_ms {
-            self.last_store_ms = message.store_timestamp;
-            self.read_count_at_last_store_ms = 0;
-        }
-        self.read_count_at_last_store_ms += 1;
-        let was_read_earlier = self.last_store_ms == self.criteria.to_ms
-            && self.read_count_at_last_store_ms <= self.criteria.already_read_count_at_to_ms;
+        // A search can continue where an earlier search has stopped. The new search then begins at
+        // `to_ms`, the store time that the earlier search had reached. Several messages may have
+        // that store time, so skip as many of them as the earlier search has read. `position` holds
+        // the store time of the current message, and counts the messages with that time so far.
+        self.position.advance(message.store_timestamp);
+        let was_read_earlier = self.position.store_ms == self.criteria.to_ms
+            && self.position.read_count <= self.criteria.already_read_count_at_to_ms;
         if was_read_earlier {
             return None;
         }

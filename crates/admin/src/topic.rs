@@ -19,8 +19,8 @@ const TOPICS: PagedTableSpec = PagedTableSpec {
     total_rows_header_key: "totalTopicNum",
 };
 
-/// How an update of an ordered topic's `orderConf` treats the entries of brokers that are not part
-/// of the update.
+/// What happens to the entries of other brokers when the `orderConf` of an ordered topic is updated
+/// for some brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderConfUpdateMode {
     /// The entries of other brokers are removed, because the change applies to the whole cluster.
@@ -29,7 +29,7 @@ pub enum OrderConfUpdateMode {
     Merge,
 }
 
-/// The outcome of a change of a topic on each server.
+/// The result of a topic change, for each server.
 #[derive(Debug)]
 #[must_use]
 pub struct TopicChangeResultsByServer<T> {
@@ -74,9 +74,9 @@ impl AdminClient {
         self.finish_topic_change(brokers, &ordered, update).await
     }
 
-    /// Completes a topic change by writing the `orderConf` entries, provided that every broker has
-    /// accepted the change. `ordered` has the address and the topic config of each broker that
-    /// needs an entry.
+    /// Completes a topic change by writing the topic's `orderConf` to the name servers, provided
+    /// that every broker has accepted the change. `ordered` has the address and the topic config of
+    /// each broker that needs an entry in the `orderConf`.
     pub(crate) async fn finish_topic_change(
         &self,
         broker_results: Vec<Result<()>>,

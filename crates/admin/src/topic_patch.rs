@@ -18,8 +18,8 @@ pub struct TopicConfigPatch {
     pub read_queues: Option<i32>,
     /// The number of queues that producers write to.
     pub write_queues: Option<i32>,
-    /// Whether the patch is prevented from reducing the number of read queues of an existing topic.
-    /// This keeps the messages in all current queues consumable.
+    /// If true, the patch never reduces the number of read queues of an existing topic. The
+    /// messages in all current queues then remain consumable.
     pub never_shrinks_read_queues: bool,
     /// [`PERM_READ`], [`PERM_WRITE`] or both. The other permission bits are kept.
     pub perm: Option<i32>,
@@ -161,19 +161,14 @@ impl AdminClient {
 
         let is_new_topic = configs.iter().all(Option::is_none);
         let creates_where_missing = !patch.is_only_perm() || is_new_topic;
-        let changes_write_queues =
-            patch.write_queues.is_some() || (creates_where_missing && configs.contains(&None));
+        let creates_on_some_master = creates_where_missing && configs.contains(&None);
+        let changes_write_queues = patch.write_queues.is_some() || creates_on_some_master;
 
         // An ordered topic has an `orderConf` in the name servers, which lists its write queues and
-        // must change with them. Ask the name servers whether this topic has an `orderConf`,
-        // because the `order` flag in a broker's config can be outdated. If no name server is
-        // configured, only that flag counts.
-        let has_order_conf = !is_new_topic
-            && changes_write_queues
-            && match self.get_kv(ORDER_TOPIC_CONFIG, &default.topic_name).await {
-                Err(AdminError::NoNameServer) => false,
-                order_conf => order_conf?.is_some(),
-            };
+        // must change with them.
+        let may_affect_order_conf = !is_new_topic && changes_write_queues;
+        let has_order_conf =
+            may_affect_order_conf && self.has_order_conf(&default.topic_name).await?;
 
         let diff_for_master = |(address, before): (&String, _)| {
             patch.diff_for_broker(address, before, &template, has_order_conf)
@@ -185,9 +180,22 @@ impl AdminClient {
         Ok(affected_masters.map(diff_for_master).collect())
     }
 
-    /// Applies the changes from [`AdminClient::plan_topic_patch`]. For an ordered topic, the
-    /// `orderConf` entry of a broker that is down is kept. Removing the entry would map the
-    /// producers' sharding keys to other queues.
+    /// Asks the name servers whether `topic` has an `orderConf`. Their answer is more reliable than
+    /// the `order` flag in a broker's topic config, which can be outdated. Returns false if no name
+    /// server is configured, so that the caller relies on the `order` flag alone.
+    async fn has_order_conf(&self, topic: &str) -> Result<bool> {
+        match self.get_kv(ORDER_TOPIC_CONFIG, topic).await {
+            Ok(order_conf) => Ok(order_conf.is_some()),
+            Err(AdminError::NoNameServer) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Applies the changes from [`AdminClient::plan_topic_patch`].
+    ///
+    /// If the topic is ordered and one of its brokers is down, that broker keeps its entry in the
+    /// topic's `orderConf`. Removing the entry would map the producers' sharding keys to other
+    /// queues.
     pub async fn apply_topic_changes(
         &self,
         changes: &[BrokerTopicConfigDiff],

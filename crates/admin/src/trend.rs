@@ -1,9 +1,9 @@
 //! Derives trends from samples of a consumer group's offsets: the group's rates, and whether it
 //! keeps up with its producers.
 //!
-//! "Consumed" always means that the offset is committed. Brokers count the messages that they
-//! deliver, but a client prefetches thousands of messages, so the delivery rate hides a slow
-//! consumer.
+//! "Consumed" always means that the message's offset is committed. Brokers also count the messages
+//! that they deliver, but that count is not used. A client prefetches thousands of messages, so the
+//! delivery rate would hide a slow consumer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,8 +26,8 @@ const RATE_WINDOW_MS: i64 = 30_000;
 const MAX_WINDOW_MS: i64 = 120_000;
 /// The minimum lag, in messages, at which a group is reported as slow or stalled.
 pub const MIN_LAG: i64 = 10;
-/// A group counts as failing if the ratio of its retried to its consumed messages reaches this
-/// value, and it has at least [`MIN_RETRIES`] retries.
+/// A consumer group counts as failing if its number of retried messages is at least this fraction
+/// of its number of consumed messages. The group must also have at least [`MIN_RETRIES`] retries.
 const FAILING_RETRY_RATIO: f64 = 0.1;
 const MIN_RETRIES: i64 = 3;
 /// How long a group is reported as failing after its last dead letter.
@@ -134,16 +134,26 @@ struct OffsetChange {
 }
 
 impl OffsetChange {
-    /// Whether the backlog that existed at the start of the window is still not cleared at the end
-    /// of the window. This test ignores a burst within the window, and the lag that builds up
-    /// between two commits.
+    /// Whether the group is behind: at the end of the window, it has not yet consumed the backlog
+    /// that it had at the start of the window. A burst within the window does not make the group
+    /// behind, and neither does the lag that builds up between two commits.
     fn is_behind(&self) -> bool {
         self.consumed < self.lag_before && self.lag_after >= MIN_LAG
     }
+
+    /// Whether the group's lag has grown during the window, and is large. The lag is large if it
+    /// exceeds the number of messages that are produced during one commit interval.
+    fn has_large_growing_lag(&self) -> bool {
+        let produced_per_commit = self.produced_per_second * COMMIT_INTERVAL.as_secs_f64();
+        let is_large = self.lag_after > produced_per_commit as i64 + MIN_LAG;
+        let has_grown = self.lag_after > self.lag_before + MIN_LAG;
+        is_large && has_grown
+    }
 }
 
-/// Returns the time between two samples. Brokers respond at different times, so this is the
-/// shortest span of any queue.
+/// Returns the time between two samples, in milliseconds. Brokers respond at different times, so
+/// each queue in a sample has its own timestamp. The result is the smallest time difference among
+/// the queues.
 fn span_ms(before: &[QueueSample], after: &[QueueSample]) -> i64 {
     let spans = before.iter().zip(after).map(|(a, b)| b.at_ms - a.at_ms);
     spans.min().unwrap_or(0)
@@ -268,35 +278,34 @@ impl ConsumerGroupHistory {
         }
     }
 
-    /// Determines whether the consumer group keeps up with the producers. A *window* is the time
-    /// from an earlier sample to the newest sample. The result depends mainly on the shortest
-    /// window that lasts at least [`MIN_PACE_WINDOW`].
+    /// Determines whether the consumer group keeps up with the producers. The result is
+    /// [`ConsumerPace::Unknown`] whenever the samples do not prove a pace.
     ///
-    /// A group is *behind* in a window if it has not yet consumed the backlog that it had at the
-    /// start of that window. The result is [`ConsumerPace::Unknown`] whenever the samples do not
-    /// prove a pace.
+    /// A *window* is the time from an earlier sample to the newest sample. A group is *behind* in a
+    /// window if it has not yet consumed the backlog that it had at the start of that window.
     fn pace(&self) -> ConsumerPace {
+        // The result depends mainly on the shortest window that lasts at least `MIN_PACE_WINDOW`.
         let Some((_, start_sample)) = self.pace_windows().next() else {
             return ConsumerPace::Unknown;
         };
 
+        // `overall` sums up how the offsets have changed in that window, in all queues except the
+        // retry queues.
         let overall = self.change_since(start_sample, |queue, _, _| !is_retry(queue));
         if overall.is_behind() && overall.consumed == 0 {
             return ConsumerPace::Stalled;
         }
 
-        // One unacknowledged message can hold back the offset of a whole queue, which would make a
-        // fast group look slow. So `flowing` leaves out such queues.
+        // One unacknowledged message can hold back the committed offset of a whole queue, which
+        // would make a fast group look slow. So `flowing` is like `overall`, but leaves out such
+        // queues, unless they receive most of the new messages.
         let flowing = self.flowing_change_since(start_sample);
         if !flowing.is_behind() {
             // The group has consumed its old backlog, which normally means that it keeps up. But a
-            // slow group also manages that if the window is long, or if the group has only just
-            // become slow. So the pace is unknown if the lag has grown and is large. The lag is
-            // large if it exceeds what is produced between two commits.
-            let produced_per_commit = flowing.produced_per_second * COMMIT_INTERVAL.as_secs_f64();
-            let is_lag_large = flowing.lag_after > produced_per_commit as i64 + MIN_LAG;
-            let has_lag_grown = flowing.lag_after > flowing.lag_before + MIN_LAG;
-            return if has_lag_grown && is_lag_large {
+            // slow group also consumes its old backlog if the window is long, or if the group has
+            // only just become slow. A large, growing lag hints at such a group, so the pace is
+            // then unknown.
+            return if flowing.has_large_growing_lag() {
                 ConsumerPace::Unknown
             } else {
                 ConsumerPace::KeepingUp
@@ -308,31 +317,39 @@ impl ConsumerGroupHistory {
             return ConsumerPace::CatchingUp;
         }
 
-        // The work of the last `COMMIT_INTERVAL` may not be committed yet. So even a fast group may
-        // appear to consume at only `committed_share` of the producers' rate. A window in which the
-        // group's rate is even lower proves that the group is slow. Try all windows, because
-        // `committed_share` is closer to 1 in a longer window.
-        let is_proven_slow = self.pace_windows().any(|(window_ms, earlier_sample)| {
-            let change = self.flowing_change_since(earlier_sample);
-            let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / window_ms as f64;
-            change.is_behind()
-                && change.consumed_per_second < change.produced_per_second * committed_share
-        });
         let is_still_falling_behind = flowing.consumed < flowing.produced;
-        if is_proven_slow && is_still_falling_behind {
+        if self.has_window_that_proves_slowness() && is_still_falling_behind {
             ConsumerPace::Slow
         } else {
             ConsumerPace::Unknown
         }
     }
 
+    /// Whether any window of samples proves that the group consumes more slowly than its producers
+    /// send, even if late commits are taken into account.
+    ///
+    /// The messages that were consumed during the last `COMMIT_INTERVAL` may not be committed yet.
+    /// So even a fast group may appear to consume only a fraction (`committed_share`) of the
+    /// producers' rate. All windows are tried, because a longer window has a fraction closer to 1,
+    /// and so detects a smaller shortfall.
+    fn has_window_that_proves_slowness(&self) -> bool {
+        self.pace_windows().any(|(window_ms, start_sample)| {
+            let change = self.flowing_change_since(start_sample);
+            let committed_share = 1.0 - COMMIT_INTERVAL.as_secs_f64() * 1000.0 / window_ms as f64;
+            change.is_behind()
+                && change.consumed_per_second < change.produced_per_second * committed_share
+        })
+    }
+
     /// Sums up the offset changes since `before`, ignoring retries and queues whose offset is held.
     ///
     /// A queue's offset is *held* if messages were delivered but none was committed. A single
-    /// unacknowledged message has that effect, however fast the other messages are consumed. There
-    /// is one exception: if most new messages arrive in queues with a held offset, all queues are
-    /// included. The more likely cause is then a slow consumer that has only prefetched the
-    /// messages.
+    /// unacknowledged message holds the offset, however fast the other messages are consumed. So
+    /// such a queue says nothing about the group's speed.
+    ///
+    /// There is one exception: if most new messages arrive in queues with a held offset, those
+    /// queues are included too. In that case, the offsets are probably held by a slow consumer that
+    /// has only prefetched the messages.
     fn flowing_change_since(&self, before: &[QueueSample]) -> OffsetChange {
         let overall = self.change_since(before, |queue, _, _| !is_retry(queue));
         let moving = self.change_since(before, |queue, old, new| {

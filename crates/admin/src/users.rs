@@ -35,8 +35,8 @@ fn with_optional_field(request: RemotingCommand, name: &str, value: &str) -> Rem
 }
 
 impl AdminClient {
-    /// Checks a user's credentials with a broker. If the broker accepts them, a wrong secret is
-    /// also tried, to find out whether the broker checks credentials at all.
+    /// Checks a user's credentials with a broker. If the broker accepts the credentials, this
+    /// method also tries a wrong secret, to find out whether the broker checks credentials at all.
     pub async fn sign_in(&self, broker: &str, user: Credentials) -> Result<CredentialCheckOutcome> {
         let wrong_credentials = Credentials {
             secret_key: format!("{}-", user.secret_key),
@@ -62,7 +62,8 @@ impl AdminClient {
             RemotingCommand::request(code::HEART_BEAT).json_body(&HeartbeatData::default());
         match self.call(broker, request).await {
             Ok(_) => Ok(true),
-            // Apache's 4.9 responds with `SYSTEM_ERROR` to every request that its ACL denies.
+            // Apache RocketMQ 4.9 responds with `SYSTEM_ERROR` to every request that its ACL
+            // denies.
             Err(AdminError::Refused {
                 code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
                 ..
@@ -95,7 +96,7 @@ impl AdminClient {
         self.optional_json(broker, request).await
     }
 
-    /// The users with this text in their names.
+    /// Lists the users whose names contain `filter`.
     pub async fn users(&self, broker: &str, filter: &str) -> Result<Vec<UserInfo>> {
         let request = RemotingCommand::request(code::AUTH_LIST_USER);
         let response = self.optional_json(broker, with_optional_field(request, "filter", filter));
@@ -111,8 +112,8 @@ impl AdminClient {
         if self.user(to, &user.username).await?.is_none() {
             self.create_user(to, user).await?;
         }
-        // Update even a user that was just created, because Apache's brokers ignore the status in a
-        // request to create a user.
+        // Send an update even if the user was just created. Apache's brokers ignore the user's
+        // status in a create request, so only the update sets the status.
         self.update_user(to, user).await
     }
 

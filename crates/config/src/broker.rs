@@ -262,17 +262,19 @@ keys! {
     AtStart "migrateAuthFromV1Enabled" migrate_auth_from_v1_enabled: bool = false, "At every startup, creates a user for each account in plain_acl.yml that does not have one yet.";
 }
 
-/// The name of a header field that only RocketCluster uses. In a broker's registration, the field
-/// carries the broker's gRPC port. In a route request, the field asks for the gRPC ports of the
-/// brokers. The route response then has one field per broker, with the broker's address as its name
-/// and the port as its value.
+/// The name of a header field that only RocketCluster uses.
+///
+/// In a broker's registration, the field carries the broker's gRPC port. In a route request, the
+/// field asks for the gRPC ports of the brokers. The route response then has one header field per
+/// broker. The name of such a field is the broker's address, and the value is the broker's gRPC
+/// port.
 pub const GRPC_PORT_FIELD: &str = "grpcServerPort";
 
 /// Renamed keys, as `(old name, new name)`.
 ///
-/// `mapedFileSize…` is deliberately missing. No Apache release since 4.6 reads that spelling. If we
-/// honored it, our files would have a different size than Apache's broker expects, and that broker
-/// would reject them after a rollback.
+/// The old spelling `mapedFileSize…` is deliberately not in this list. No Apache release since 4.6
+/// reads that spelling. If we honored it, our store files would have a different size than Apache's
+/// broker expects. Apache's broker would then reject the files after a rollback.
 const RENAMED_KEYS: &[(&str, &str)] = &[("haSlaveFallbehindMax", "haMaxGapNotInSync")];
 
 const NO_PLUG_INS: &str = "plug-ins for authentication and authorization are not supported; use the broker's built-in users";
@@ -927,8 +929,8 @@ pub struct BrokerConfigWarning {
     pub key: String,
     /// The most similar known key.
     pub similar_key: Option<&'static str>,
-    /// If the key is known, a message that says what the broker does instead of the configured
-    /// behavior.
+    /// If the key is known but its value is not applied as written, a message that says what the
+    /// broker does instead.
     pub actual_effect: Option<String>,
 }
 
@@ -985,8 +987,8 @@ pub const CLAMPED_KEYS: &[&str] = &[
     "timerPrecisionMs",
     "timerRollWindowSlot",
     "mappedFileSizeTimerLog",
-    // Upstream does not limit this key, but a message above our limit would not fit into upstream's
-    // frames either.
+    // Upstream does not clamp this key. Clamping it loses nothing, because a message above our
+    // limit would not fit into upstream's frames either.
     "maxMessageSize",
 ];
 
@@ -999,8 +1001,9 @@ impl ConfigKeyDefinition<BrokerConfig> {
     /// rejected.
     ///
     /// For an invalid value, upstream silently uses the default, or `false` for a boolean
-    /// (`MixAll.properties2Object`). Existing files therefore contain invalid values, often because
-    /// of a trailing comment. Our own keys and the security switches get no such fallback.
+    /// (`MixAll.properties2Object`). Existing files may therefore contain invalid values that
+    /// nobody has noticed, often because a comment follows the value. There is no such fallback for
+    /// keys that only RocketCluster has, or for the keys in `PROTECTION_KEYS`.
     fn fallback_for(&self, invalid_value: &str) -> Option<String> {
         if self.description.contains(EXTENSION_KEY_MARKER) || PROTECTION_KEYS.contains(&self.name) {
             return None;
@@ -1018,8 +1021,8 @@ impl ConfigKeyDefinition<BrokerConfig> {
     }
 }
 
-/// Marks a key that upstream does not have. The description of each such key must contain this
-/// text.
+/// The text that marks a key as one that upstream does not have. The description of each such key
+/// must contain this text.
 const EXTENSION_KEY_MARKER: &str = "RocketCluster's own key";
 
 impl BrokerConfig {
@@ -1102,7 +1105,7 @@ impl BrokerConfig {
     }
 
     /// Recovers from an invalid value in a file by using the value that upstream would use. Returns
-    /// a warning about that, or gives `error` back if the key has no such fallback.
+    /// a warning about the substitution. If the key has no fallback value, returns `Err(error)`.
     fn use_fallback(&mut self, error: ConfigError) -> Result<BrokerConfigWarning, ConfigError> {
         let ConfigError::Value {
             from,
@@ -1165,8 +1168,8 @@ impl BrokerConfig {
         properties::write(values.iter().map(|(k, v)| (*k, v.as_str())))
     }
 
-    /// Clamps the values that upstream clamps too. `-p` and `GET_BROKER_CONFIG` show the resulting
-    /// values.
+    /// Clamps out-of-range values of the [`CLAMPED_KEYS`]. The option `-p` and `GET_BROKER_CONFIG`
+    /// show the clamped values.
     pub fn clamp(&mut self) {
         for key in KEYS.iter().filter(|key| CLAMPED_KEYS.contains(&key.name)) {
             if let Some((value, low, high)) = key.out_of_range(self) {
@@ -1315,8 +1318,8 @@ pub fn merge_file<'a>(
     Ok(merged)
 }
 
-/// Replaces the entry that begins at `lines[first]`. Its continuation lines are emptied rather than
-/// removed, so that the other entries keep their line numbers.
+/// Replaces the entry that begins at `lines[first]` with `new_line`. The entry's continuation lines
+/// are emptied rather than removed, so that the other entries keep their line numbers.
 fn replace_entry(lines: &mut [String], first: usize, new_line: String) {
     let mut last = first;
     while last + 1 < lines.len() && properties::ends_with_odd_backslashes(&lines[last]) {

@@ -49,7 +49,7 @@ impl LauncherArgs {
     ///
     /// # Errors
     ///
-    /// [`StartCommandError::OtherProgram`].
+    /// Returns [`StartCommandError::OtherProgram`] if the command line names any other script.
     pub fn expect_script(self, allowed_scripts: &[&str]) -> Result<Self, CommandLineError> {
         match self
             .script
@@ -94,12 +94,29 @@ impl LauncherArgs {
             } else {
                 self.proxy_mode = Some(unquoted(value).to_string_lossy().into_owned());
             }
-        } else if self.properties.add("command line", &text)? {
-            // The argument was a `-D` option that takes effect, and `properties.add` has recorded
-            // it.
-        } else if is_jvm_option(&text) {
-            if is_one_of(JVM_OPTIONS_WITH_VALUE) {
-                remaining.next();
+        } else {
+            self.add_other_argument(word, &text, remaining)?;
+        }
+        Ok(())
+    }
+
+    /// Handles an argument that is not an option of Apache's programs. `text` is `word` as a
+    /// string. `remaining` holds the arguments that follow `word`.
+    fn add_other_argument(
+        &mut self,
+        word: OsString,
+        text: &str,
+        remaining: &mut impl Iterator<Item = OsString>,
+    ) -> Result<(), JvmOptionsError> {
+        // Record the argument if it sets a known system property (`-Dname=value`).
+        let is_recorded_property = self.properties.add("command line", text)?;
+        if is_recorded_property {
+            return Ok(());
+        }
+
+        if is_jvm_option(text) {
+            if JVM_OPTIONS_WITH_VALUE.contains(&text) {
+                remaining.next(); // Skip the option's value.
             }
             self.warnings.push(format!(
                 "{text} is an option for a JVM and has no effect here"
@@ -109,9 +126,9 @@ impl LauncherArgs {
             self.args.push(word);
         } else if let Some((key, _)) = text.split_once('=').filter(|(key, _)| is_key(key)) {
             self.warnings.push(format!(
-"{text} is not an option and has no effect: write it into the file given with -c, or set {}",
-crate::properties::environment_name(key)
-));
+                "{text} is not an option and has no effect: write it into the file given with -c, or set {}",
+                crate::properties::environment_name(key)
+            ));
         } else if !text.trim().is_empty() {
             self.warnings
                 .push(format!("{text} is not an option and has no effect"));
@@ -160,7 +177,7 @@ pub fn read(
     read_env: impl Fn(&str) -> Option<String>,
 ) -> Result<LauncherArgs, CommandLineError> {
     let (mut properties, warnings) = JvmSystemProperties::from_environment(&read_env)?;
-    properties.default_directories(&read_env);
+    properties.fill_in_home_directories(&read_env);
     let mut parsed = LauncherArgs {
         properties,
         warnings,
@@ -211,7 +228,8 @@ fn is_key(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric())
 }
 
-/// Splits an argument that contains several options.
+/// If `word` begins with `-`, splits it into the options that it contains. One command-line
+/// argument may contain several options.
 fn split_options(word: OsString) -> Vec<OsString> {
     match word
         .to_str()

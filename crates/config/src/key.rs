@@ -6,8 +6,9 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// The minimum of `electionTimeoutMs`. The timeout cannot be lower because the shortest lease lasts
-/// a quarter of the timeout, and a lease must outlast two heartbeats.
+/// The minimum of `electionTimeoutMs`. Lease durations are derived from this timeout, and the
+/// shortest lease lasts a quarter of it. With a lower timeout, that lease would not outlast two
+/// heartbeats.
 pub const MIN_ELECTION_TIMEOUT_MS: i64 = 1_000;
 /// The maximum of `electionTimeoutMs`.
 pub const MAX_ELECTION_TIMEOUT_MS: i64 = 600_000;

@@ -1,7 +1,7 @@
-//! The configuration of a name server: the keys of upstream's `NamesrvConfig` and
+//! The configuration of a name server. It consists of the keys of upstream's `NamesrvConfig` and
 //! `NettyServerConfig` that have an effect here, and our own key `httpPort`. Every key can also be
-//! set by an environment variable. A command-line option overrides the environment, which overrides
-//! the file, which overrides the defaults.
+//! set by an environment variable. The order of precedence, from highest to lowest, is:
+//! command-line option, environment, file, default.
 //!
 //! An unknown key causes a warning that names the most similar known key. A value of the wrong type
 //! is an error with file, line and key.
@@ -44,8 +44,8 @@ pub const IGNORED_KEYS: &[&str] = &[
     "isProcessReadEvent",
     "notifyBrokerRoleChanged",
     "scanInactiveMasterInterval",
-    // The response to GET_NAMESRV_CONFIG (319) contains `configHash`. If a user edits that response
-    // and sends it back as an update, the update contains the key too.
+    // The response to GET_NAMESRV_CONFIG (319) contains `configHash`. A user may edit that response
+    // and send it back as an update, so an update must be allowed to contain this key.
     "configHash",
 ];
 
@@ -256,7 +256,8 @@ impl NamesrvConfig {
         file: Option<&Path>,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<(Self, Vec<NamesrvConfigWarning>), NamesrvConfigError> {
-        // Start from the defaults, some of which depend on the environment.
+        // Start from the defaults, some of which depend on the environment. `http_port_by_default`
+        // stays true until the file or a variable sets the HTTP port.
         let mut config = Self {
             http_port_by_default: true,
             ..Self::default()

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// One `key = value` entry. It includes the number of its first line (counted from 1), for error
-/// messages.
+/// One `key = value` entry of a properties file. For error messages, it includes the number of the
+/// line on which the entry begins, counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Property {
     /// The text before the separator, with escapes resolved.
@@ -83,7 +83,7 @@ impl Properties {
         Ok(Self { entries })
     }
 
-    /// The value of a case-sensitive key.
+    /// Returns the value of `key`. Keys are case-sensitive.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.entries
             .iter()
@@ -187,7 +187,8 @@ fn read_code_unit(
     }
 }
 
-/// Writes a text from which [`Properties::parse`] and Java's loader read the same pairs.
+/// Formats `pairs` as the text of a properties file. Both [`Properties::parse`] and Java's loader
+/// read the same pairs back from that text.
 pub fn write<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let mut out = String::new();
     for (key, value) in pairs {
@@ -209,8 +210,8 @@ fn escape_into(out: &mut String, text: &str, is_key: bool) {
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
             '\x0c' => out.push_str("\\f"),
-            // `parse` drops a space at the end of a line even after a backslash, so write it as a
-            // Unicode escape.
+            // `parse` drops a space at the end of a line, even if a backslash precedes the space.
+            // So write a trailing space as a Unicode escape.
             ' ' if !is_key && index + 1 == text.len() => out.push_str("\\u0020"),
             ' ' if is_key || index == 0 => out.push_str("\\ "),
             '=' | ':' if is_key => {
@@ -237,9 +238,9 @@ pub const DYNAMIC_MARK: &str = "# dynamic";
 
 /// Computes the `configHash` that a server reports, as 16 hexadecimal digits.
 ///
-/// It is the 64-bit FNV-1a hash of the config file, up to the line [`DYNAMIC_MARK`] if there is
-/// one. The operator hashes the file that it wrote in the same way, to find out whether a server
-/// was started with that file.
+/// The result is the 64-bit FNV-1a hash of the config file. If the file has the line
+/// [`DYNAMIC_MARK`], only the part before that line is hashed. The operator computes the same hash
+/// for the file that it wrote, to find out whether a server was started with that file.
 pub fn config_hash(file: &[u8]) -> String {
     let mut hashed_len = 0;
     for line in file.split_inclusive(|&byte| byte == b'\n') {

@@ -18,8 +18,8 @@ const SCRIPTS: &[&str] = &[
 const SHELLS: &[&str] = &["sh", "bash"];
 /// Commands that run their arguments as another command.
 const WRAPPERS: &[&str] = &["nohup", "exec"];
-/// Shell commands that can be skipped. Our servers do not need them: they wait for the name
-/// servers, create their own directories, and stay in the foreground.
+/// Shell commands that can be skipped, because our servers do not need them. Our servers wait for
+/// the name servers on their own, create their own directories, and stay in the foreground.
 const SKIPPABLE_COMMANDS: &[&str] = &["sleep", "cd", "mkdir", "set", "echo", "tail", "wait"];
 
 /// Why a command cannot start one of our programs. Each message includes the remedy.

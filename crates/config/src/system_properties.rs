@@ -1,6 +1,6 @@
 //! The system properties (`-Dname=value`) that upstream's JVM would have.
 //!
-//! Some properties enable security, or name a directory or the name servers. Such a property is
+//! Some properties enable security, or specify a directory or the name servers. Such a property is
 //! never ignored: if it cannot take effect, the startup fails. All other JVM options are ignored
 //! with a warning.
 
@@ -21,7 +21,8 @@ pub const VARIABLES: [&str; 5] = [
 pub const PROXY_CONFIG: &str = "com.rocketmq.proxy.configPath";
 /// The host of an HTTP server that lists the name servers.
 pub const NAMESRV_DOMAIN: &str = "rocketmq.namesrv.domain";
-/// The properties for the paths of the ACL files below `ROCKETMQ_HOME`, each with its default.
+/// The properties that set the paths of the ACL files, each with its default path. The paths are
+/// relative to `ROCKETMQ_HOME`.
 pub const ACL_PATHS: [(&str, &str); 2] = [
     ("rocketmq.acl.plain.file", "conf/plain_acl.yml"),
     ("rocketmq.acl.dir", "conf/acl"),
@@ -45,8 +46,8 @@ const OVERRIDES: [(&str, &str); 3] = [
 ];
 const TLS_PREFIX: &str = "tls.";
 
-/// Why JVM options cannot be read. This is an error because the unread options might include a
-/// property that must take effect.
+/// Why JVM options cannot be read. Unreadable options are not just skipped, because they might
+/// include a property that must take effect.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JvmOptionsError {
     /// The named variable has an unclosed quote.
@@ -60,13 +61,14 @@ pub enum JvmOptionsError {
     OptionsFile(&'static str, String),
 }
 
-/// The system properties that have a meaning here.
+/// The JVM system properties that this project's programs understand.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct JvmSystemProperties(BTreeMap<String, String>);
 
 impl JvmSystemProperties {
-    /// Reads the properties from the [`VARIABLES`], which `variable` looks up by name. Also returns
-    /// a warning for each variable that contains options without effect.
+    /// Reads the properties from the environment [`VARIABLES`]. The function `variable` returns the
+    /// value of an environment variable, given its name. The result also has a warning for each
+    /// variable that contains ignored options.
     ///
     /// # Errors
     ///
@@ -99,7 +101,7 @@ impl JvmSystemProperties {
     }
 
     /// Fills in the home directories from the environment, unless a property has already set them.
-    pub(crate) fn default_directories(&mut self, variable: impl Fn(&str) -> Option<String>) {
+    pub(crate) fn fill_in_home_directories(&mut self, variable: impl Fn(&str) -> Option<String>) {
         for (property, name) in OVERRIDES {
             if name.ends_with("HOME")
                 && let Some(directory) = variable(name)
@@ -157,7 +159,8 @@ impl JvmSystemProperties {
             .filter(|value| !value.is_empty())
     }
 
-    /// An environment variable of this process, or the property that overrides it.
+    /// Returns the value of the environment variable `name`. If a system property overrides that
+    /// variable, returns the property's value instead.
     pub fn variable(&self, name: &str) -> Option<String> {
         OVERRIDES
             .iter()
@@ -192,7 +195,8 @@ fn split(text: &str) -> Option<Vec<String>> {
 }
 
 /// Splits a word that contains several options, as upstream's scripts do: each `-` after whitespace
-/// starts a new option. Such words come from YAML lists, and from quotes that no shell has removed.
+/// starts a new option. Such a word can come from a YAML list, or from a quoted string whose quotes
+/// were not removed by a shell.
 pub(crate) fn split_options(word: &str) -> Vec<&str> {
     let mut options = Vec::new();
     let mut rest = word.trim();

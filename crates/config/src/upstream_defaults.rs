@@ -1,7 +1,7 @@
-//! The configuration keys of upstream's broker that are in no other key table of this crate, with
-//! their defaults in 4.9.7, 5.3.3 and 5.5.0. These keys can appear in a `broker.conf` although
-//! nobody set them, because Apache's broker writes all keys into that file when a request changes
-//! its configuration.
+//! The defaults of upstream's broker configuration keys in 4.9.7, 5.3.3 and 5.5.0. Only keys that
+//! are in no other key table of this crate are listed. These keys can appear in a `broker.conf`
+//! although nobody set them: when a request changes the configuration, Apache's broker writes all
+//! keys into that file.
 
 /// `(key, default)`. A key whose default differs between the versions has several rows.
 pub(crate) const UPSTREAM_DEFAULTS: &[(&str, &str)] = &[

@@ -30,9 +30,11 @@ struct Status {
     verdict: String,
 }
 
-/// Starts a thread that answers health checks with the result of `probe` until the process ends.
-/// Each answer also carries the address in `name_server`. Other processes of the container get that
-/// address by calling the function [`name_server`].
+/// Starts a thread that answers health checks with the result of `probe`. The thread runs until the
+/// process ends.
+///
+/// Each answer also carries the argument `name_server`, a name server's address. This lets other
+/// processes of the container find out the address, through the function [`name_server`].
 ///
 /// Does nothing outside of RocketCluster's container images, or in a process that `docker exec` has
 /// started.
@@ -40,9 +42,11 @@ pub fn serve<E: Display>(
     name_server: Option<String>,
     probe: impl Fn() -> Result<(), E> + Send + 'static,
 ) {
-    // `getppid` returns `None` if the parent is outside of the container. That is true for a
-    // process of `docker exec`, but also for the container's first process, which has the id 1.
-    let is_docker_exec = std::process::id() != 1 && rustix::process::getppid().is_none();
+    // A process that `docker exec` has started has its parent outside of the container, so
+    // `getppid` returns `None`. The same is true of the container's first process, so exclude that
+    // process by its id.
+    let is_first_process = std::process::id() == 1;
+    let is_docker_exec = !is_first_process && rustix::process::getppid().is_none();
     if !crate::is_in_image() || is_docker_exec {
         return;
     }

@@ -15,8 +15,8 @@ const DIRECTORY_PREFIX: &str = "rocketmq-";
 /// Reads an environment variable, with two adjustments in our images:
 ///
 /// - `ROCKETMQ_HOME` defaults to Apache's installation directory.
-/// - For root, `HOME` is `/root` if a volume is mounted at `/root/store`, where Apache's broker
-///   keeps its store.
+/// - If the process runs as root and a volume is mounted at `/root/store`, `HOME` is `/root`.
+///   Apache's broker keeps its store in that directory when it runs as root.
 pub fn variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok();
     match name {
@@ -53,11 +53,12 @@ fn is_installation(path: &Path) -> bool {
     name.is_some_and(|name| name.starts_with(DIRECTORY_PREFIX))
 }
 
-/// Resolves a path from the command line. A relative path that does not exist is looked up from the
-/// installation's `bin` directory.
+/// Resolves a path from the command line. If a relative path does not exist in the working
+/// directory, it is tried relative to the installation's `bin` directory.
 pub fn resolve(path: PathBuf) -> PathBuf {
     let from_bin = |installation: PathBuf| match path.strip_prefix("..") {
-        // Resolve `..` ourselves: the file system would need `bin` to exist, and it may not.
+        // Resolve `..` ourselves. The file system can resolve `bin/..` only if `bin` exists, and
+        // `bin` may be missing.
         Ok(rest) => installation.join(rest),
         Err(_) => installation.join("bin").join(&path),
     };

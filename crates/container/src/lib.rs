@@ -7,7 +7,8 @@ pub mod health;
 pub mod installation;
 pub mod storage;
 
-/// The Dockerfile sets this variable.
+/// An environment variable that the Dockerfile sets, so that a process can tell that it runs in one
+/// of our images.
 const IMAGE_VARIABLE: &str = "ROCKETCLUSTER_IN_IMAGE";
 
 /// Whether this process runs in one of our images.

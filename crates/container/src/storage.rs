@@ -96,8 +96,8 @@ impl Mounts {
         self.0.iter().any(|point| directory.starts_with(point))
     }
 
-    /// Finds a mount point outside of `store` whose name (`store` or `data`) suggests that it was
-    /// meant to hold the store.
+    /// Finds a mount point that was probably meant to hold the store: it is named `store` or
+    /// `data`, but lies outside the directory `store`.
     pub fn unused_store_volume(&self, store: &Path) -> Option<&Path> {
         let is_for_store = |point: &&Path| {
             (point.ends_with("store") || point.ends_with("data")) && !point.starts_with(store)

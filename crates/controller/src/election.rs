@@ -1,4 +1,5 @@
-//! What the controller's leader decides from the heartbeats of the members.
+//! The decisions that the controller's leader makes, based on the heartbeats of the members of each
+//! broker group.
 //!
 //! For each heartbeat, the leader calls [`Controller::record`], commits the change that
 //! [`Controller::decide`] returns, and only then sends [`Controller::response`]. While the leader
@@ -15,7 +16,8 @@ use std::time::Duration;
 
 use protocol::controller::{
     BrokerGroupFailoverStatus, BrokerGroupState, ElectionReason, MasterElectionRecord,
-    ReplicaActivityInEpoch, ReplicaHeartbeat, ReplicaHeartbeatResponse, ReplicaId, ReplicaLiveness,
+    ReplicaActivityInEpoch, ReplicaAddresses, ReplicaHeartbeat, ReplicaHeartbeatResponse,
+    ReplicaId, ReplicaLiveness,
 };
 
 use crate::table::{BrokerGroupStateTable, GroupStateChange};
@@ -24,16 +26,18 @@ use crate::{MAX_GROUPS, MAX_MEMBERS};
 /// A requested switchover that has not begun within this time is dropped.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the controller hears nothing from a master for this many election timeouts, the master is
-/// replaced even if its slaves can still reach it. Such a master cannot register with the name
-/// servers either.
+/// replaced even if its slaves can still reach it. The reason is that a master that cannot reach
+/// the controller cannot register with the name servers either.
 const CUT_OFF_TIMEOUTS: u32 = 2;
-/// How many epochs and versions a forced election skips if a member has not reported. That member
-/// may have seen higher numbers that the name servers have since lost. The gap makes the new epoch
-/// and version exceed those numbers too. Compare `--bump-revision` of etcd's restore.
+/// If an election is forced while some member has not reported, the group's epoch and state version
+/// both jump by this amount. The absent member may have seen higher numbers that the name servers
+/// have since lost. The jump makes the new epoch and version exceed those numbers too.
+/// `--bump-revision` serves the same purpose when etcd is restored.
 const FORCED_ELECTION_GAP: u64 = 100_000;
 /// Maximum length of a name or an address in a heartbeat.
 const MAX_TEXT_BYTES: usize = 300;
-/// Upper bound of ids and epochs, which upstream's requests carry as `int`.
+/// The upper bound of member ids and epochs. Upstream's requests carry these numbers as a Java
+/// `int`.
 const MAX_NUMBER: u64 = i32::MAX as u64;
 /// Upper bound of state versions, far below an overflow.
 const MAX_VERSION: u64 = 1 << 53;
@@ -76,7 +80,7 @@ pub enum ControllerAdminError {
         "member {0} cannot be master: it is stopping, its disk is full or hangs, or it cannot register"
     )]
     MayNotLead(ReplicaId),
-    /// The master is healthy, and the member has not caught up with it.
+    /// The member to promote has not caught up with the master, and the master is healthy.
     #[error(
         "member {id} is not in sync, {bytes} bytes behind its master: wait until it has caught up"
     )]
@@ -104,9 +108,9 @@ pub enum ControllerAdminError {
     InUse(ReplicaId),
 }
 
-/// The estimated loss of a forced election: the number of bytes by which the longest log exceeds
-/// the log of the elected member, according to the last heartbeats. It is `None` if an in-sync
-/// member has not reported to the controller's current leader.
+/// The estimated loss of a forced election, in bytes. It is the length of the group's longest log
+/// minus the length of the elected member's log, according to the last heartbeats. The value is
+/// `None` if an in-sync member has not reported to the controller's current leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForcedElectionLostBytes(pub Option<u64>);
 
@@ -137,7 +141,7 @@ struct ReplicaHeartbeatSession {
     /// The connection that carried the last heartbeat; `None` once it has closed.
     connection_id: Option<u64>,
     last_heartbeat_at: Duration,
-    /// Whether the controller chose the id, because the member reported none.
+    /// Whether the controller chose this member's id, because the member's heartbeat had no id.
     is_id_assigned_by_controller: bool,
 }
 
@@ -165,8 +169,9 @@ struct GroupSessions {
     switchover: Option<PendingMasterSwitchover>,
 }
 
-/// The controller leader's state for its current term: the heartbeats that it has received, from
-/// which it decides on elections. All times are on the leader's monotonic clock.
+/// The state that the controller's leader keeps during its current term. It holds the received
+/// heartbeats, on which the leader bases the elections of masters. All times are on the leader's
+/// monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Controller {
     controller_leader_since: Duration,
@@ -182,9 +187,10 @@ impl Controller {
         }
     }
 
-    /// Records a heartbeat that arrived on `connection`, and returns the id of the member that sent
-    /// it. The heartbeat creates or replaces that member's session. A member without an id sends
-    /// the id 0, and is assigned an id here.
+    /// Records a heartbeat that a member (a broker of a group) has sent on `connection`, and
+    /// returns the member's id. The heartbeat replaces what was known about that member. A member
+    /// without an id sends the id 0, and is assigned an id here. `table` holds the committed state
+    /// of each group.
     ///
     /// # Errors
     ///
@@ -193,24 +199,25 @@ impl Controller {
         &mut self,
         table: &BrokerGroupStateTable,
         connection: u64,
-        mut report: ReplicaHeartbeat,
+        mut heartbeat: ReplicaHeartbeat,
         now: Duration,
     ) -> Result<ReplicaId, HeartbeatRejectionReason> {
-        check_limits(&report)?;
-        let committed_state = table.get(&report.broker_name);
-        self.make_room_for_group(table, &report.broker_name, now)?;
+        check_limits(&heartbeat)?;
+        let committed_state = table.get(&heartbeat.broker_name);
+        self.make_room_for_group(table, &heartbeat.broker_name, now)?;
 
-        // Forget silent members, unless the committed state lists them.
+        // Forget the members that have sent no heartbeat for an election timeout (*silent*
+        // members), unless the committed state lists them.
         let members = &mut self
             .broker_groups
-            .entry(report.broker_name.clone())
+            .entry(heartbeat.broker_name.clone())
             .or_default()
             .replicas;
         let is_committed_member = |id: &ReplicaId| {
             committed_state.is_some_and(|committed_state| committed_state.members.contains_key(id))
         };
         members.retain(|id, member| is_committed_member(id) || !member.is_silent(now));
-        check_cluster(committed_state, members, &report.cluster)?;
+        check_cluster(committed_state, members, &heartbeat.cluster)?;
 
         // Collect the addresses of all known members. The addresses in a member's last heartbeat
         // override those in the committed state.
@@ -221,54 +228,47 @@ impl Controller {
             addresses_by_id.insert(*id, member.last_heartbeat.addresses.clone());
         }
 
-        // A member without an id gets the id of the known member with the same addresses. If there
-        // is no such member, it gets the highest known id plus one.
-        let needs_assigned_id = report.id == 0;
+        let needs_assigned_id = heartbeat.id == 0;
         if needs_assigned_id {
-            let previous_entry = addresses_by_id
-                .iter()
-                .find(|(_, addresses)| **addresses == report.addresses);
-            report.id = match previous_entry {
-                Some((id, _)) => *id,
-                None => addresses_by_id.last_key_value().map_or(1, |(id, _)| id + 1),
-            };
+            heartbeat.id = id_to_assign(&addresses_by_id, &heartbeat.addresses);
         }
 
-        // Decide whether to accept the heartbeat. `existing` is the session that already has its
-        // id.
-        let id = report.id;
-        let is_same_process =
-            |existing: &ReplicaHeartbeatSession| existing.last_heartbeat.session == report.session;
-        match members.get(&id) {
-            Some(existing)
-                if is_same_process(existing)
-                    && existing.last_heartbeat.sequence > report.sequence =>
-            {
+        let id = heartbeat.id;
+        if let Some(existing) = members.get(&id) {
+            // The id is already in use: by the sender itself, or by another member. The id is
+            // *provisional* if the controller has assigned it, but has not committed it yet. The
+            // sender may take a provisional id away from another member, if the sender has that id
+            // from its own configuration or store.
+            let is_id_provisional =
+                existing.is_id_assigned_by_controller && !is_committed_member(&id);
+            let takes_over_id = is_id_provisional && !needs_assigned_id;
+
+            // Each process chooses a random `session` number when it starts, and counts its
+            // heartbeats in `sequence`.
+            let previous = &existing.last_heartbeat;
+            let is_same_process = previous.session == heartbeat.session;
+            if is_same_process && previous.sequence > heartbeat.sequence {
                 return Err(HeartbeatRejectionReason::Outdated);
             }
-            // The controller has assigned this id to the existing session, but has not committed it
-            // yet. A member that brings the same id from its configuration or store takes it over.
-            Some(existing)
-                if existing.is_id_assigned_by_controller
-                    && !needs_assigned_id
-                    && !is_committed_member(&id) => {}
-            Some(existing) if !is_same_process(existing) && existing.is_alive(now) => {
-                let address = existing.last_heartbeat.addresses.for_brokers.clone();
+
+            if !is_same_process && existing.is_alive(now) && !takes_over_id {
+                let address = previous.addresses.for_brokers.clone();
                 return Err(HeartbeatRejectionReason::DuplicateId { id, address });
             }
-            _ if !addresses_by_id.contains_key(&id) && addresses_by_id.len() >= MAX_MEMBERS => {
-                return Err(HeartbeatRejectionReason::Limit("members"));
-            }
-            _ => {}
         }
 
-        let session = ReplicaHeartbeatSession {
-            last_heartbeat: report,
+        let is_new_member = !addresses_by_id.contains_key(&id);
+        if is_new_member && addresses_by_id.len() >= MAX_MEMBERS {
+            return Err(HeartbeatRejectionReason::Limit("members"));
+        }
+
+        let member = ReplicaHeartbeatSession {
+            last_heartbeat: heartbeat,
             connection_id: Some(connection),
             last_heartbeat_at: now,
             is_id_assigned_by_controller: needs_assigned_id,
         };
-        members.insert(id, session);
+        members.insert(id, member);
         Ok(id)
     }
 
@@ -335,7 +335,7 @@ impl Controller {
     ) -> Option<GroupStateChange> {
         let view = self.view(table, group, now);
         let next = match view.winner() {
-            Some((winner, reason)) => view.elect(winner, reason, now_ms),
+            Some((winner, reason)) => view.state_after_election(winner, reason, now_ms),
             None => view.updated_state(view.current_state()?)?,
         };
         Some(view.change_to(Some(next)))
@@ -403,12 +403,16 @@ impl Controller {
         names.into_iter().filter_map(group_status).collect()
     }
 
-    /// Promotes `target` to master. Without a target, promotes the best member other than the
-    /// current master.
+    /// Promotes the member `target` of a broker group to master. Without a target, promotes the
+    /// best member other than the current master.
     ///
-    /// An eligible member (see `is_eligible`) takes over without loss, and the caller only has to
-    /// wait. Any other member needs a forced election, which the caller must commit. `now` is on
-    /// the monotonic clock, and `now_ms` is the Unix time in milliseconds.
+    /// A member is *eligible* if it is certain to have all confirmed messages. The outcome depends
+    /// on that:
+    /// - `Awaited`: an eligible member takes over without loss. The caller only has to wait.
+    /// - `Forced`: any other member needs a forced election, which may lose messages. The caller
+    ///   must commit the returned change.
+    ///
+    /// `now` is on the monotonic clock, and `now_ms` is the Unix time in milliseconds.
     ///
     /// # Errors
     ///
@@ -431,20 +435,28 @@ impl Controller {
         // Choose the member to promote. Without a target, prefer an eligible member, then one that
         // can serve as master, then the most complete log.
         let group_state = view.current_state();
-        let master = group_state.and_then(|group_state| view.master(group_state));
-        let is_eligible = |report: &ReplicaHeartbeat| {
-            group_state.is_some_and(|group_state| is_eligible(group_state, report))
+        let master = group_state.and_then(|group_state| view.working_master(group_state));
+        let is_member_eligible = |heartbeat: &ReplicaHeartbeat| {
+            group_state.is_some_and(|group_state| is_eligible(group_state, heartbeat))
         };
         let successor = match target {
             Some(id) => view
                 .live_heartbeats()
-                .find(|report| report.id == id)
+                .find(|heartbeat| heartbeat.id == id)
                 .ok_or(ControllerAdminError::NotAlive(id))?,
-            None => view
-                .live_heartbeats()
-                .filter(|report| master.is_none_or(|master| master.id != report.id))
-                .max_by_key(|r| (is_eligible(r), r.may_lead, view.log_rank(r)))
-                .ok_or(ControllerAdminError::NoSuccessor)?,
+            None => {
+                let master_id = master.map(|master| master.id);
+                view.live_heartbeats()
+                    .filter(|heartbeat| Some(heartbeat.id) != master_id)
+                    .max_by_key(|heartbeat| {
+                        (
+                            is_member_eligible(heartbeat),
+                            heartbeat.may_lead,
+                            view.log_rank(heartbeat),
+                        )
+                    })
+                    .ok_or(ControllerAdminError::NoSuccessor)?
+            }
         };
 
         let id = successor.id;
@@ -456,9 +468,10 @@ impl Controller {
             return Err(ControllerAdminError::MayNotLead(id));
         }
 
-        // An eligible member takes over by a switchover, which the next heartbeats carry out.
+        // An eligible member takes over by a *switchover*: a planned change of the master. Only
+        // record the request here. The next heartbeats carry it out.
         if let Some(group_state) = group_state
-            && is_eligible(successor)
+            && is_member_eligible(successor)
         {
             let request = PendingMasterSwitchover {
                 successor: id,
@@ -472,7 +485,9 @@ impl Controller {
             return Ok(MasterPromotionOutcome::Awaited(id));
         }
 
-        // Any other member needs a forced election, which is allowed only without a working master.
+        // Any other member needs a forced election. That is refused while the group has a working
+        // master, unless the master is *stuck*. A stuck master runs, but cannot serve, and no
+        // member can catch up with it.
         if let Some(master) = master
             && !view.is_master_stuck()
         {
@@ -486,10 +501,10 @@ impl Controller {
             return Err(ControllerAdminError::WouldLose { id, loss });
         }
 
-        // A member that has not reported may have seen a higher epoch and version than the
-        // controller knows of. Raise both numbers by a large gap, so that such a member does not
-        // mistake the new state for a stale one.
-        let mut next = view.elect(successor, ElectionReason::Forced, now_ms);
+        // A member that has sent this controller no heartbeat may have seen a higher epoch and
+        // state version than the controller knows of. Raise both numbers by a large gap, so that
+        // such a member does not mistake the new state for a stale one.
+        let mut next = view.state_after_election(successor, ElectionReason::Forced, now_ms);
         let has_reported = |id| view.sessions.replicas.contains_key(id);
         let have_all_reported =
             group_state.is_some_and(|group_state| group_state.members.keys().all(has_reported));
@@ -508,8 +523,8 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// If a member that is to be removed is still running, or if it is in sync and the group is not
-    /// removed with it.
+    /// If a member that is to be removed is still running. Also if such a member is in sync, unless
+    /// the whole group is removed.
     pub fn forget(
         &self,
         table: &BrokerGroupStateTable,
@@ -548,6 +563,18 @@ fn check_cluster(
     match clusters.find(|other| other.as_str() != cluster) {
         Some(other) => Err(HeartbeatRejectionReason::OtherCluster(other.clone())),
         None => Ok(()),
+    }
+}
+
+/// Chooses an id for a member that has none. If a known member has the same addresses, the result
+/// is that member's id. Otherwise it is the highest known id plus one.
+fn id_to_assign(
+    known_members: &BTreeMap<ReplicaId, ReplicaAddresses>,
+    addresses: &ReplicaAddresses,
+) -> ReplicaId {
+    match known_members.iter().find(|(_, known)| *known == addresses) {
+        Some((id, _)) => *id,
+        None => known_members.last_key_value().map_or(1, |(id, _)| id + 1),
     }
 }
 
@@ -615,7 +642,7 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Returns the last heartbeat of the master that `row` names, if that master is running and has
     /// not resigned.
-    fn master(&self, row: &BrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
+    fn working_master(&self, row: &BrokerGroupState) -> Option<&'a ReplicaHeartbeat> {
         let report = self
             .live_heartbeats()
             .find(|report| report.id == row.master)?;
@@ -632,8 +659,9 @@ impl<'a> BrokerGroupElectionView<'a> {
             .then_some(ElectionReason::MasterResigned)
     }
 
-    /// Whether the group is stuck: its master is unable to serve, but is the only eligible member,
-    /// and no other member can catch up with it.
+    /// Whether the group is stuck with a master that is unable to serve. This is the case if the
+    /// master is the only member that is eligible for election, and no other member can catch up
+    /// with the master.
     fn is_master_stuck(&self) -> bool {
         self.current_state().is_some_and(|row| {
             let could_take_over = |report: &ReplicaHeartbeat| {
@@ -645,13 +673,16 @@ impl<'a> BrokerGroupElectionView<'a> {
             let was_reelected = row.election.reason == ElectionReason::MasterResigned
                 && row.election.previous_master == Some(row.master);
             was_reelected
-                && self.master(row).is_some_and(|master| !master.may_lead)
+                && self
+                    .working_master(row)
+                    .is_some_and(|master| !master.may_lead)
                 && !self.live_heartbeats().any(could_take_over)
         })
     }
 
-    /// How long the controller's leader has not heard from the master. If the leader has never
-    /// received a heartbeat from the master, the time is counted from the leader's own election.
+    /// Returns the time since the controller's leader last heard from the master. If the leader has
+    /// never received a heartbeat from the master, the time is counted from the leader's own
+    /// election.
     fn master_silence(&self, row: &BrokerGroupState) -> Duration {
         let master = self.sessions.replicas.get(&row.master);
         let heard_at = master.map_or(self.controller_leader_since, |master| {
@@ -673,7 +704,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             }
     }
 
-    /// The successor in a switchover that was requested in this epoch and has not timed out.
+    /// Returns the member to which a switchover was requested, if the request was made in the
+    /// current epoch and has not timed out.
     fn requested_successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
         let is_current =
             |r: &PendingMasterSwitchover| r.master_epoch == row.epoch && self.now < r.deadline;
@@ -683,9 +715,9 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// A sort key that is greatest for the member with the most complete log. The lower id wins a
     /// tie.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
-        // A master ranks above the slaves of its epoch, whatever offsets they report. The master
-        // keeps appending, so a slave's newer heartbeat may report a longer log than the master's
-        // older heartbeat.
+        // A master ranks above the slaves of its epoch, whatever offsets they report. The master's
+        // log is never shorter than a slave's, but it can seem so: the master keeps appending, and
+        // its last heartbeat may be older than the slave's.
         let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
         let epoch = if is_leading {
             report.seen_epoch
@@ -712,7 +744,7 @@ impl<'a> BrokerGroupElectionView<'a> {
     }
 
     /// Whether members have logs of different origin, whose epochs and lengths cannot be compared.
-    fn has_several_logs(&self) -> bool {
+    fn has_logs_of_different_origin(&self) -> bool {
         let with_data = self
             .live_heartbeats()
             .filter(|report| report.max_phy_offset > 0);
@@ -722,73 +754,84 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Returns the member to elect now and the reason, or `None` if no election is due or possible.
     fn winner(&self) -> Option<(&'a ReplicaHeartbeat, ElectionReason)> {
-        // This is the fallback when no member is known to have all confirmed messages. The logs can
-        // be compared only if every member has reported and all logs have the same origin.
-        let elect_longest_log = |reason| {
-            let best = self
-                .live_heartbeats()
-                .max_by_key(|report| self.log_rank(report))?;
-            let can_compare_logs = self.missing_member_count() == 0 && !self.has_several_logs();
-            can_compare_logs.then_some((best, reason))
-        };
-
         // A group without a current state gets its first master.
         let Some(state) = self.current_state() else {
-            return elect_longest_log(ElectionReason::Created);
+            return Some((self.member_with_longest_log()?, ElectionReason::Created));
         };
 
-        // Prefer an eligible member, that is, one whose election loses no confirmed message. Such a
-        // member may replace the master in two cases:
-        // - The master is known to have stopped serving. `vacancy` then has the reason.
-        // - Both that member and the controller have lost contact with the master.
         let vacancy = self.vacancy_reason(state);
-        let requested_id = self.requested_successor(state);
-        let has_resigned = vacancy == Some(ElectionReason::MasterResigned);
-        let is_following =
-            |report: &ReplicaHeartbeat| report.activity == ReplicaActivityInEpoch::Following;
-        let best_eligible = self
+        if let Some(successor) = self.best_eligible_successor(state, vacancy) {
+            let is_requested = self.requested_successor(state) == Some(successor.id);
+            let reason = match vacancy {
+                Some(ElectionReason::MasterResigned) if is_requested => ElectionReason::Requested,
+                Some(reason) => reason,
+                None => ElectionReason::MasterLost,
+            };
+            return Some((successor, reason));
+        }
+
+        // No member can be elected without a possible loss. If the master has stopped serving,
+        // elect the member with the longest log instead. But first wait until no slave follows the
+        // old master any more, because the log of such a slave may have grown since the slave's
+        // last report.
+        let has_following_slave = self
             .live_heartbeats()
+            .any(|report| report.activity == ReplicaActivityInEpoch::Following);
+        if vacancy.is_some() && !has_following_slave {
+            return Some((self.member_with_longest_log()?, ElectionReason::LongestLog));
+        }
+        None
+    }
+
+    /// Returns the best member that may replace the master now without losing a confirmed message.
+    ///
+    /// A member may replace the master in two cases:
+    /// - The master is known to have stopped serving. `vacancy` then has the reason.
+    /// - Both that member and the controller have lost contact with the master.
+    fn best_eligible_successor(
+        &self,
+        state: &BrokerGroupState,
+        vacancy: Option<ElectionReason>,
+    ) -> Option<&'a ReplicaHeartbeat> {
+        let requested_id = self.requested_successor(state);
+        let resigned_id = (vacancy == Some(ElectionReason::MasterResigned)).then_some(state.master);
+
+        self.live_heartbeats()
             .filter(|report| is_eligible(state, report))
             .filter(|report| vacancy.is_some() || self.has_lost_master(state, report))
             .max_by_key(|report| {
-                let is_not_resigning = !has_resigned || report.id != state.master;
                 let is_requested = requested_id == Some(report.id);
+                let has_resigned = resigned_id == Some(report.id);
 
                 // The criteria, most important first.
                 (
                     report.may_lead,
                     is_requested,
-                    is_not_resigning,
+                    !has_resigned,
                     self.log_rank(report),
                 )
-            });
-
-        match (best_eligible, vacancy) {
-            // The master has resigned in favour of the successor that was requested.
-            (Some(best_eligible), _) if has_resigned && requested_id == Some(best_eligible.id) => {
-                Some((best_eligible, ElectionReason::Requested))
-            }
-            (Some(best_eligible), _) => {
-                Some((best_eligible, vacancy.unwrap_or(ElectionReason::MasterLost)))
-            }
-            // The master has stopped serving and no member is eligible, so fall back to the longest
-            // log. Wait until no slave is following the old master, because a following slave's log
-            // may have grown since its last report.
-            (None, Some(_)) if !self.live_heartbeats().any(is_following) => {
-                elect_longest_log(ElectionReason::LongestLog)
-            }
-            (None, _) => None,
-        }
+            })
     }
 
-    /// Returns the group's state after the election of `winner`.
-    fn elect(
+    /// Returns the member with the most complete log, or `None` if the logs cannot be compared. They
+    /// can be compared only if every member has reported and all logs have the same origin.
+    fn member_with_longest_log(&self) -> Option<&'a ReplicaHeartbeat> {
+        if self.missing_member_count() > 0 || self.has_logs_of_different_origin() {
+            return None;
+        }
+        self.live_heartbeats()
+            .max_by_key(|report| self.log_rank(report))
+    }
+
+    /// Returns the group's state after the election of `winner`. An election raises two counters:
+    /// the epoch, which numbers the masters, and the version, which numbers the group's states.
+    fn state_after_election(
         &self,
         winner: &ReplicaHeartbeat,
         reason: ElectionReason,
         now_ms: i64,
     ) -> BrokerGroupState {
-        let reports = || {
+        let all_heartbeats = || {
             self.sessions
                 .replicas
                 .values()
@@ -798,17 +841,21 @@ impl<'a> BrokerGroupElectionView<'a> {
         // The new epoch must exceed the committed epoch and every epoch that a member has seen. The
         // same holds for the new version.
         let committed_epoch = self.committed_state.map_or(0, |state| state.epoch);
-        let highest_epoch = reports()
-            .map(|report| report.seen_epoch.max(report.last_epoch))
+        let highest_epoch = all_heartbeats()
+            .map(|heartbeat| heartbeat.seen_epoch.max(heartbeat.last_epoch))
             .fold(committed_epoch, u64::max);
         let committed_version = self.committed_state.map_or(0, |state| state.version);
-        let highest_version = reports()
-            .map(|report| report.seen_state_version)
+        let highest_version = all_heartbeats()
+            .map(|heartbeat| heartbeat.seen_state_version)
             .fold(committed_version, u64::max);
 
-        // An election is clean if its winner has all confirmed messages. A clean election keeps the
-        // in-sync set, and marks the dead or ineligible members of that set as leaving. After any
-        // other election, only the winner is in sync.
+        // Decide the new in-sync set. An election is *clean* if its winner has all confirmed
+        // messages. After an unclean election, only the winner is in sync.
+        //
+        // A clean election keeps the old in-sync set, provided that the committed state is not
+        // outdated (`current_state`). Members of that set that are dead, or that may have lost
+        // messages (are not *eligible*), are marked as leaving. They stay in the set until the new
+        // master proposes a set without them.
         let mut in_sync = BTreeSet::from([winner.id]);
         let mut leaving_in_sync = BTreeSet::new();
         if let Some(state) = self.current_state()
@@ -816,7 +863,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         {
             let is_alive_and_eligible = |id: &ReplicaId| {
                 self.live_heartbeats()
-                    .any(|report| report.id == *id && is_eligible(state, report))
+                    .any(|heartbeat| heartbeat.id == *id && is_eligible(state, heartbeat))
             };
             in_sync.extend(&state.in_sync);
             leaving_in_sync.extend(state.in_sync.iter().filter(|id| !is_alive_and_eligible(id)));
@@ -829,15 +876,15 @@ impl<'a> BrokerGroupElectionView<'a> {
             .unwrap_or_default();
         members.extend(
             self.live_heartbeats()
-                .map(|report| (report.id, report.addresses.clone())),
+                .map(|heartbeat| (heartbeat.id, heartbeat.addresses.clone())),
         );
 
         BrokerGroupState {
             cluster: winner.cluster.clone(),
             broker_name: self.broker_name.to_owned(),
             version: highest_version + 1,
-            // If the winner's store was never part of a group, the winner starts a new log. Its
-            // random session number becomes the id of that log.
+            // The winner has no log id if its store was never part of a group. The winner then
+            // starts a new log, and the winner's random session number becomes the id of that log.
             log_id: winner.log_id.unwrap_or(winner.session),
             epoch: highest_epoch + 1,
             master: winner.id,
@@ -854,20 +901,20 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
     }
 
-    /// Returns the version that follows the group state `current`, updated with the live members
-    /// and with the in-sync set that the master proposes. Returns `None` if there is nothing to
-    /// commit.
+    /// Returns the next version of the group state `current`. The next version includes all live
+    /// members, and the in-sync set that the master proposes in its heartbeat. Returns `None` if no
+    /// new version is needed.
     fn updated_state(&self, current: &BrokerGroupState) -> Option<BrokerGroupState> {
         let mut next = current.clone();
         next.members.extend(
             self.live_heartbeats()
-                .map(|report| (report.id, report.addresses.clone())),
+                .map(|heartbeat| (heartbeat.id, heartbeat.addresses.clone())),
         );
 
         // Accept a proposal only from a master that has seen the current version.
         let up_to_date_master = self
-            .master(current)
-            .filter(|report| report.seen_state_version == current.version);
+            .working_master(current)
+            .filter(|heartbeat| heartbeat.seen_state_version == current.version);
         let proposal = up_to_date_master.and_then(|master| master.proposed_in_sync.as_ref());
         if let Some(proposal) = proposal {
             let is_member = |id: &ReplicaId| next.members.contains_key(id);
@@ -876,8 +923,10 @@ impl<'a> BrokerGroupElectionView<'a> {
             next.leaving_in_sync.clear();
         }
 
-        // Drop a member that was removed or replaced. Some elections, for example after a power
-        // cut, compare the logs of all members, and would wait forever for that member's report.
+        // The master's heartbeat says how many members the group should have (`replicas`). If the
+        // group has more, a member was removed or replaced, so drop that *surplus* member. Some
+        // elections, for example after a power cut, need a heartbeat from every member, and would
+        // wait forever for the surplus member.
         if let Some(master) = up_to_date_master
             && let Some(id) = self.surplus_member(&next, master.replicas.max(1))
         {
@@ -905,17 +954,18 @@ impl<'a> BrokerGroupElectionView<'a> {
         if state.in_sync.len() >= replicas {
             ids.rfind(is_surplus)
         } else {
-            // While the in-sync set is incomplete, a member that is not running may only be down
-            // temporarily. So only the member with the highest id can be considered surplus.
+            // While the in-sync set has fewer than `replicas` members, a member that is not running
+            // may just be down temporarily. So only the member with the highest id may be removed
+            // as surplus.
             ids.next_back().filter(is_surplus)
         }
     }
 
     /// Returns the slave to which the master should hand over its role, if any. The slave must be
-    /// eligible, follow the master, and be able to serve. The master hands over only if it can no
-    /// longer serve, or if a switchover to that slave was requested.
+    /// eligible for election, follow the master, and be able to serve. A handover takes place only
+    /// if the master can no longer serve, or if a switchover to that slave was requested.
     fn successor(&self, row: &BrokerGroupState) -> Option<ReplicaId> {
-        let master = self.master(row)?;
+        let master = self.working_master(row)?;
         let requested = self.requested_successor(row);
         let best = self
             .live_heartbeats()
@@ -930,7 +980,7 @@ impl<'a> BrokerGroupElectionView<'a> {
 
     /// Whether the controller's leader was elected so recently that some members may not have found
     /// it yet.
-    fn is_new_leader(&self, row: &BrokerGroupState) -> bool {
+    fn is_controller_leader_new(&self, row: &BrokerGroupState) -> bool {
         self.now.saturating_sub(self.controller_leader_since) < row.election_timeout.duration()
     }
 
@@ -940,7 +990,7 @@ impl<'a> BrokerGroupElectionView<'a> {
         let mut slaves = row.in_sync.iter().filter(|id| **id != row.master);
         slaves.any(|id| match self.sessions.replicas.get(id) {
             Some(slave) => slave.is_alive(self.now) && slave.last_heartbeat.may_lead,
-            None => self.is_new_leader(row),
+            None => self.is_controller_leader_new(row),
         })
     }
 
@@ -960,18 +1010,22 @@ impl<'a> BrokerGroupElectionView<'a> {
         ForcedElectionLostBytes(longest_end.map(|end| end.saturating_sub(report.max_phy_offset)))
     }
 
-    /// Describes why the group has no working master, and the remedy. Returns `None` if the group
-    /// has a working master. Also returns `None` if this controller has only just become the
-    /// leader, and the master may not have found it yet.
+    /// Describes why the group has no working master, and the remedy. Returns `None` if there is no
+    /// problem. That is the case if the group has a working master, or if this controller became
+    /// the leader so recently that the master's first heartbeat may be yet to come.
     fn problem(&self) -> Option<String> {
         let name = self.broker_name;
         let missing_members = protocol::wording::plural(self.missing_member_count(), "member");
         let last_resort = format!("or accept a loss with `rocketctl promote {name} --accept-loss`");
 
-        let needs_election = self
-            .current_state()
-            .is_none_or(|state| self.vacancy_reason(state).is_some());
-        if needs_election && self.has_several_logs() {
+        // An election is needed if the group has no current state, or if its master has restarted
+        // or resigned (a *vacancy*). The election cannot choose between logs of different origin,
+        // because such logs cannot be compared.
+        let needs_election = match self.current_state() {
+            Some(state) => self.vacancy_reason(state).is_some(),
+            None => true,
+        };
+        if needs_election && self.has_logs_of_different_origin() {
             return Some(format!(
                 "the members have logs of different origin, for example from a backup or from fixed roles: choose one with `rocketctl promote {name} --to MEMBER --accept-loss`"
             ));
@@ -989,21 +1043,24 @@ impl<'a> BrokerGroupElectionView<'a> {
             ));
         }
 
-        let may_still_report =
-            !self.sessions.replicas.contains_key(&state.master) && self.is_new_leader(state);
-        if self.master(state).is_some() || may_still_report {
+        let has_heard_from_master = self.sessions.replicas.contains_key(&state.master);
+        let may_still_hear_from_master =
+            !has_heard_from_master && self.is_controller_leader_new(state);
+        if self.working_master(state).is_some() || may_still_hear_from_master {
             return None;
         }
 
-        // The master is missing, and no successor was elected. Find out why.
+        // The master is missing, and no successor was elected. Find out why. Only an *eligible*
+        // member can be elected: one that is in sync, and is certain that it has lost no data.
         let has_eligible_member = self
             .live_heartbeats()
-            .any(|report| is_eligible(state, report));
+            .any(|heartbeat| is_eligible(state, heartbeat));
         let has_in_sync_member = self
             .live_heartbeats()
-            .any(|report| state.in_sync.contains(&report.id));
+            .any(|heartbeat| state.in_sync.contains(&heartbeat.id));
         Some(if has_eligible_member {
-            // That member would have been elected if it had lost contact with the master, too.
+            // An eligible member would have been elected if it had lost contact with the master. So
+            // the master still runs, and only the master's link to the controller is down.
             format!("{master}, the master, does not reach the controller")
         } else if has_in_sync_member {
             format!(

@@ -119,7 +119,7 @@ impl MasterEpochHistory {
     }
 
     /// Returns the offset at which the first epoch begins, in a log that ends at `end`. Returns
-    /// `end` if no epoch begins before that offset.
+    /// `end` if no epoch begins before the end of the log.
     pub fn first_start(&self, end: u64) -> u64 {
         self.0
             .first()

@@ -6,17 +6,18 @@
 //! set. Likewise, it keeps waiting for a leaving slave until the controller has committed the
 //! removal.
 //!
-//! This rule fences a former master without relying on a clock. The former master still waits for
-//! the member that has replaced it, and that member no longer sends acknowledgements.
+//! This rule fences a deposed master without relying on a clock. The deposed master still waits for
+//! acknowledgements from the member that has replaced it. That member no longer sends any, so the
+//! deposed master cannot confirm new messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use protocol::controller::{ElectionTimeout, ReplicaId};
 
-/// When a slave outside the in-sync set lags by at most this time, the master starts waiting for
-/// that slave's acknowledgements. Some lag must be allowed, because under load a slave never has
-/// the whole log.
+/// A slave outside the in-sync set begins to join the set once its lag is at most this long. The
+/// master then starts waiting for that slave's acknowledgements. Some lag must be allowed, because
+/// under load a slave never has the whole log.
 const MAX_JOIN_LAG: Duration = Duration::from_millis(500);
 
 /// One replication connection of a slave.
@@ -35,7 +36,8 @@ struct SlaveProgress {
     is_connection_closed: bool,
     is_joining_sync_state_set: bool,
     acked_offset: u64,
-    /// The slave has everything that the master had at this time.
+    /// The latest time for which the slave is known to have everything that was then in the
+    /// master's log.
     caught_up_at: Option<Duration>,
     /// The value that `caught_up_at` takes once the slave reaches `catch_up_target_offset`.
     catch_up_target_time: Duration,
@@ -56,17 +58,19 @@ impl SlaveProgress {
 /// The limits on what a master may deliver to consumers and acknowledge to producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MasterWatermarks {
-    /// Every member that could be elected has the log up to this offset. The value is `u64::MAX` if
-    /// the master is the only such member. Consumers see no messages past this offset.
+    /// The offset up to which every member that could be elected master has the log. The value is
+    /// `u64::MAX` if no member other than the current master could be elected. Consumers see no
+    /// messages past this offset.
     pub confirm_offset: u64,
-    /// The lowest offset acknowledged by any member that could be elected, or 0 if there are fewer
-    /// such members than required. A message is acknowledged to its producer only when both this
-    /// offset and `confirm_offset` cover the message.
+    /// The offset up to which the required minimum number of replicas has the log. It is the lowest
+    /// offset that any electable member has acknowledged, or 0 if there are too few electable
+    /// members. A message is acknowledged to its producer only when both this offset and
+    /// `confirm_offset` cover the message.
     pub min_replicas_acked_offset: u64,
     /// Whether enough members are in sync to accept sends.
     pub has_enough_in_sync_replicas: bool,
-    /// No other master can be elected before this time, unless this process ends. `None` until the
-    /// first heartbeat is confirmed.
+    /// The end of the master's lease. As long as this process runs, no other master can be elected
+    /// before this time. `None` until the first heartbeat is confirmed.
     pub master_lease_until: Option<Duration>,
 }
 
@@ -79,13 +83,13 @@ pub struct SyncStateSetTracker {
     /// in-sync set.
     election_timeout: ElectionTimeout,
     committed_set: BTreeSet<ReplicaId>,
-    /// The proposed in-sync set, which awaits the controller's decision. Until the group's state
-    /// has a new version, the master must assume that the proposal may be either committed or
-    /// rejected.
+    /// The in-sync set that the master has proposed to the controller. The master learns the
+    /// controller's decision from the next version of the group's state. Until then, the master
+    /// must allow for both outcomes: the proposal may be committed or rejected.
     proposed_set: Option<BTreeSet<ReplicaId>>,
     slaves: BTreeMap<ReplicaId, SlaveProgress>,
-    /// The highest offset confirmed so far. It never decreases. The value is stale while there is
-    /// no slave that the master waits for.
+    /// The highest offset confirmed so far. It never decreases. While the master waits for no
+    /// slave, this field is not kept up to date.
     confirm_offset: u64,
     lease_confirmed_by_controller_at: Option<Duration>,
 }
@@ -113,8 +117,8 @@ impl SyncStateSetTracker {
         }
     }
 
-    /// Makes the next proposed in-sync set omit the slave `member`, unless that slave connects
-    /// before then.
+    /// Stops expecting the slave `member` to connect. The next proposed in-sync set omits that
+    /// slave, unless the slave connects before the proposal is made.
     pub(crate) fn give_up(&mut self, member: ReplicaId) {
         self.slaves.insert(member, SlaveProgress::default());
     }
@@ -123,7 +127,8 @@ impl SyncStateSetTracker {
         self.proposed_set.as_ref()
     }
 
-    /// Adopts the in-sync set of a new version of the group's state, which ends any proposal.
+    /// Adopts the committed in-sync set from a new version of the group's state, and discards any
+    /// pending proposal.
     pub(crate) fn set_committed(&mut self, in_sync: &BTreeSet<ReplicaId>) {
         self.committed_set = in_sync.clone();
         self.proposed_set = None;
@@ -216,7 +221,7 @@ impl SyncStateSetTracker {
     }
 
     /// The slaves whose acknowledgements the master waits for: in sync, proposed or joining.
-    fn awaited(&self) -> impl Iterator<Item = &SlaveProgress> + Clone {
+    fn awaited_slaves(&self) -> impl Iterator<Item = &SlaveProgress> + Clone {
         let is_proposed = |id| {
             self.proposed_set
                 .as_ref()
@@ -230,22 +235,24 @@ impl SyncStateSetTracker {
             .map(|(_, slave)| slave)
     }
 
-    /// Decides which slaves join or leave the in-sync set, and proposes the resulting set unless a
-    /// proposal is pending. Returns true if there is a new proposal.
+    /// Decides which slaves join or leave the in-sync set. If the set has to change, proposes the
+    /// new set, unless an earlier proposal is still pending. Returns true if there is a new
+    /// proposal.
     ///
-    /// A slave enters the set in two steps. Once its lag is small, the slave is *joining*: the
-    /// master waits for its acknowledgements. Once the slave has also reached the confirm offset,
-    /// it is included in the next proposal.
+    /// The *confirm offset* is the position up to which every electable member has the log. A slave
+    /// enters the set in two steps. Once its lag is small, the slave is *joining*: the master waits
+    /// for its acknowledgements. Once the slave has also reached the confirm offset, the master
+    /// includes the slave in the next proposal.
     ///
-    /// A master that waits for no slave is *alone*. `hold_confirm` is called when the master stops
-    /// being alone. The callback must prevent later appends from being confirmed, and return the
-    /// end of the log.
-    pub fn review(&mut self, now: Duration, hold_confirm: impl FnOnce() -> u64) -> bool {
+    /// A master that waits for no slave is *alone*, and confirms each append at once. When the
+    /// master stops being alone, this function calls `cap_confirm_at_log_end`. That callback must
+    /// stop later appends from being confirmed at once, and return the end of the log.
+    pub fn review(&mut self, now: Duration, cap_confirm_at_log_end: impl FnOnce() -> u64) -> bool {
         let max_lag = self.election_timeout.duration();
-        let was_alone = self.awaited().next().is_none();
+        let was_alone = self.is_alone();
 
-        // A slave outside of the set starts joining when its lag is below the strict
-        // `MAX_JOIN_LAG`, and stays joining as long as its lag is below `max_lag`.
+        // A slave outside of the set starts joining when its lag is below `MAX_JOIN_LAG`. Once it
+        // is joining, the more generous limit `max_lag` applies.
         for (id, slave) in &mut self.slaves {
             let allowed_lag = if slave.is_joining_sync_state_set {
                 max_lag
@@ -259,8 +266,8 @@ impl SyncStateSetTracker {
         // While the master was alone, its whole log counted as confirmed, but `confirm_offset` was
         // not updated. Raise `confirm_offset` to the end of the log, so that the joining slave must
         // reach that end before it is proposed.
-        if was_alone && self.awaited().next().is_some() {
-            self.confirm_offset = self.confirm_offset.max(hold_confirm());
+        if was_alone && !self.is_alone() {
+            self.confirm_offset = self.confirm_offset.max(cap_confirm_at_log_end());
         }
 
         // Only one proposal may be pending at a time.
@@ -288,63 +295,78 @@ impl SyncStateSetTracker {
         self.proposed_set.is_some()
     }
 
-    /// Whether this master seems to be cut off from its group: a slave that it waits for is
-    /// disconnected or lags by an election timeout, and the master's lease ended more than an
-    /// election timeout ago.
+    /// Whether the master waits for no slave.
+    fn is_alone(&self) -> bool {
+        self.awaited_slaves().next().is_none()
+    }
+
+    /// Whether this master seems to be cut off from its group. Two conditions must both hold.
+    /// First, a slave that the master waits for is disconnected, or lags by an election timeout.
+    /// Second, the master's lease ended more than an election timeout ago.
     pub(crate) fn is_isolated(&mut self, now: Duration) -> bool {
         let timeout = self.election_timeout.duration();
         let has_lost_slave = self
-            .awaited()
+            .awaited_slaves()
             .any(|slave| !slave.lags_less_than(timeout, now));
         has_lost_slave
             && self
-                .marks(1)
+                .update_watermarks(1)
                 .master_lease_until
                 .is_some_and(|end| end + timeout < now)
     }
 
     /// Advances the confirm offset, and returns the limits on what the master may deliver and
     /// acknowledge. `min_in_sync` is the required number of in-sync members, including the master.
-    pub fn marks(&mut self, min_in_sync: usize) -> MasterWatermarks {
-        // Nothing is confirmed until every awaited slave has acknowledged it.
-        let min_acked_offset = self.awaited().map(|slave| slave.acked_offset).min();
+    ///
+    /// A slave is *awaited* if it is in the in-sync set or about to enter that set. The master
+    /// waits for the acknowledgements of these slaves. The *confirm offset* is the position up to
+    /// which all awaited slaves have acknowledged the log. It never decreases.
+    pub fn update_watermarks(&mut self, min_in_sync: usize) -> MasterWatermarks {
+        // `min_acked_offset` is `None` if no slave is awaited.
+        let min_acked_offset = self.awaited_slaves().map(|slave| slave.acked_offset).min();
         debug_assert!(
-            self.committed_set
-                .iter()
-                .chain(self.proposed_set.iter().flatten())
-                .filter(|id| **id != self.master)
-                .all(|id| min_acked_offset.is_some_and(
-                    |min_acked_offset| min_acked_offset <= self.slaves[id].acked_offset
-                )),
+            self.awaits_all_electable_slaves(min_acked_offset),
             "the master waits for every member that could be elected"
         );
         self.confirm_offset = self.confirm_offset.max(min_acked_offset.unwrap_or(0));
-        let has_enough_in_sync = 1 + self.awaited().count() >= min_in_sync;
+        let has_enough_in_sync = 1 + self.awaited_slaves().count() >= min_in_sync;
 
-        // The master's lease is renewed when the controller confirms a heartbeat, or when all
-        // awaited slaves have confirmed one. So among the slaves, the oldest confirmation counts.
-        // The result is `None` if a slave has not confirmed any heartbeat, or if no slave is
-        // awaited.
+        // The master's *lease* is the time during which no other master can be elected. There are
+        // two ways to renew the lease: the controller confirms a heartbeat of the master, or all
+        // awaited slaves do. The later of the two renewals counts.
+        //
+        // A renewal by the slaves needs every awaited slave, so its time is that of the oldest
+        // confirmation. `confirmed_by_slaves_at` is `None` if an awaited slave has not confirmed
+        // any heartbeat, or if no slave is awaited.
         let confirmed_by_slaves_at = self
-            .awaited()
+            .awaited_slaves()
             .map(|slave| slave.lease_confirmed_at)
             .min()
             .flatten();
         let lease_renewed_at = confirmed_by_slaves_at.max(self.lease_confirmed_by_controller_at);
 
-        // `min_acked_offset` is `None` if the master waits for no slave. The offsets are then
-        // `u64::MAX`, which means no limit.
+        // A master that waits for no slave has no limit, which is expressed as `u64::MAX`.
+        let (confirm_limit, acked_limit) = match min_acked_offset {
+            Some(acked_offset) => (self.confirm_offset, acked_offset),
+            None => (u64::MAX, u64::MAX),
+        };
         MasterWatermarks {
-            confirm_offset: min_acked_offset.map_or(u64::MAX, |_| self.confirm_offset),
-            min_replicas_acked_offset: if has_enough_in_sync {
-                min_acked_offset.unwrap_or(u64::MAX)
-            } else {
-                0
-            },
+            confirm_offset: confirm_limit,
+            // With too few members in sync, no message may be acknowledged.
+            min_replicas_acked_offset: if has_enough_in_sync { acked_limit } else { 0 },
             has_enough_in_sync_replicas: has_enough_in_sync,
             master_lease_until: lease_renewed_at
                 .map(|at| at + self.election_timeout.master_lease()),
         }
+    }
+
+    /// Whether every slave in the committed or proposed set has acknowledged `min_acked_offset`.
+    fn awaits_all_electable_slaves(&self, min_acked_offset: Option<u64>) -> bool {
+        self.committed_set
+            .iter()
+            .chain(self.proposed_set.iter().flatten())
+            .filter(|id| **id != self.master)
+            .all(|id| min_acked_offset.is_some_and(|offset| offset <= self.slaves[id].acked_offset))
     }
 }
 
@@ -357,12 +379,13 @@ mod tests {
         let now = Duration::ZERO;
         let mut tracker =
             SyncStateSetTracker::new(1, &BTreeSet::from([1]), ElectionTimeout::default(), now);
-        assert_eq!(tracker.marks(1).confirm_offset, u64::MAX);
+        assert_eq!(tracker.update_watermarks(1).confirm_offset, u64::MAX);
         let slave = tracker.connect(2, 100, 100, now);
-        // While the slave was connecting, the master has confirmed up to offset 150 on its own, so
-        // the slave is not proposed yet.
+        // While the slave was connecting, the master confirmed messages up to offset 150 on its
+        // own. The slave has only reached offset 100, so it is not proposed for the in-sync set
+        // yet.
         assert!(!tracker.review(now, || 150));
-        assert_eq!(tracker.marks(1).confirm_offset, 150);
+        assert_eq!(tracker.update_watermarks(1).confirm_offset, 150);
         tracker.report(slave, 150, 200, now);
         assert!(tracker.review(now, || unreachable!()));
         assert_eq!(tracker.proposed_set(), Some(&BTreeSet::from([1, 2])));
@@ -370,8 +393,8 @@ mod tests {
         // even after it disconnects.
         tracker.disconnect(slave);
         tracker.review(now, || unreachable!());
-        assert_eq!(tracker.marks(1).confirm_offset, 150);
+        assert_eq!(tracker.update_watermarks(1).confirm_offset, 150);
         tracker.set_committed(&BTreeSet::from([1]));
-        assert_eq!(tracker.marks(1).confirm_offset, u64::MAX);
+        assert_eq!(tracker.update_watermarks(1).confirm_offset, u64::MAX);
     }
 }

@@ -59,10 +59,11 @@ pub struct ReplicaStateMachine {
     epochs: MasterEpochHistory,
     broker_group_state: Option<BrokerGroupState>,
     switchover_successor: Option<ReplicaId>,
-    /// Why the controller has no master for the group, or why the controller's group state does not
-    /// fit this member's log.
+    /// Why this member has no master. Either the controller has no master for the group, or the
+    /// controller's group state does not fit this member's log.
     no_master_reason: Option<String>,
-    /// When this member last heard from its master, or when it learned of the current epoch.
+    /// When this member last heard from its master. A new epoch resets this to the time at which
+    /// the member learned of that epoch.
     last_heard_from_master_at: Duration,
     /// Whether this member has reported the master as lost, and the controller may still act on
     /// that report.
@@ -119,8 +120,8 @@ impl ReplicaStateMachine {
         self.broker_group_state.as_ref()
     }
 
-    /// The group's election timeout. While the member knows of no master, its own configured
-    /// timeout is returned instead.
+    /// The group's election timeout. While this member knows of no master, the member's own
+    /// configured timeout is returned instead.
     pub fn election_timeout(&self) -> ElectionTimeout {
         self.broker_group_state
             .as_ref()
@@ -129,7 +130,7 @@ impl ReplicaStateMachine {
             })
     }
 
-    /// The member in whose favour this master should resign, if any.
+    /// The member to which this master should hand over its role, if any.
     pub fn successor(&self) -> Option<ReplicaId> {
         self.switchover_successor
     }
@@ -139,10 +140,12 @@ impl ReplicaStateMachine {
         self.no_master_reason.as_deref()
     }
 
-    /// Builds the next heartbeat. `log_range` is the range of offsets in the member's log.
-    /// `total_replicas` is the configured size of the group; 0 or 1 means that none is configured.
-    /// `may_lead` says whether the member could serve as master.
-    pub fn report(
+    /// Builds this group member's next heartbeat to the controller.
+    ///
+    /// `log_range` is the range of offsets in the member's log. `total_replicas` is the configured
+    /// size of the group; 0 or 1 means that no size is configured. `may_lead` says whether the
+    /// member could serve as master.
+    pub fn next_heartbeat(
         &mut self,
         log_range: Range<u64>,
         total_replicas: usize,
@@ -151,9 +154,11 @@ impl ReplicaStateMachine {
     ) -> ReplicaHeartbeat {
         self.apply_timeouts(now);
 
-        // Remember whether the previous heartbeat reported the master as lost. The controller may
-        // act on that report even if its response never arrives. So the flag stays set until the
-        // controller answers a later heartbeat.
+        // `last_sent_heartbeat.activity` holds the member's current activity, which the new
+        // heartbeat reports. If a slave reports its master as lost, the controller may elect
+        // another master, even if the slave never gets the response. So the slave must stop
+        // extending the old master's lease. `has_reported_master_lost` ensures that, and stays set
+        // until the controller answers a heartbeat without such a report.
         self.has_reported_master_lost |= matches!(
             self.last_sent_heartbeat.activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
@@ -165,7 +170,7 @@ impl ReplicaStateMachine {
         };
         let group_state = self.broker_group_state.as_ref();
 
-        // The member's identity and activity carry over from the previous heartbeat.
+        // The remaining fields, which are the member's identity and activity, carry over.
         self.last_sent_heartbeat = ReplicaHeartbeat {
             sequence: self.last_sent_heartbeat.sequence + 1,
             replicas: replica_count,
@@ -189,9 +194,9 @@ impl ReplicaStateMachine {
         self.last_sent_heartbeat.clone()
     }
 
-    /// Changes the activity that this member reports in its heartbeats when a timeout has expired.
-    /// That happens if the member has failed to begin its epoch in time, or if its master has been
-    /// silent for an election timeout.
+    /// Checks two timeouts, and updates the activity that this member reports in its heartbeats. If
+    /// the member was elected but has failed to begin its epoch in time, it reports `Resigned`. If
+    /// its master has been silent for an election timeout, it reports `MasterSilent`.
     fn apply_timeouts(&mut self, now: Duration) {
         use ReplicaActivityInEpoch::{Following, Leading, MasterSilent, Resigned, Waiting};
 
@@ -211,11 +216,13 @@ impl ReplicaStateMachine {
         }
     }
 
-    /// The size of the group to report when none is configured.
+    /// Estimates the number of members in the group. The member reports this estimate if no group
+    /// size is configured.
     fn inferred_replica_count(&self, log: &Range<u64>) -> usize {
-        // A store that was written outside of controller mode most likely had a peer, whose log may
-        // be longer. Report at least two members, and at least as many as this member's id implies,
-        // so that the first election waits for the peers.
+        // If the store was written outside of controller mode, its broker most likely had a peer,
+        // and the peer's log may be longer. So the first election must wait for the peers. To
+        // achieve that, report at least two members, and at least as many as this member's id
+        // implies.
         let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
         let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
         let min_count = if is_foreign { id.max(2) } else { 1 };
@@ -224,23 +231,31 @@ impl ReplicaStateMachine {
 
     /// Applies the controller's response to `sent_heartbeat`, which was sent at `sent_at`.
     ///
-    /// The member adopts the broker group's state from the response, unless that state is stale or
-    /// does not fit the member's log. If the state has a new epoch, the member's activity is reset.
-    /// If the member is master, adopting the state renews its lease.
-    pub fn accept(
+    /// The response has the *state* of the broker group: its master, its members and its in-sync
+    /// set. The state's *epoch* rises with each election, and its *version* with each change.
+    ///
+    /// This member adopts that state, unless the state is stale or does not fit the member's log. A
+    /// new epoch ends the member's previous role. If the member is master, adopting the state
+    /// renews its *lease*, the limited time for which it may act as master.
+    pub fn accept_response(
         &mut self,
         sent_heartbeat: &ReplicaHeartbeat,
         response: ReplicaHeartbeatResponse,
         sent_at: Duration,
         now: Duration,
     ) {
-        use ReplicaActivityInEpoch::{Leading, MasterRefused, MasterSilent, Resigned, Waiting};
+        use ReplicaActivityInEpoch::{MasterRefused, MasterSilent, Waiting};
 
-        // The controller has received `sent_heartbeat`, which supersedes all earlier reports of a
-        // lost master.
+        // The controller has received `sent_heartbeat`, which supersedes all earlier heartbeats. So
+        // the member's report of a lost master stands only if `sent_heartbeat` contains that
+        // report.
         self.has_reported_master_lost =
             matches!(sent_heartbeat.activity, MasterRefused | MasterSilent);
+
+        // Forget any earlier request to hand the master role to a successor. If the response
+        // repeats the request, it is recorded again at the end of this function.
         self.switchover_successor = None;
+
         self.no_master_reason = response.problem;
         self.controller_lost_master_at = response.is_master_cut_off.then_some(now);
 
@@ -248,19 +263,23 @@ impl ReplicaStateMachine {
             return;
         };
 
+        // The controller assigns the member's id. An election applies to one *session*, which is one
+        // run of the member's process, so a restarted master is no longer elected.
         self.last_sent_heartbeat.id = response.id;
         let is_elected =
             state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
 
-        // Do not join a group whose state does not fit this member's log. That is the case if the
-        // member has messages under another log id than the group's, or if the member's log has a
-        // newer epoch than the group.
+        // Do not join a group whose state does not fit this member's log. There are two such cases:
+        // - The member has messages under another log id than the group's. A group gets a new log
+        //   id when its log is restored or recreated.
+        // - The member's log has a newer epoch than the group.
         let has_other_log_id = self
             .persisted_state
             .log_id
             .is_some_and(|log_id| log_id != state.log_id);
-        let has_foreign_data = has_other_log_id && sent_heartbeat.max_phy_offset > 0;
-        if has_foreign_data || state.epoch < self.epochs.highest() {
+        let has_messages_of_other_log = has_other_log_id && sent_heartbeat.max_phy_offset > 0;
+        let has_newer_epoch_than_group = self.epochs.highest() > state.epoch;
+        if has_messages_of_other_log || has_newer_epoch_than_group {
             self.no_master_reason = Some(
                 "this member's log is newer than the group's, or the group's log was restored or recreated. The member's log is kept: empty this member's volume to let it join".to_owned(),
             );
@@ -282,19 +301,8 @@ impl ReplicaStateMachine {
             return;
         }
 
-        // A new epoch ends the member's previous role.
         if state.epoch > known_epoch {
-            // In a clean election, the controller relies on the winner having all confirmed
-            // messages. This member may have truncated its log after the heartbeat on which the
-            // election was based. It is then no longer trusted, and must resign at once.
-            let may_serve = self.persisted_state.is_trusted || !state.election.reason.is_clean();
-            self.last_sent_heartbeat.activity = match (is_elected, may_serve) {
-                (true, true) => Leading,
-                (true, false) => Resigned,
-                (false, _) => Waiting,
-            };
-            self.sync_state_set_tracker = None;
-            self.last_heard_from_master_at = now;
+            self.reset_role_for_new_epoch(&state, is_elected, now);
         }
 
         // Only the master has a tracker of the in-sync set. The response renews the master's lease.
@@ -312,9 +320,31 @@ impl ReplicaStateMachine {
         self.broker_group_state = Some(state);
     }
 
-    /// Adopts a group state that another member has seen, if that state has a later epoch and its
-    /// master is not this member. This lets a member that cannot reach the controller still follow
-    /// the new master, and forward client requests to it.
+    /// Ends the member's previous role, because `state` has a new epoch.
+    fn reset_role_for_new_epoch(
+        &mut self,
+        state: &BrokerGroupState,
+        is_elected: bool,
+        now: Duration,
+    ) {
+        // In a clean election, the controller relies on the winner having all confirmed messages.
+        // The controller picks the winner based on heartbeats. If this member has truncated its log
+        // since its heartbeat, the member is no longer trusted, and must resign at once.
+        let must_resign = state.election.reason.is_clean() && !self.persisted_state.is_trusted;
+        self.last_sent_heartbeat.activity = if !is_elected {
+            ReplicaActivityInEpoch::Waiting
+        } else if must_resign {
+            ReplicaActivityInEpoch::Resigned
+        } else {
+            ReplicaActivityInEpoch::Leading
+        };
+        self.sync_state_set_tracker = None;
+        self.last_heard_from_master_at = now;
+    }
+
+    /// Adopts a group state that another member has seen. The state is ignored unless it has a
+    /// later epoch and names a master other than this member. In this way, a member that cannot
+    /// reach the controller can still follow the new master and forward client requests to it.
     pub fn learn(&mut self, state: BrokerGroupState, now: Duration) {
         let is_later =
             |known: &BrokerGroupState| known.log_id == state.log_id && known.epoch < state.epoch;
@@ -397,26 +427,28 @@ impl ReplicaStateMachine {
         self.sync_state_set_tracker.as_mut()
     }
 
-    /// Whether this member is the master of `epoch`, and no other member can have replaced it
-    /// before `time`.
+    /// Whether this member is the master of `epoch`, and it is certain that no other member has
+    /// replaced it before `time`.
     pub fn has_led_at(&mut self, epoch: u64, time: Duration) -> bool {
-        let marks = self.tracker(epoch).map(|tracker| tracker.marks(1));
+        let marks = self
+            .tracker(epoch)
+            .map(|tracker| tracker.update_watermarks(1));
         marks.is_some_and(|marks| {
             marks.confirm_offset == u64::MAX || marks.master_lease_until > Some(time)
         })
     }
 
-    /// Whether every member that could be elected after this epoch has the log up to `end`.
+    /// Whether the log up to `end` has reached every member that could be elected after this epoch.
     pub fn is_replicated(&mut self, epoch: u64, end: u64) -> bool {
         self.tracker(epoch)
-            .is_some_and(|tracker| tracker.marks(1).confirm_offset >= end)
+            .is_some_and(|tracker| tracker.update_watermarks(1).confirm_offset >= end)
     }
 
     /// Permanently ends the leadership of this epoch, so that the controller elects another master.
     ///
-    /// The caller guarantees that nothing past `end` has been or will be acknowledged. Returns
-    /// false, and keeps leading, while a member that could be elected lacks part of the log up to
-    /// `end`.
+    /// The caller guarantees that nothing past `end` has been or will be acknowledged. If a member
+    /// that could be elected lacks part of the log up to `end`, this function returns false, and
+    /// this member keeps leading.
     pub fn resign(&mut self, epoch: u64, end: u64) -> bool {
         let is_replicated = self.is_replicated(epoch, end);
         if is_replicated {
@@ -427,11 +459,11 @@ impl ReplicaStateMachine {
     }
 
     /// Returns the offset up to which this member's log equals the master's log. `end` is the end
-    /// of this member's log. If the logs have no epoch in common, they are equal only up to the
-    /// point where the first epoch of either log starts.
+    /// of this member's log. If the logs have no epoch in common, the result is the start of the
+    /// earliest epoch in either log.
     ///
-    /// Returns `None` if this member's log has another log id than the group. The same epochs may
-    /// then have held different messages.
+    /// Returns `None` if this member's log id differs from the group's log id. In that case, the
+    /// same epoch may hold different messages in the two logs.
     pub fn common_end(
         &self,
         end: u64,
@@ -447,8 +479,8 @@ impl ReplicaStateMachine {
         is_same_log.then(|| common.unwrap_or(before_epochs))
     }
 
-    /// Adopts the master's epochs on a slave whose log is a prefix of the master's. Returns false
-    /// if the epoch is over.
+    /// Adopts the master's epoch history. Call this on a slave whose log is a prefix of the
+    /// master's log. Returns false if the master's epoch is no longer the current epoch.
     ///
     /// The caller must save the epochs and [`Self::stored`] before it starts to replicate.
     pub fn adopt(&mut self, epochs: MasterEpochHistory) -> bool {
@@ -465,7 +497,7 @@ impl ReplicaStateMachine {
         true
     }
 
-    /// Whether messages that the master lacks may be truncated.
+    /// Whether this member may truncate its log to drop messages that the master lacks.
     ///
     /// Truncation is allowed if this log has an id, which means that the log was written in
     /// controller mode. A log without an id may hold acknowledged messages that the master never
@@ -476,8 +508,8 @@ impl ReplicaStateMachine {
         self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
     }
 
-    /// Marks the log as untrusted. Call this, and save [`Self::stored`], before a truncation that
-    /// may remove confirmed messages.
+    /// Marks the log as untrusted. Before a truncation that may remove confirmed messages, call
+    /// this function and then save [`Self::stored`].
     pub fn distrust(&mut self) {
         self.persisted_state.is_trusted = false;
     }
@@ -497,8 +529,8 @@ impl ReplicaStateMachine {
             .is_some_and(|at| now < at + timeout)
     }
 
-    /// Records that the master of this epoch has responded to a request, so that a slave that
-    /// cannot replicate does not consider the master lost.
+    /// Records that the master of this epoch has responded to a request. This keeps a slave from
+    /// considering the master lost when only replication is failing.
     pub fn master_answered(&mut self, epoch: u64, now: Duration) {
         if self.follows(epoch) && !self.has_given_up_master(now) {
             self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Waiting;
@@ -519,9 +551,9 @@ impl ReplicaStateMachine {
         self.follows(epoch) && !self.has_reported_master_lost
     }
 
-    /// Records the confirm offset that the master sent on the current connection. The slave becomes
-    /// trusted once its own log, which ends at `end`, has caught up.
-    pub fn master_confirmed(&mut self, epoch: u64, confirm: u64, end: u64) {
+    /// Records the confirm offset that the master sent on the current connection. `end` is the end
+    /// of the slave's own log. The slave becomes trusted once its log has caught up.
+    pub fn apply_master_confirm_offset(&mut self, epoch: u64, confirm: u64, end: u64) {
         let is_caught_up = end >= confirm.max(self.epochs.last_start());
         self.persisted_state.is_trusted |= is_caught_up && self.follows(epoch);
     }

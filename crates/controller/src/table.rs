@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::controller::BrokerGroupState;
 use serde::{Deserialize, Serialize};
 
-/// The content of a Raft entry: a change that replaces the whole row of one broker group.
+/// The content of a Raft entry. It is a change that replaces the whole row of one broker group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupStateChange {

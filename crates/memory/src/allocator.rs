@@ -4,13 +4,15 @@
 /// Gives each large buffer its own memory mapping, which is unmapped when the buffer is freed. Call
 /// this before any threads are started.
 ///
-/// By default, glibc raises the mmap threshold to the size of the largest buffer freed so far, and
-/// then keeps such buffers in each thread's arena (`man 3 mallopt`).
+/// By default, glibc raises the mmap threshold to the size of the largest buffer freed so far.
+/// Later buffers of that size then come from each thread's arena, and stay there when they are
+/// freed (`man 3 mallopt`).
 pub fn configure() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        /// The size from which glibc gives a buffer its own memory mapping. It is larger than the
-        /// buffers that are allocated all the time, such as replication buffers.
+        /// glibc gives a buffer its own memory mapping if the buffer has at least this size. The
+        /// threshold is larger than the buffers that are allocated all the time, such as
+        /// replication buffers.
         const MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
         /// The trim threshold that glibc itself would derive from the mmap threshold.
         const TRIM_THRESHOLD_BYTES: i32 = 2 * MMAP_THRESHOLD_BYTES;

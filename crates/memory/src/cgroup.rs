@@ -17,8 +17,9 @@ pub fn memory_limit() -> Option<u64> {
 /// Returns the lowest memory limit of the given control groups and their ancestors.
 ///
 /// `groups` has lines of the form `id:controllers:path`. Inside a container, `path` may be the
-/// host's path, while the container's own group is mounted at the root. The container's limit is
-/// still found, because the root is an ancestor of every path.
+/// group's path on the host, although the container sees its own group at the root of the
+/// hierarchy. The container's limit is found in this case too, because the root is an ancestor of
+/// every path.
 fn lowest_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;

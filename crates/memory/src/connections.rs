@@ -11,18 +11,20 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 /// descriptors.
 const GUARANTEED_CONNECTIONS: usize = 8;
 
-/// The tasks that serve a port's connections. When a limit is reached, the oldest connection whose
-/// peer has not identified itself is closed to make room for a new connection. So unidentified
-/// peers cannot lock out other peers.
+/// The tasks that serve a port's connections.
+///
+/// When a limit is reached, room for a new connection is made by closing an old one. The connection
+/// that is closed is the oldest one whose peer has not identified itself. So unidentified peers
+/// cannot lock out other peers.
 pub struct ConnectionTaskSet {
     tasks: JoinSet<()>,
     max_connections: usize,
     /// Whether each connection needs a [`ClientPermit`].
     is_for_clients: bool,
-    /// The tasks whose peers were unidentified when last checked, oldest first. Some of them may
-    /// have ended or identified their peer since.
+    /// The tasks whose peers were unidentified when last checked, oldest first. Since that check,
+    /// some of the tasks may have ended, and some of the peers may have identified themselves.
     unidentified_peer_tasks: VecDeque<(AbortHandle, IsPeerIdentifiedFn)>,
-    /// Whether a task was aborted since the last [`Self::let_replaced_close`].
+    /// Whether a task was aborted since the last [`Self::let_evicted_close`].
     has_replaced_task: bool,
 }
 
@@ -92,9 +94,10 @@ impl ConnectionTaskSet {
             return Ok(ConnectionSlot { _permit: None });
         }
 
-        // If no permit is free, borrow one from the reserve in two cases: the port has only a few
-        // connections, or the new connection replaces an old one. The old connection returns its
-        // permit a moment later. If the port is full, a connection has already been replaced above.
+        // If no permit is free, borrow one from the reserve in two cases:
+        // - The port has only a few connections.
+        // - The new connection replaces an old one, which returns its own permit a moment later. If
+        //   the port is full, the code above has already made that replacement.
         let mut permit = ClientPermit::acquire();
         if permit.is_none() {
             let is_guaranteed = self.tasks.len() < GUARANTEED_CONNECTIONS;
@@ -135,10 +138,10 @@ impl ConnectionTaskSet {
             .push_back((task, Box::new(is_identified)));
     }
 
-    /// Gives a task that was aborted to make room a chance to close its socket. Call this before
-    /// the next `accept`. Otherwise a burst of connections would hold more descriptors than the
-    /// limit allows.
-    pub async fn let_replaced_close(&mut self) {
+    /// If a task was aborted to make room, gives that task a chance to close its socket. Call this
+    /// before the next `accept`. Otherwise a burst of connections would hold more descriptors than
+    /// the limit allows.
+    pub async fn let_evicted_close(&mut self) {
         if std::mem::take(&mut self.has_replaced_task) {
             tokio::task::yield_now().await;
         }

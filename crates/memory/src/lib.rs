@@ -1,5 +1,5 @@
-//! Limits the memory that a server uses for its peers. That memory holds requests that are being
-//! received or wait to be processed, and responses that have not been sent yet.
+//! Limits the memory that a server uses on behalf of its peers. This memory holds requests that are
+//! being received, requests that wait to be processed, and responses that have not been sent yet.
 //!
 //! A process has one [`MemoryBudget`] for all its ports. The budget is divided into
 //! [`MemoryPool`]s, so that one kind of work never waits for memory that another kind holds. A
@@ -33,9 +33,9 @@ pub const SMALL_BYTES: usize = 16 * 1024;
 /// for the messages of one pull.
 pub const LARGE_BYTES: usize = 256 * 1024;
 
-/// The time within which a peer that holds memory must transfer [`MIN_PROGRESS_BYTES`]. A slower
-/// peer is disconnected if other peers are waiting for memory. The timeout is longer than a
-/// client's garbage collection pauses.
+/// A peer for which the server holds memory must transfer [`MIN_PROGRESS_BYTES`] within this time.
+/// A slower peer is disconnected if other peers are waiting for memory. The timeout is longer than
+/// a client's garbage collection pauses.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of bytes that a peer must transfer per [`STALL_TIMEOUT`]. This rate is very low: a
 /// stock client would time out long before it had transferred a large message at this rate.
@@ -62,8 +62,8 @@ pub struct MemoryBudget {
     /// The pool for requests that wait for a thread while the `requests` pool is full. Gets 1/8 of
     /// the budget. Half of this pool is reserved for administrators and other servers.
     pub request_overflow: MemoryPool,
-    /// The pool for the filters and other request data that long polls retain. Its size is 1/4 of
-    /// the budget, and is not deducted from the budget.
+    /// The pool for the filters and other request data that long polls retain. This pool comes on
+    /// top of the budget, and its size is 1/4 of the budget.
     pub long_polls: MemoryPool,
 }
 
@@ -80,7 +80,8 @@ impl MemoryBudget {
         }
     }
 
-    /// A budget that never runs out, for outgoing connections to servers that the process chose.
+    /// Creates a budget that never runs out. It is meant for outgoing connections, where this
+    /// process has chosen the server that it talks to.
     pub fn unlimited() -> Self {
         Self::new(usize::MAX / 2)
     }
@@ -103,8 +104,9 @@ impl MemoryBudget {
         ]
     }
 
-    /// Whether all pools are nearly empty now, after some pool was more than half full since the
-    /// last call. That is the right moment to call [`allocator::trim`].
+    /// Whether a busy period has just ended: some pool has been more than half full since the last
+    /// call, and all pools are nearly empty now. That is the right moment to call
+    /// [`allocator::trim`].
     pub fn has_calmed_down(&self) -> bool {
         // Omit `long_polls`, because long polls hold memory even while the server is idle.
         let pools = [
@@ -136,7 +138,8 @@ impl SlowPeerDetector {
     /// Whether the peer has held memory for [`STALL_TIMEOUT`] without enough progress. Call this
     /// regularly.
     ///
-    /// `holds_memory` says whether there is memory that only the peer's progress can free.
+    /// `holds_memory` says whether the server holds memory that it can free only if the peer
+    /// transfers more data.
     pub fn is_stalled(&mut self, holds_memory: bool, now: tokio::time::Instant) -> bool {
         match self.window_start {
             Some(since) if holds_memory && self.transferred_bytes < MIN_PROGRESS_BYTES => {

@@ -1,4 +1,5 @@
-//! The memory of polls: pulls, pops and receives, which may wait for minutes.
+//! Accounts for the memory that polls hold. A poll is a pull, a pop or a gRPC receive call, and may
+//! wait for minutes.
 
 use std::sync::{Arc, Weak};
 
@@ -9,8 +10,8 @@ use crate::{MemoryBudget, MemoryReservation};
 /// The number of bytes that a poll may retain without a reservation. The total for all polls is
 /// still bounded, because the number of waiting polls is limited.
 const SMALL_POLL_BYTES: usize = 1024;
-/// Polls that retain more than this many bytes may use only half of the memory pool. The other half
-/// stays available for polls with filters of ordinary size.
+/// A poll that retains more than this many bytes is large. Large polls may together use only half
+/// of the memory pool. The other half stays available for polls with filters of ordinary size.
 const LARGE_POLL_BYTES: usize = 64 * 1024;
 
 /// The memory that a poll has reserved in [`MemoryBudget::long_polls`]. It is released on drop. The

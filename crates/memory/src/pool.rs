@@ -5,10 +5,11 @@
 //! even if that exceeds the limit. And a frame that is larger than the whole limit must still be
 //! granted its memory eventually.
 //!
-//! Waiting tasks never deadlock, because of three invariants. While a task waits for a pool, it
-//! holds only *spare* memory of that pool, which is memory reserved with `try_reserve_spare`. All
-//! spare memory together is at most half of the pool. A request of any size is granted while at
-//! most half of the pool is used.
+//! Waiting tasks never deadlock, because of three invariants:
+//! - While a task waits for a pool, the only memory of that pool that it holds is *spare* memory,
+//!   which is reserved with `try_reserve_spare`.
+//! - Spare memory takes up at most half of the pool in total.
+//! - While at most half of the pool is used, a request of any size is granted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -32,7 +33,8 @@ struct MemoryPoolState {
     limit_bytes: usize,
     used_bytes: AtomicUsize,
     waiter_count: AtomicUsize,
-    /// Queues the waiting tasks. Only the task that holds this lock waits for `freed`.
+    /// A lock on which the waiting tasks queue up. Only the task that holds the lock waits for the
+    /// `freed` notification.
     waiter_queue: Mutex<()>,
     freed: Notify,
     was_over_half_full: AtomicBool,
@@ -67,7 +69,7 @@ impl MemoryPool {
         self.0.waiter_count.load(Relaxed)
     }
 
-    /// How often a task had to wait.
+    /// The number of times that a task had to wait for memory of this pool.
     pub fn waits(&self) -> u64 {
         self.0.wait_count.load(Relaxed)
     }
@@ -82,7 +84,8 @@ impl MemoryPool {
         self.0.eviction_count.fetch_add(1, Relaxed);
     }
 
-    /// Whether the pool has enough room for callers to keep buffers that are only an optimization.
+    /// Whether the pool has memory to spare. If so, callers may keep optional buffers, which only
+    /// improve performance.
     #[inline]
     pub fn has_spare(&self) -> bool {
         self.used() <= self.limit() / 2 && self.waiting() == 0
@@ -100,14 +103,17 @@ impl MemoryPool {
         self.used() >= self.limit() || self.waiting() > 0
     }
 
-    /// Whether the pool's usage is so far beyond its limit that all work must pause, including work
-    /// that cannot reserve its memory in advance. Reservations that wait for room never push the
-    /// usage this high, even if each reserved buffer is also copied once.
+    /// Whether the pool's usage is far beyond its limit. In that state, all work must pause, even
+    /// work that cannot reserve its memory in advance.
+    ///
+    /// Reservations that wait for room cannot overdraw the pool on their own, even if each reserved
+    /// buffer is also copied once.
     pub fn is_overdrawn(&self) -> bool {
         self.used() / 2 > self.limit() + MAX_MESSAGE_BYTES
     }
 
-    /// Counts memory that is in use already, even beyond the limit.
+    /// Charges the pool for memory that is already in use. This always succeeds, even if the usage
+    /// then exceeds the pool's limit.
     pub fn charge(&self, bytes: usize) -> MemoryReservation {
         let mut reservation = self.granted(0);
         reservation.resize(bytes);
@@ -147,8 +153,8 @@ impl MemoryPool {
             if let Some(reservation) = self.take(bytes, |used| self.fits(used, bytes)) {
                 return reservation;
             }
-            // No wakeup is lost: if memory was released since the failed attempt, `freed` has
-            // stored the notification.
+            // No wakeup is lost here. If memory was released after the failed attempt above,
+            // `freed` has stored the notification, and this wait returns at once.
             self.0.freed.notified().await;
         }
     }

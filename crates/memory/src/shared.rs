@@ -7,8 +7,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use runtime::sync::Mutex;
 
-/// A table of shared send buffers. The key is only a hint: a lookup also compares the buffer's
-/// content. So a stale key, whose buffer has different bytes, does no harm.
+/// A table of shared send buffers. A lookup finds a buffer by its key, and then also compares the
+/// buffer's content. So it does no harm if a key is stale and refers to a buffer with different
+/// bytes.
 #[derive(Debug, Default)]
 pub struct SendBufferInterner<K>(Mutex<HashMap<K, Weak<Bytes>>>);
 
@@ -21,7 +22,8 @@ impl AsRef<[u8]> for InternedSendBuffer {
 }
 
 impl<K: Eq + Hash> SendBufferInterner<K> {
-    /// The buffer under this key, if it is still in use and has this content.
+    /// Returns the buffer stored under `key`, if that buffer is still in use and its bytes equal
+    /// `content`.
     pub fn find(&self, key: &K, content: &[u8]) -> Option<Bytes> {
         let buffer = self.0.lock().get(key)?.upgrade()?;
         (**buffer == *content).then(|| Bytes::from_owner(InternedSendBuffer(buffer)))

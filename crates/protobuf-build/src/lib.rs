@@ -1,8 +1,8 @@
 //! Generates the message types of `raft-proto` without `protoc`.
 //!
-//! The published `protobuf-build` 0.14 needs `protoc` 3, and does not bundle it for Apple silicon
-//! (tikv/raft-rs#535). This crate provides the part of that API that the build script of
-//! `raft-proto` 0.7 uses, and implements it with a parser that is written in Rust.
+//! The published `protobuf-build` 0.14 needs `protoc` 3, but bundles no `protoc` for Apple silicon
+//! (tikv/raft-rs#535). This crate replaces `protobuf-build`. It provides only the functions that
+//! the build script of `raft-proto` 0.7 calls, and implements them with a parser written in Rust.
 
 use std::path::PathBuf;
 use std::{env, fs, io};

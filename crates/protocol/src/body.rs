@@ -3,7 +3,7 @@
 //! field. Every field has a default, as in Java.
 //!
 //! Maps with message queues as keys have the type [`MessageQueueMap`]. The caller of
-//! [`super::json::to_vec`] decides how their keys are written.
+//! [`super::json::to_vec`] decides how the keys of these maps are written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -70,8 +70,8 @@ macro_rules! names {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UserInfo {
-    /// The password. It is in clear text, because it is also the key with which requests are
-    /// signed.
+    /// The user's password. It is in clear text, because the password is also the key that signs
+    /// the user's requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
     /// The user's quota. Upstream does not have this field. A quota in an update replaces all
@@ -108,8 +108,8 @@ bodies! {
     PolicyInfo {
         /// One rule for each resource.
         entries: Vec<PolicyEntryInfo>,
-        /// `Custom` or `Default`. The entries of a `Default` policy apply only if no entry of the
-        /// `Custom` policy matches.
+        /// The policy type: `Custom` or `Default`. The entries of a `Default` policy apply only if
+        /// no entry of the `Custom` policy matches.
         #[serde(skip_serializing_if = "Option::is_none")]
         policy_type: Option<String>,
     }
@@ -133,7 +133,7 @@ bodies! {
 names! {
     /// How a consumer fetches: pull (actively), push (passively) or POP.
     ConsumeType {
-        /// The application pulls.
+        /// The application pulls messages itself (pull consumer).
         ConsumeActively = "CONSUME_ACTIVELY",
         /// The client library pulls and calls a listener (push consumer).
         #[default]
@@ -172,9 +172,9 @@ names! {
         ConsumeFromMinOffset = "CONSUME_FROM_MIN_OFFSET",
         /// Deprecated; clients treat it like `ConsumeFromLastOffset`.
         ConsumeFromMaxOffset = "CONSUME_FROM_MAX_OFFSET",
-        /// At the oldest message.
+        /// Start at the oldest message of the queue.
         ConsumeFromFirstOffset = "CONSUME_FROM_FIRST_OFFSET",
-        /// At the client's `consumeTimestamp`.
+        /// Start at the time that the client's setting `consumeTimestamp` specifies.
         ConsumeFromTimestamp = "CONSUME_FROM_TIMESTAMP",
     }
 }
@@ -202,7 +202,8 @@ impl MessageQueue {
         }
     }
 
-    /// The JSON text as fastjson writes it, with the members in alphabetical order.
+    /// Returns this queue's JSON text, for use as a map key. The members are in alphabetical order,
+    /// as fastjson writes them.
     fn key_text(&self) -> String {
         let members = serde_json::json!({
             "brokerName": self.broker_name,
@@ -296,7 +297,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DataVersion {
-    /// Incremented by every change.
+    /// A counter that is incremented by every change to the table.
     pub counter: i64,
     /// Version of the broker's state machine in 5.x; 0 if absent.
     pub state_version: i64,
@@ -364,8 +365,8 @@ impl Default for TopicConfig {
 }
 
 impl TopicConfig {
-    /// Creates the settings of a topic with `queue_nums` read queues and as many write queues.
-    /// Settings without a parameter get their defaults.
+    /// Creates the settings of a topic with `queue_nums` read queues and `queue_nums` write queues.
+    /// All fields that have no parameter here get their default values.
     pub fn new(topic_name: impl Into<String>, queue_nums: i32, perm: i32) -> Self {
         Self {
             topic_name: topic_name.into(),
@@ -403,8 +404,8 @@ pub struct SubscriptionGroupConfig {
     /// The group's attributes (since 5.x). In an update, `+key` sets an attribute and `-key`
     /// removes it.
     pub attributes: BTreeMap<String, String>,
-    /// Id of the broker from which the group pulls as long as it does not lag far behind. 0 is the
-    /// master.
+    /// Id of the broker that the group normally pulls from; 0 is the master. A group that lags far
+    /// behind uses `which_broker_when_consume_slowly` instead.
     pub broker_id: i64,
     /// Whether members may consume in broadcasting mode.
     pub consume_broadcast_enable: bool,
@@ -424,7 +425,7 @@ pub struct SubscriptionGroupConfig {
     pub group_sys_flag: i32,
     /// Whether the group's members are told to rebalance when a member joins or leaves.
     pub notify_consumer_ids_changed_enable: bool,
-    /// Retries before a message goes to the dead-letter queue.
+    /// The maximum number of retries before a message goes to the dead-letter queue.
     pub retry_max_times: i32,
     /// Number of queues of the group's retry topic.
     pub retry_queue_nums: i32,
@@ -476,13 +477,13 @@ bodies! {
         /// Version of the static topic mappings.
         #[serde(skip_serializing_if = "Option::is_none")]
         mapping_data_version: Option<DataVersion>,
-        /// Keyed by topic name.
+        /// The settings of each topic, keyed by topic name.
         topic_config_table: BTreeMap<String, TopicConfig>,
         /// The queue mappings of static topics, keyed by topic name. Our brokers do not use this
         /// table: they keep each mapping in the settings of its topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_detail_map: Option<BTreeMap<String, TopicQueueMappingDetail>>,
-        /// Keyed by the name of the static topic.
+        /// The queue mapping of each static topic, keyed by topic name.
         #[serde(skip_serializing_if = "Option::is_none")]
         topic_queue_mapping_info_map: Option<BTreeMap<String, TopicQueueMappingInfo>>,
     }
@@ -513,7 +514,7 @@ bodies! {
         data_version: DataVersion,
         /// Bit sets of the permissions that are denied, keyed by consumer group and then by topic.
         forbidden_table: BTreeMap<String, BTreeMap<String, i32>>,
-        /// Keyed by group name.
+        /// The settings of each consumer group, keyed by group name.
         subscription_group_table: BTreeMap<String, SubscriptionGroupConfig>,
     }
 
@@ -538,18 +539,20 @@ bodies! {
         lmq_offset_table: Option<BTreeMap<String, i64>>,
         /// Committed offsets by `topic@group` and then queue id.
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
-        /// The queues for which consumers have committed an offset to a slave, keyed like
-        /// `offset_table`. Each value is the offset that the master had before that commit. Only
-        /// the responses of our own slaves contain this field.
+        /// The queues for which consumers have committed an offset to a slave instead of the
+        /// master. The keys are the same as in `offset_table`. Each value is the master's consumer
+        /// offset, as the slave knew it before the commit. Only the responses of our own slaves
+        /// contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
-        /// The queue offset in the state log up to which a slave has checked `slave_commit_table`
-        /// against the log's records. Records at or after this offset may still supersede entries
-        /// of that table. Only the files of our own slaves contain this field.
+        /// A queue offset in the state log. The slave has checked `slave_commit_table` against all
+        /// state log records before this offset. Later records may still supersede entries of that
+        /// table. Only the files of our own slaves contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commits_checked: Option<i64>,
-        /// A queue offset in the state log. A snapshot at or after this offset supersedes the
-        /// consumer offsets in this file. Only the files of our own brokers contain this field.
+        /// The queue offset in the state log up to which this file reflects the log. If the state
+        /// log has a snapshot at or after this offset, the snapshot replaces the consumer offsets
+        /// in this file. Only the files of our own brokers contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         state_log: Option<i64>,
     }
@@ -560,13 +563,13 @@ bodies! {
         /// Version of the table, by which a reader detects changes.
         #[serde(skip_serializing_if = "Option::is_none")]
         data_version: Option<DataVersion>,
-        /// The next queue offset to deliver, by delay level.
+        /// For each delay level, the queue offset of the next message to deliver.
         offset_table: BTreeMap<i32, i64>,
     }
 
     /// Response to GET_ALL_MESSAGE_REQUEST_MODE (402).
     MessageRequestModeSerializeWrapper {
-        /// Keyed by topic and then consumer group.
+        /// The request mode (pull or POP), keyed by topic and then by consumer group.
         message_request_mode_map: BTreeMap<String, BTreeMap<String, SetMessageRequestModeRequestBody>>,
     }
 }
@@ -596,9 +599,9 @@ const VERSION_REGISTER_BODY: i32 = 37;
 const VERSION_STATIC_MAPPINGS: i32 = 413;
 
 impl RegisterBrokerBody {
-    /// Decodes a registration body. It has one of three forms: the bare topic table that very old
-    /// brokers send, JSON, or, if `compressed` is true, a binary form compressed with zlib.
-    /// `version` is the sender's version from the request header.
+    /// Decodes the body of a broker registration. Very old brokers always send only the topic
+    /// table, as JSON. Other brokers send JSON or, if `compressed` is true, a binary form that is
+    /// compressed with zlib. `version` is the sender's version from the request header.
     ///
     /// # Errors
     ///
@@ -631,16 +634,16 @@ impl RegisterBrokerBody {
     }
 
     /// Decodes the body of a compressed registration after decompression. `version` is the version
-    /// of the broker that sent it. The body has these sections:
+    /// of the broker that sent it.
+    ///
+    /// In this format, a number is a big-endian `i32`. A *part* is a number that gives a length,
+    /// followed by that many bytes. The body has these sections:
     ///
     /// 1. The data version, as one JSON part.
     /// 2. The number of topics, and one text part for each topic.
     /// 3. The filter servers, as one JSON part.
     /// 4. From newer brokers only: the number of static topics, and one JSON part with the queue
     ///    mapping of each static topic.
-    ///
-    /// A number is a big-endian `i32`. A *part* is a number that gives a length, followed by that
-    /// many bytes.
     fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::JsonError> {
         fn read_int(bytes: &mut &[u8]) -> Option<usize> {
             let (value, rest) = bytes.split_first_chunk()?;
@@ -711,8 +714,8 @@ impl TopicConfig {
             perm: parts.next()?.parse().ok()?,
             topic_filter_type: TopicFilterType::from_name(parts.next()?),
             attributes: match parts.next() {
-                // Routes do not need attributes, so unreadable attributes must not make the
-                // registration fail (upstream `TopicConfig.decode`).
+                // Routes do not need a topic's attributes. So ignore unreadable attributes instead
+                // of failing the registration (upstream `TopicConfig.decode`).
                 Some(attributes) => json::from_slice(attributes.as_bytes()).unwrap_or_default(),
                 None => BTreeMap::new(),
             },
@@ -754,14 +757,14 @@ bodies! {
 
     /// Response to GET_ROUTEINFO_BY_TOPIC (105), body of REGISTER_TOPIC_IN_NAMESRV (217).
     TopicRouteData {
-        /// One entry for each broker name that has the topic.
+        /// The brokers that have the topic, with one entry for each broker name.
         broker_datas: Vec<BrokerData>,
         /// Legacy filter servers by broker address.
         filter_server_table: BTreeMap<String, Vec<String>>,
         /// The queue counts of an ordered topic, as `brokerName:queueCount` pairs separated by `;`.
         #[serde(skip_serializing_if = "Option::is_none")]
         order_topic_conf: Option<String>,
-        /// One entry for each broker name that has the topic.
+        /// The topic's queue counts and permissions, with one entry for each broker name.
         queue_datas: Vec<QueueData>,
         /// The queue mappings, keyed by broker name. Only static topics have them.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -770,7 +773,7 @@ bodies! {
 
     /// Response to GET_BROKER_CLUSTER_INFO (106).
     ClusterInfo {
-        /// Keyed by broker name.
+        /// Each master with its slaves, keyed by broker name.
         broker_addr_table: BTreeMap<String, BrokerData>,
         /// Broker names (not addresses) by cluster name.
         cluster_addr_table: BTreeMap<String, BTreeSet<String>>,
@@ -798,13 +801,13 @@ bodies! {
         /// The broker's `host:port` for clients.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_addr: Option<String>,
-        /// The names, sorted.
+        /// The topic names, sorted.
         topic_list: BTreeSet<String>,
     }
 
     /// Body of the responses that list consumer groups.
     GroupList {
-        /// The names, sorted.
+        /// The group names, sorted.
         group_list: BTreeSet<String>,
     }
 
@@ -821,7 +824,7 @@ bodies! {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubscriptionData {
-    /// The subscription uses a legacy Java filter class.
+    /// Whether the subscription uses a legacy Java filter class.
     pub class_filter_mode: bool,
     /// Hashes of the tags.
     pub code_set: BTreeSet<i32>,
@@ -869,7 +872,7 @@ bodies! {
         group_name: String,
         /// Clustering or broadcasting.
         message_model: MessageModel,
-        /// One for each subscribed topic.
+        /// The group's subscriptions, one for each topic.
         subscription_data_set: Vec<SubscriptionData>,
         /// The client's `unitMode` setting.
         unit_mode: bool,
@@ -932,13 +935,13 @@ bodies! {
         consumer_group: String,
         /// The queues to lock or unlock.
         mq_set: BTreeSet<MessageQueue>,
-        /// If true, the request is not passed on to other replicas.
+        /// If true, the broker does not forward the request to the other replicas.
         only_this_broker: bool,
     }
 
     /// Response to LOCK_BATCH_MQ (41).
     LockBatchResponseBody {
-        /// The requested queues that the client now holds.
+        /// The requested queues whose locks the client now holds.
         #[serde(rename = "lockOKMQSet")]
         lock_ok_mq_set: BTreeSet<MessageQueue>,
     }
@@ -957,7 +960,7 @@ bodies! {
 
     /// Response to GET_CONSUMER_CONNECTION_LIST (203).
     ConsumerConnection {
-        /// One for each connected member of the group.
+        /// The connections of the group's members, one for each connected member.
         connection_set: Vec<Connection>,
         /// Where the group starts if it has no stored offset.
         consume_from_where: ConsumeFromWhere,
@@ -965,13 +968,13 @@ bodies! {
         consume_type: ConsumeType,
         /// Clustering or broadcasting.
         message_model: MessageModel,
-        /// Keyed by topic name.
+        /// The group's subscriptions, keyed by topic name.
         subscription_table: BTreeMap<String, SubscriptionData>,
     }
 
     /// Response to GET_PRODUCER_CONNECTION_LIST (204).
     ProducerConnection {
-        /// One for each connected member of the group.
+        /// The connections of the group's members, one for each connected member.
         connection_set: Vec<Connection>,
     }
 
@@ -992,13 +995,13 @@ bodies! {
 
     /// Response to GET_ALL_PRODUCER_INFO (328).
     ProducerTableInfo {
-        /// Keyed by group name.
+        /// The connected producers, keyed by the name of their group.
         data: BTreeMap<String, Vec<ProducerInfo>>,
     }
 
     /// A consumer's local state for a queue that it pulls from.
     ProcessQueueInfo {
-        /// Messages that are pulled but not yet consumed.
+        /// Number of messages that the client has pulled but not yet consumed.
         cached_msg_count: i64,
         /// Highest queue offset in the client's cache.
         cached_msg_max_offset: i64,
@@ -1022,13 +1025,13 @@ bodies! {
         last_pull_timestamp: i64,
         /// Whether the client holds the queue's lock for ordered consumption.
         locked: bool,
-        /// Messages that an ordered consumer has taken but not committed.
+        /// Number of messages that an ordered consumer has taken but not yet committed.
         transaction_msg_count: i64,
         /// Highest queue offset of the uncommitted messages.
         transaction_msg_max_offset: i64,
         /// Lowest queue offset of the uncommitted messages.
         transaction_msg_min_offset: i64,
-        /// Failed attempts to release the queue's lock.
+        /// Number of failed attempts to release the queue's lock.
         try_unlock_times: i64,
     }
 
@@ -1039,13 +1042,13 @@ bodies! {
         droped: bool,
         /// When the client last popped, in milliseconds since the epoch on the client's clock.
         last_pop_timestamp: i64,
-        /// Popped messages that are not yet acknowledged.
+        /// Number of popped messages that are not yet acknowledged.
         wait_ack_count: i64,
     }
 
     /// A consumer's own statistics for one topic.
     ConsumeStatus {
-        /// Failures in the last hour.
+        /// Number of messages whose consumption failed in the last hour.
         consume_failed_msgs: i64,
         /// Failed consumptions, in messages per second.
         #[serde(rename = "consumeFailedTPS")]
@@ -1076,9 +1079,9 @@ bodies! {
         mq_table: MessageQueueMap<ProcessQueueInfo>,
         /// The consumer's settings.
         properties: BTreeMap<String, String>,
-        /// Keyed by topic name.
+        /// The consumer's statistics, keyed by topic name.
         status_table: BTreeMap<String, ConsumeStatus>,
-        /// One for each subscribed topic.
+        /// The consumer's subscriptions, one for each topic.
         subscription_set: Vec<SubscriptionData>,
         /// Further details supplied by the application.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1135,7 +1138,7 @@ bodies! {
         message_queue_table: MessageQueueMap<i64>,
     }
 
-    /// Messages of one pop that are acknowledged together.
+    /// An acknowledgement of several messages that were returned by the same pop request.
     BatchAck {
         /// The acknowledged messages, as a Java `BitSet` encoded in base64. Each message has one
         /// bit, and bit 0 stands for the message at `start_offset`.
@@ -1156,10 +1159,10 @@ bodies! {
         /// Where the messages were popped from: 0 for the topic itself, 1 or 2 for a retry topic.
         #[serde(rename = "r", alias = "retry")]
         retry: String,
-        /// Queue of the revive topic, as named in the receipt handle.
+        /// The id of a queue of the revive topic. The id comes from the receipt handle.
         #[serde(rename = "rq", alias = "reviveQueueId")]
         revive_queue_id: i32,
-        /// Queue offset of the first message of the pop that this acknowledgement refers to.
+        /// Queue offset of the first message that the acknowledged pop request returned.
         #[serde(rename = "so", alias = "startOffset")]
         start_offset: i64,
         /// Full topic name, including any namespace or retry prefix.
@@ -1169,7 +1172,7 @@ bodies! {
 
     /// Body of BATCH_ACK_MESSAGE (200151).
     BatchAckMessageRequestBody {
-        /// Acknowledgements, grouped by pop and queue.
+        /// The acknowledgements, one for each pop request and queue.
         acks: Vec<BatchAck>,
         /// The `brokerName` that a master and its slaves share.
         broker_name: String,
@@ -1191,7 +1194,7 @@ bodies! {
 
     /// A queue that the broker assigned to a consumer.
     MessageQueueAssignment {
-        /// Free-form additions; normally absent.
+        /// Free-form key-value pairs that accompany the assignment; normally absent.
         #[serde(skip_serializing_if = "Option::is_none")]
         attachments: Option<BTreeMap<String, String>>,
         /// The queue that this entry describes.
@@ -1212,8 +1215,8 @@ bodies! {
         consumer_group: String,
         /// `PULL` or `POP`.
         mode: String,
-        /// The number of other members whose queues a member shares: it pops from their queues in
-        /// addition to its own. If the number is 0 or less, each member pops from all queues.
+        /// In POP mode, each member of the group pops from its own queues and from the queues of
+        /// this many other members. If the number is 0 or less, each member pops from all queues.
         pop_share_queue_num: i32,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
@@ -1230,17 +1233,17 @@ bodies! {
         max_lmq_num: i32,
         /// Number of light queues, including the light queues of lite topics.
         current_lmq_num: i32,
-        /// Number of subscriptions of all clients.
+        /// Total number of subscriptions to lite topics, over all clients.
         lite_subscription_count: i32,
-        /// Number of lite topics with unacknowledged messages. A lite topic counts once for each
-        /// consumer group that has such messages in it.
+        /// Number of lite topics with unacknowledged messages. If several consumer groups have
+        /// unacknowledged messages in the same lite topic, it is counted once for each group.
         order_info_count: i32,
         /// Number of topics and light queues in the store.
         cq_table_size: i32,
         /// Number of consumer offsets. Our brokers count only the offsets in light queues.
         offset_table_size: i32,
-        /// Number of subscriptions for which the lite topic may have messages ready for the
-        /// subscribed client.
+        /// Number of subscriptions that are marked as ready. A subscription is ready if its lite
+        /// topic may have messages for the subscribed client.
         event_map_size: i32,
         /// For each parent topic, the time after which its lite topics expire, in minutes; -1 if
         /// they never expire.
@@ -1303,8 +1306,9 @@ bodies! {
         last_consume_time: i64,
         /// Number of the client's subscriptions; -1 if the broker does not know the client.
         lite_topic_count: i32,
-        /// The lite topics to which the client subscribes, as names of light queues. If there are
-        /// more than the response may list, only the first ones are included.
+        /// The light queue names of the lite topics to which the client subscribes. The request's
+        /// `maxCount` limits the number of names. If there are more, only the first ones are
+        /// listed.
         lite_topic_set: BTreeSet<String>,
     }
 
@@ -1325,7 +1329,7 @@ bodies! {
         group: String,
         /// The topic to which the group is bound.
         parent_topic: String,
-        /// The lite topic of the request.
+        /// The lite topic that the request asked about, if any.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_topic: Option<String>,
         /// Store time of the oldest message that is not acknowledged, in milliseconds since the
@@ -1337,9 +1341,9 @@ bodies! {
         /// offset there.
         #[serde(skip_serializing_if = "Option::is_none")]
         lite_topic_offset_wrapper: Option<OffsetWrapper>,
-        /// The lite topics with the most lag, beginning with the largest.
+        /// The lite topics in which the group has the largest lag, in descending order of lag.
         lag_count_top_k: Vec<LiteLagInfo>,
-        /// The lite topics whose unacknowledged messages are oldest, beginning with the oldest.
+        /// The lite topics with the oldest unacknowledged messages, oldest first.
         lag_timestamp_top_k: Vec<LiteLagInfo>,
     }
 }
@@ -1358,7 +1362,7 @@ bodies! {
 
     /// Response to GET_TOPIC_STATS_INFO (202).
     TopicStatsTable {
-        /// One entry for each queue.
+        /// The offset range of each queue of the topic.
         offset_table: MessageQueueMap<TopicOffset>,
         /// The rate at which the topic receives messages, per second.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -1387,7 +1391,7 @@ bodies! {
     ConsumeStats {
         /// Consumed messages per second.
         consume_tps: f64,
-        /// One entry for each queue.
+        /// The group's progress in each queue.
         offset_table: MessageQueueMap<OffsetWrapper>,
         /// The number of unacknowledged messages in the group's lite topics, if the group consumes
         /// lite topics. Upstream does not have this field.
@@ -1413,7 +1417,7 @@ bodies! {
         consume_stats_list: Vec<BTreeMap<String, Vec<ConsumeStats>>>,
         /// Sum of all lags, in messages.
         total_diff: i64,
-        /// Sum of the messages that are pulled but not committed.
+        /// Total number of messages that have been pulled but not yet committed.
         total_inflight_diff: i64,
     }
 
@@ -1443,7 +1447,7 @@ bodies! {
 
     /// Response to QUERY_CONSUME_TIME_SPAN (303).
     QueryConsumeTimeSpanBody {
-        /// One for each queue of the topic.
+        /// The time span of each queue of the topic.
         consume_time_span_set: Vec<QueueTimeSpan>,
     }
 
@@ -1488,27 +1492,29 @@ bodies! {
 
     /// A counter's statistics over one period.
     BrokerStatsItem {
-        /// Average increase per recorded event.
+        /// The counter's average increase per recorded event.
         avgpt: f64,
-        /// Total increase in the period.
+        /// The counter's total increase in the period.
         sum: i64,
-        /// Increase per second.
+        /// The counter's increase per second.
         tps: f64,
     }
 
     /// Response to VIEW_BROKER_STATS_DATA (315).
     BrokerStatsData {
-        /// Over the last 24 hours.
+        /// The counter's statistics over the last 24 hours.
         stats_day: BrokerStatsItem,
-        /// Over the last 60 minutes.
+        /// The counter's statistics over the last 60 minutes.
         stats_hour: BrokerStatsItem,
-        /// Over the last 60 seconds.
+        /// The counter's statistics over the last 60 seconds.
         stats_minute: BrokerStatsItem,
     }
 
     /// Response to QUERY_CORRECTION_OFFSET (308).
     QueryCorrectionOffsetBody {
-        /// Keyed by queue id.
+        /// The lowest consumer offset in each queue, keyed by queue id. The request's
+        /// `filterGroups` are left out. The value is `i64::MAX` if the request's `compareGroup` has
+        /// an even lower offset.
         correction_offsets: BTreeMap<i32, i64>,
     }
 
@@ -1556,13 +1562,13 @@ bodies! {
     HAConnectionRuntimeInfo {
         /// The slave's address as the master sees it.
         addr: String,
-        /// Bytes by which the slave lags.
+        /// The number of bytes by which the slave lags behind the master.
         diff: i64,
-        /// Whether the lag is within the allowed limit.
+        /// Whether the slave's lag is within the allowed limit.
         in_sync: bool,
         /// Log position that the slave has acknowledged.
         slave_ack_offset: i64,
-        /// Log position of the next transfer.
+        /// Log position of the next data that the master will send to the slave.
         transfer_from_where: i64,
         /// Replication throughput in bytes per second.
         transferred_byte_in_second: i64,
@@ -1574,7 +1580,7 @@ bodies! {
         ha_client_runtime_info: HAClientRuntimeInfo,
         /// One entry for each connected slave, if the responding broker is a master.
         ha_connection_info: Vec<HAConnectionRuntimeInfo>,
-        /// Slaves whose lag is within the allowed limit.
+        /// Number of slaves whose lag is within the allowed limit.
         in_sync_slave_nums: i32,
         /// Whether the responding broker is a master.
         master: bool,
@@ -1582,7 +1588,7 @@ bodies! {
         master_commit_log_max_offset: i64,
     }
 
-    /// A consumer group that has not read everything on this broker.
+    /// A consumer group that still has unread messages on this broker.
     UnreadByGroup {
         /// Name of the consumer group, including any namespace.
         group: String,
@@ -1595,17 +1601,17 @@ bodies! {
     /// Response to GET_UNREAD_MESSAGES (20201). It counts the messages that would be lost if the
     /// broker were removed.
     UnreadMessages {
-        /// Messages that are not due yet.
+        /// Number of delayed messages that are not due yet.
         delayed: i64,
-        /// Transactions that are neither committed nor rolled back.
+        /// Number of half messages: transactions that are neither committed nor rolled back.
         half: i64,
         /// The backlog by consumer group.
         groups: Vec<UnreadByGroup>,
         /// The time since the broker last stored a message, in milliseconds. Only the time after
         /// the broker stopped accepting new messages counts. The value is capped at ten minutes.
         quiet_ms: i64,
-        /// The number of messages in each topic that no consumer group reads, such as a dead-letter
-        /// topic.
+        /// The topics that no consumer group reads, such as dead-letter topics, each with its
+        /// number of messages.
         topics: BTreeMap<String, i64>,
     }
 
@@ -1621,7 +1627,7 @@ bodies! {
         id: String,
         /// Bytes of the log that the member has not acknowledged yet.
         lag_bytes: i64,
-        /// Last entry that the member is known to have.
+        /// Index of the last log entry that the member is known to have.
         match_index: i64,
         /// Whether the leadership may be transferred to the member. False if the member's disk
         /// accepts no writes, or if the member is about to stop.
@@ -1629,8 +1635,8 @@ bodies! {
         /// Whether the leader has heard from the member within an election timeout; true for the
         /// leader itself.
         recently_active: bool,
-        /// Whether the member is sure that it still has every entry that it has acknowledged. Only
-        /// then may it vote and acknowledge new entries.
+        /// Whether the member is sure that its log still contains every entry that it has
+        /// acknowledged. A member that is not sure may neither vote nor acknowledge new entries.
         sure: bool,
         /// Whether the member is a voter; false for a learner, which only copies the log.
         voter: bool,
@@ -1639,15 +1645,15 @@ bodies! {
     /// Response to DLEDGER_STATUS (20101). Any member can respond, even while the group has no
     /// leader.
     DLedgerStatus {
-        /// Last entry that has taken effect on this member.
+        /// Index of the last log entry that this member has applied.
         applied_index: i64,
-        /// Last entry known to be committed.
+        /// Index of the last log entry that is known to be committed.
         commit_index: i64,
         /// End of the committed part of the log, in bytes.
         commit_offset: i64,
         /// The name of the dledger group (`dLegerGroup`).
         group: String,
-        /// Last entry in this member's log.
+        /// Index of the last entry in this member's log.
         last_index: i64,
         /// End of the log, in bytes.
         last_offset: i64,
@@ -1665,7 +1671,7 @@ bodies! {
 }
 
 impl OffsetWrapper {
-    /// Messages that the group has not consumed yet.
+    /// Returns the number of messages that the group has not consumed yet.
     pub fn lag(&self) -> i64 {
         (self.broker_offset - self.consumer_offset - self.filtered_count.unwrap_or(0)).max(0)
     }
@@ -1677,7 +1683,7 @@ names! {
         /// Copies the leader's log.
         #[default]
         Follower = "FOLLOWER",
-        /// Is asking for votes.
+        /// The member is asking for votes to become the leader.
         Candidate = "CANDIDATE",
         /// Accepts writes and replicates them.
         Leader = "LEADER",

@@ -154,8 +154,8 @@ impl RemotingCommand {
         self
     }
 
-    /// Marks the request as addressing a physical queue. Even if the topic is a static topic, the
-    /// queue id is then not treated as a logical one.
+    /// Marks the request as addressing a physical queue. The broker then does not treat the queue
+    /// id as the id of a logical queue, even if the topic is a static topic.
     #[must_use]
     pub fn for_physical_queue(self) -> Self {
         self.with_ext(crate::static_topic::LOGICAL_FIELD, "false")
@@ -176,7 +176,7 @@ impl RemotingCommand {
     }
 
     /// Sets the body to compact JSON. If a map has message queues as keys, these keys are written
-    /// as strings. To write them as objects, use [`super::json::to_vec`].
+    /// as JSON strings. To write such keys as JSON objects, use [`super::json::to_vec`].
     #[must_use]
     pub fn json_body<T: Serialize>(self, body: &T) -> Self {
         let text = super::json::to_vec(body, super::json::MessageQueueJsonKeyStyle::Escaped);
@@ -184,8 +184,10 @@ impl RemotingCommand {
     }
 
     /// Makes this command the response to `request`, by copying the request's `opaque` and header
-    /// format. If the request is oneway, the oneway bit is copied too. `Connection::send` then
-    /// drops the response, so nothing is sent even if a handler returns a response.
+    /// format.
+    ///
+    /// If the request is oneway, the oneway bit is copied too. `Connection::send` drops a response
+    /// with that bit, so a oneway request gets no response even if its handler returns one.
     #[must_use]
     pub fn reply_to(mut self, request: &impl RequestCorrelationFields) -> Self {
         self.opaque = request.opaque();

@@ -26,8 +26,9 @@ pub enum DecompressError {
 /// Decompresses a body, and returns at most the first `limit` bytes. `sys_flag` names the format:
 /// zlib (RFC 1950), an LZ4 frame, or a ZSTD frame (RFC 8878).
 ///
-/// Decoding stops with the block that reaches `limit`, whatever window size the body declares.
-/// Besides the result, the decoder therefore holds at most:
+/// Decoding stops after the block in which the output reaches `limit`, even if the body declares a
+/// large window size. In addition to the result, the decoder therefore uses at most this much
+/// memory:
 ///
 /// - zlib: 32 KiB.
 /// - LZ4: three blocks of 4 MiB (two of 8 MiB in the legacy format).
@@ -51,8 +52,9 @@ pub fn decompress(sys_flag: i32, body: &[u8], limit: u64) -> Result<Vec<u8>, Dec
 /// Decodes the ZSTD blocks that contain the first `limit` bytes of the content. Returns the decoder
 /// from which those bytes can be read, or `None` if the body is damaged.
 ///
-/// The decoder holds back its most recent output (its window) until the frame ends. If the frame
-/// has more than `limit` bytes, it is therefore terminated early with [`ZSTD_END`].
+/// The decoder holds back its most recent output (its window) until the frame ends. So if the
+/// content is longer than `limit` bytes, this function ends the frame early by feeding [`ZSTD_END`]
+/// to the decoder.
 fn decode_zstd(mut body: &[u8], limit: usize) -> Option<FrameDecoder> {
     let mut decoder = FrameDecoder::new();
     decoder.init(&mut body).ok()?;

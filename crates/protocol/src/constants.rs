@@ -4,9 +4,9 @@
 pub const MASTER_ID: i64 = 0;
 /// The name server's KV namespace that lists the queues of ordered topics.
 pub const ORDER_TOPIC_CONFIG: &str = "ORDER_TOPIC_CONFIG";
-/// A topic attribute for the ordered messages of gRPC clients. It does not exist in upstream. Each
-/// message group is assigned to one queue, and this attribute selects the set of queues to choose
-/// from.
+/// A topic attribute that controls where the ordered messages of gRPC clients are stored. Upstream
+/// does not have this attribute. Each message group is assigned to one queue, and the attribute
+/// selects the set of queues to choose from.
 pub const ORDER_PLACEMENT: &str = "order.placement";
 /// Value of [`ORDER_PLACEMENT`]: the queues of all broker groups, as with upstream's proxy in
 /// cluster mode.
@@ -32,8 +32,8 @@ pub fn external_address_key(listener: &str, address: &str) -> String {
     format!("{listener}/{address}")
 }
 
-/// Our own ext field of GET_SUBSCRIPTIONGROUP_CONFIG (352): with `false`, a missing group is not
-/// created.
+/// An ext field of GET_SUBSCRIPTIONGROUP_CONFIG (352) that upstream does not have. If the field is
+/// `false`, the broker does not create a missing group.
 pub const AUTO_CREATE_FIELD: &str = "autoCreate";
 /// Our own ext field of GET_ALL_CONSUMER_OFFSET (43), for paging when the offsets do not fit into
 /// one frame. In a request, the field holds the key after which the page starts. In a response, the

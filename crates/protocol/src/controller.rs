@@ -16,8 +16,9 @@ pub mod admin;
 pub const ACCEPT_LOSS: &str = "acceptLoss";
 
 /// A field of CONTROLLER_MEMBER_HEARTBEAT that a member sets if it cannot reach the controller's
-/// leader. The value is the leader's id in `controllerDLegerPeers`. A name server that follows this
-/// leader forwards the heartbeat to the leader.
+/// leader directly. The value is the leader's id in `controllerDLegerPeers`. If the name server
+/// that receives the heartbeat is a follower of this leader, it forwards the heartbeat to the
+/// leader.
 pub const FORWARD_TO: &str = "forwardTo";
 
 /// The id of a member in its group, counted from 1. While the member is a slave, this id is also
@@ -57,8 +58,9 @@ impl ElectionTimeout {
     /// messages without waiting for its slaves.
     ///
     /// A deposed controller leader may still confirm heartbeats until its own
-    /// [`Self::leader_lease`] ends. The master's lease is shortened by that time, so that it
-    /// expires before the next leader can elect another master.
+    /// [`Self::leader_lease`] ends. The master's lease is therefore shortened by the duration of a
+    /// leader lease. That way, the master's lease expires before the next controller leader can
+    /// elect another master.
     pub fn master_lease(self) -> Duration {
         self.duration() - self.leader_lease()
     }
@@ -102,7 +104,7 @@ pub enum ElectionReason {
     MasterRestarted,
     /// An administrator or the operator asked for the change.
     Requested,
-    /// The master is stopping, or its disk is full or hangs.
+    /// The master gave up its role, because it is stopping or because its disk is full or hangs.
     MasterResigned,
     /// Every in-sync member may have lost data, so the one with the longest log was elected.
     LongestLog,
@@ -111,7 +113,8 @@ pub enum ElectionReason {
 }
 
 impl ElectionReason {
-    /// Whether the master was elected because it has every acknowledged message.
+    /// Whether an election for this reason guarantees that the new master has every acknowledged
+    /// message.
     pub fn is_clean(self) -> bool {
         !matches!(self, Self::Created | Self::LongestLog | Self::Forced)
     }
@@ -150,21 +153,23 @@ pub struct BrokerGroupState {
     pub log_id: u64,
     /// Grows with every election.
     pub epoch: u64,
-    /// The master of this epoch. That member may be down: see
+    /// The master of this epoch. The field stays set even if the master is down: see
     /// [`BrokerGroupFailoverStatus::problem`].
     pub master: ReplicaId,
-    /// The [`ReplicaHeartbeat::session`] that the master had when it was elected. A restarted
-    /// master has another session, so it needs a new epoch.
+    /// The [`ReplicaHeartbeat::session`] that the master had when it was elected. After a restart,
+    /// the master has a different session, and must be elected again in a new epoch.
     pub master_session: u64,
-    /// The master's election timeout. The controller and the slaves use it too, so the master's
-    /// lease is safe even while the members have different settings.
+    /// The election timeout that is configured on the master. The controller and the slaves use
+    /// this value too. So the master's lease is safe even if the members are configured with
+    /// different timeouts.
     pub election_timeout: ElectionTimeout,
-    /// The in-sync set: the master, and the slaves whose acknowledgements it waits for. Only these
-    /// members can be elected.
+    /// The in-sync set. It consists of the master and of the slaves that must confirm a message to
+    /// the master. Only these members can be elected.
     pub in_sync: BTreeSet<ReplicaId>,
-    /// The in-sync members that were down or untrusted at the time of the election. They stay in
-    /// `in_sync` until the new master has begun its epoch and proposes a set without them. That way
-    /// they can still be elected if the new master fails before then.
+    /// The in-sync members that were down or untrusted at the time of the election. These members
+    /// stay in `in_sync` until the new master has begun its epoch and has proposed an in-sync set
+    /// without them. So if the new master fails before that proposal, one of these members can
+    /// still be elected.
     #[serde(rename = "leaving")]
     pub leaving_in_sync: BTreeSet<ReplicaId>,
     /// All members.
@@ -189,7 +194,7 @@ impl BrokerGroupState {
 /// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaActivityInEpoch {
-    /// The member has no master, and does not report a failed one.
+    /// The member is not following a master, and does not report that a master has failed.
     #[default]
     Waiting,
     /// The member replicates the master's log.
@@ -200,7 +205,8 @@ pub enum ReplicaActivityInEpoch {
     MasterSilent,
     /// The member is the master, or about to serve as such.
     Leading,
-    /// The member was elected, but will acknowledge nothing more in this epoch.
+    /// The member was elected master, but has resigned. It will acknowledge no more messages in
+    /// this epoch.
     Resigned,
 }
 
@@ -233,8 +239,9 @@ pub struct ReplicaHeartbeat {
     /// The end of the member's log in bytes; 0 if the log is empty.
     #[serde(rename = "end")]
     pub max_phy_offset: u64,
-    /// Whether the member is sure to have everything that it acknowledged. After a power cut or a
-    /// start with an empty volume, this is false until the member has caught up.
+    /// Whether the member is certain that its log still contains everything that it has
+    /// acknowledged. After a power cut or a start with an empty volume, this is false until the
+    /// member has caught up.
     pub is_trusted: bool,
     /// Whether the member could serve as master. This is false while the member is stopping, while
     /// its disk is full or hangs, and while it is not registered with any name server.
@@ -246,8 +253,8 @@ pub struct ReplicaHeartbeat {
     pub seen_state_version: u64,
     /// What the member is doing in `seen_epoch`.
     pub activity: ReplicaActivityInEpoch,
-    /// The in-sync set that the master proposes. It would replace the set in the group state with
-    /// the version `seen_state_version`. Only a master sets this field.
+    /// The new in-sync set that the master proposes. The proposal applies to the version of the
+    /// group state that `seen_state_version` names. Only a master sets this field.
     #[serde(rename = "proposal")]
     pub proposed_in_sync: Option<BTreeSet<ReplicaId>>,
 }
@@ -265,8 +272,8 @@ pub struct ReplicaHeartbeatResponse {
     /// Whether an in-sync slave may soon be able to take over from the master. If so, a master that
     /// is stopping should wait for the handover.
     pub has_candidate: bool,
-    /// Whether the master has been out of contact with the controller for so long that its slaves
-    /// should give up on it.
+    /// Whether the master has been out of contact with the controller for so long that the slaves
+    /// should treat the master as failed.
     pub is_master_cut_off: bool,
     /// Why the group has no master, and the remedy.
     pub problem: Option<String>,
@@ -315,6 +322,7 @@ pub struct ReplicaFailoverStatus {
     pub has_controller: bool,
     /// On a master: whether it refuses sends, because too few members are in sync.
     pub refuses_sends: bool,
-    /// Why the broker is neither the master nor following one, and the remedy.
+    /// If the broker is neither the master nor a slave that follows a master: the reason, and the
+    /// remedy.
     pub problem: Option<String>,
 }

@@ -45,8 +45,8 @@ pub enum DecodeError {
     /// A record has neither of the two magic numbers of messages.
     #[error("unknown record magic {0:#x}")]
     Magic(i32),
-    /// The fields of a record do not add up to the record's declared size, which is the contained
-    /// value.
+    /// The fields of a record do not add up to the record's declared size. The variant holds the
+    /// declared size.
     #[error("record of {0} bytes has fields of another length")]
     RecordSize(usize),
 }

@@ -1,16 +1,16 @@
 //! Custom headers: one struct for each request or response header. They are read with
 //! [`super::RemotingCommand::header`] and written with [`super::RemotingCommand::with_header`].
 //!
-//! A field that identifies the subject of a request, such as its topic, is required; if it is
-//! missing, the error has upstream's text. All other fields are an `Option` or have the same
-//! default as upstream. The server reads headers of sends and pulls with [`super::send`] and
-//! [`super::pull`].
+//! A field that identifies the subject of a request, such as its topic, is required. If such a
+//! field is missing, the error has upstream's text. Every other field is an `Option`, or has the
+//! same default as upstream. The server reads the headers of sends and pulls with [`super::send`]
+//! and [`super::pull`] instead.
 
 use serde::{Deserialize, Serialize};
 
-/// An ext field of REGISTER_BROKER (103) that upstream does not have. Our brokers register a large
-/// topic table in several frames, ordered by topic name. A frame contains every topic whose name
-/// sorts after the value of this field, up to and including the value of [`TABLE_UP_TO`].
+/// An ext field of REGISTER_BROKER (103) that upstream does not have. Our brokers split a large
+/// topic table into several frames, each of which covers a range of topic names. This field is the
+/// exclusive lower bound of that range, and [`TABLE_UP_TO`] is the inclusive upper bound.
 pub const TABLE_AFTER: &str = "tableAfter";
 /// An ext field of REGISTER_BROKER (103) that upstream does not have. When a topic table is
 /// registered in several frames, this field holds the last topic name that the frame covers. See
@@ -41,7 +41,7 @@ headers! {
         default_topic: String,
         /// Number of queues requested for an automatically created topic.
         default_topic_queue_nums: i32,
-        /// Index of the queue; a negative one lets the broker choose.
+        /// Index of the queue. If it is negative, the broker chooses the queue.
         queue_id: i32,
         /// Bits of [`crate::message::sys_flag`].
         sys_flag: i32,
@@ -49,7 +49,7 @@ headers! {
         born_timestamp: i64,
         /// Application-defined value that the broker does not interpret.
         flag: i32,
-        /// Pairs of the form `name 0x01 value`, separated by `0x02`.
+        /// The message's properties, as pairs of the form `name 0x01 value`, separated by `0x02`.
         properties: Option<String>,
         /// Number of retries so far; 0 for a new message.
         reconsume_times: Option<i32>,
@@ -82,7 +82,7 @@ headers! {
         /// Number of queues requested for an automatically created topic.
         #[serde(rename = "d")]
         default_topic_queue_nums: i32,
-        /// Index of the queue; a negative one lets the broker choose.
+        /// Index of the queue. If it is negative, the broker chooses the queue.
         #[serde(rename = "e")]
         queue_id: i32,
         /// Bits of [`crate::message::sys_flag`].
@@ -94,7 +94,7 @@ headers! {
         /// Application-defined value that the broker does not interpret.
         #[serde(rename = "h")]
         flag: i32,
-        /// Pairs of the form `name 0x01 value`, separated by `0x02`.
+        /// The message's properties, as pairs of the form `name 0x01 value`, separated by `0x02`.
         #[serde(rename = "i")]
         properties: Option<String>,
         /// Number of retries so far; 0 for a new message.
@@ -117,7 +117,8 @@ headers! {
 
     /// Ext fields of the response to a [`SendMessageRequestHeader`].
     SendMessageResponseHeader {
-        /// Offset message id in hexadecimal; for a batch, the ids separated by commas.
+        /// The offset message id (the broker's address and the log position), in hexadecimal. For a
+        /// batch, the ids of all messages, separated by commas.
         #[serde(default)]
         msg_id: String,
         /// Index of the queue within its topic on one broker, from 0.
@@ -150,13 +151,14 @@ headers! {
         /// Bits of [`crate::message::pull_sys_flag`].
         #[serde(default)]
         sys_flag: i32,
-        /// Consumer offset to store if the `COMMIT_OFFSET` bit is set.
+        /// The consumer offset that the broker stores if `sys_flag` has the `COMMIT_OFFSET` bit.
         #[serde(default)]
         commit_offset: i64,
-        /// How long the broker may hold the pull if the `SUSPEND` bit is set.
+        /// How long the broker may hold the pull while it waits for messages. Applies only if
+        /// `sys_flag` has the `SUSPEND` bit.
         #[serde(default)]
         suspend_timeout_millis: i64,
-        /// Filter expression, used if the `SUBSCRIPTION` bit is set.
+        /// The filter expression. It is used only if `sys_flag` has the `SUBSCRIPTION` bit.
         subscription: Option<String>,
         /// Version of the subscription, which is a timestamp from the client's clock in
         /// milliseconds since the epoch.
@@ -197,7 +199,7 @@ headers! {
 
     /// Header of CONSUMER_SEND_MSG_BACK (36).
     ConsumerSendMsgBackRequestHeader {
-        /// Byte position of the record in the commit log.
+        /// Byte position of the failed message in the commit log.
         offset: i64,
         /// Name of the consumer group, including any namespace.
         group: String,
@@ -224,7 +226,7 @@ headers! {
         producer_group: String,
         /// Queue offset of the half message.
         tran_state_table_offset: i64,
-        /// Byte position of the record in the commit log.
+        /// Byte position of the half message in the commit log.
         commit_log_offset: i64,
         /// The outcome of the transaction: 8 for commit, 12 for rollback, and 0 if it is still
         /// unknown.
@@ -245,13 +247,14 @@ headers! {
         topic: Option<String>,
         /// Queue offset of the half message.
         tran_state_table_offset: i64,
-        /// Byte position of the record in the commit log.
+        /// Byte position of the half message in the commit log.
         commit_log_offset: i64,
         /// The message id that the producer generated.
         msg_id: Option<String>,
         /// Id by which the producer refers to the transaction.
         transaction_id: Option<String>,
-        /// Offset message id: the broker's address and the log position.
+        /// The offset message id, which encodes the broker's address and the message's log
+        /// position.
         offset_msg_id: Option<String>,
         /// The `brokerName` that a master and its slaves share.
         bname: Option<String>,
@@ -262,7 +265,7 @@ headers! {
     QueryMessageRequestHeader {
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// One of the message's `KEYS`, or its `UNIQ_KEY`.
+        /// The key to search for: one of a message's `KEYS`, or its `UNIQ_KEY`.
         key: String,
         /// Upper limit for the number of messages returned.
         max_num: i32,
@@ -275,7 +278,8 @@ headers! {
         unique_key_query: Option<bool>,
         /// The kind of index to search (5.4 and newer). It is `T` if `key` is a tag.
         index_type: Option<String>,
-        /// The last message of the previous page: `hour@topic@indexType@key@uniqueKey@position`.
+        /// For paging: identifies the last message of the previous page of results. The format is
+        /// `hour@topic@indexType@key@uniqueKey@position`.
         last_key: Option<String>,
     }
 
@@ -295,7 +299,8 @@ headers! {
         offset: i64,
     }
 
-    /// Header of PUSH_REPLY_MESSAGE_TO_CLIENT (326), sent to the requesting producer.
+    /// Header of PUSH_REPLY_MESSAGE_TO_CLIENT (326), which delivers a reply to the producer that
+    /// sent the request message.
     ReplyMessageRequestHeader {
         /// Name of the producer group, including any namespace.
         producer_group: String,
@@ -314,7 +319,7 @@ headers! {
         born_timestamp: i64,
         /// Application-defined value that the broker does not interpret.
         flag: i32,
-        /// Pairs of the form `name 0x01 value`, separated by `0x02`.
+        /// The message's properties, as pairs of the form `name 0x01 value`, separated by `0x02`.
         properties: Option<String>,
         /// Number of retries so far; 0 for a new message.
         reconsume_times: Option<i32>,
@@ -324,7 +329,7 @@ headers! {
         born_host: String,
         /// Advertised address of the broker that stores the message.
         store_host: String,
-        /// Time of the append, in milliseconds since the epoch.
+        /// When the broker stored the message, in milliseconds since the epoch.
         store_timestamp: i64,
     }
 
@@ -372,7 +377,7 @@ headers! {
         exp: Option<String>,
         /// Whether consumption is in FIFO order.
         order: Option<bool>,
-        /// Identifies repeated attempts of the same ordered pop.
+        /// Identifies an ordered pop. A client that retries the pop sends the same id again.
         attempt_id: Option<String>,
     }
 
@@ -386,11 +391,13 @@ headers! {
         revive_qid: i32,
         /// Number of messages that remain to be popped.
         rest_num: i64,
-        /// First popped offset of each queue; entries separated by `;`.
+        /// For each queue, the offset of the first popped message. The entries are separated by
+        /// `;`.
         start_offset_info: Option<String>,
-        /// All popped offsets of each queue; entries separated by `;`.
+        /// For each queue, the offsets of all popped messages. The entries are separated by `;`.
         msg_offset_info: Option<String>,
-        /// Delivery counts of an ordered pop; entries separated by `;`.
+        /// For an ordered pop, the delivery counts of the messages. The entries are separated by
+        /// `;`.
         order_count_info: Option<String>,
     }
 
@@ -419,11 +426,11 @@ headers! {
 
     /// Header of NOTIFY_UNSUBSCRIBE_LITE (200073), which a broker sends.
     NotifyUnsubscribeLiteRequestHeader {
-        /// The lite topic that another client has taken over.
+        /// The lite topic whose subscription another client has taken over.
         lite_topic: String,
         /// Name of the consumer group, including any namespace.
         consumer_group: String,
-        /// The client that has lost the lite topic.
+        /// The id of the client that has lost its subscription to the lite topic.
         client_id: String,
     }
 
@@ -449,7 +456,7 @@ headers! {
         queue_id: i32,
         /// Receipt handle with which a popped message is acknowledged.
         extra_info: String,
-        /// Position in the queue, counted in messages.
+        /// Queue offset of the message to acknowledge.
         offset: i64,
         /// The message's lite topic, if it has one. In that case, `offset` is a position in the
         /// lite topic.
@@ -466,14 +473,14 @@ headers! {
         queue_id: i32,
         /// Receipt handle with which a popped message is acknowledged.
         extra_info: String,
-        /// Position in the queue, counted in messages.
+        /// Queue offset of the message whose invisible time is changed.
         offset: i64,
         /// How long popped messages stay hidden, in milliseconds.
         invisible_time: i64,
         /// The message's lite topic, if it has one. In that case, `offset` is a position in the
         /// lite topic.
         lite_topic: Option<String>,
-        /// If true, the next delivery does not count as a new attempt.
+        /// If true, the next delivery of the message does not count as a new delivery attempt.
         suspend: Option<bool>,
     }
 
@@ -501,7 +508,7 @@ headers! {
         born_time: i64,
         /// Whether consumption is in FIFO order.
         order: Option<bool>,
-        /// Identifies repeated attempts of the same ordered pop.
+        /// Identifies an ordered pop. A client that retries the pop sends the same id again.
         attempt_id: Option<String>,
         /// The type of `exp`: `TAG` or `SQL92`.
         exp_type: Option<String>,
@@ -523,8 +530,8 @@ headers! {
         consumer_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
-        /// Only pop requests that wait with this queue id are counted. With -1, the requests that
-        /// wait for any queue are counted.
+        /// Selects which waiting pop requests are counted: those that were sent with this queue id.
+        /// -1 selects the requests that wait for any queue.
         queue_id: i32,
     }
 
@@ -540,7 +547,7 @@ pub const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
 
 /// Ext field that contains the broker's region. Every response to a send has this field.
 pub const MSG_REGION: &str = "MSG_REGION";
-/// Tells the client whether the broker has message tracing enabled.
+/// Ext field that tells the client whether the broker has message tracing enabled.
 pub const TRACE_ON: &str = "TRACE_ON";
 
 // Clients, groups and offsets.
@@ -576,8 +583,9 @@ headers! {
         topic: String,
         /// Index of the queue within its topic on one broker, from 0.
         queue_id: i32,
-        /// What to answer if the group has no stored offset. If false, the broker always responds
-        /// with QUERY_NOT_FOUND. Otherwise the broker may respond with the offset 0.
+        /// Controls the response if the group has no stored offset. If this field is false, the
+        /// broker always responds with QUERY_NOT_FOUND. Otherwise the broker may respond with the
+        /// offset 0.
         set_zero_if_not_found: Option<bool>,
     }
 
@@ -614,7 +622,7 @@ headers! {
 
     /// Ext fields of the response to a [`SearchOffsetRequestHeader`].
     SearchOffsetResponseHeader {
-        /// Position in the queue, counted in messages.
+        /// The queue offset that was found for the requested store time.
         offset: i64,
     }
 
@@ -680,7 +688,8 @@ headers! {
         consumer_group: String,
         /// Id of the client instance, usually `ip@instanceName`.
         client_id: Option<String>,
-        /// Offset message id: the broker's address and the log position.
+        /// The offset message id, which encodes the broker's address and the message's log
+        /// position.
         msg_id: Option<String>,
         /// The `brokerName` that a master and its slaves share.
         broker_name: Option<String>,
@@ -693,33 +702,36 @@ headers! {
         group_sys_flag: Option<i32>,
     }
 
-    /// Header of RESET_CONSUMER_CLIENT_OFFSET (220) toward clients and
-    /// INVOKE_BROKER_TO_RESET_OFFSET (222) toward the broker.
+    /// Header of two requests: INVOKE_BROKER_TO_RESET_OFFSET (222), which is sent to the broker,
+    /// and RESET_CONSUMER_CLIENT_OFFSET (220), which the broker sends to clients.
     ResetOffsetRequestHeader {
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
         /// Name of the consumer group, including any namespace.
         group: String,
-        /// Target time in milliseconds since the epoch; -1 for the end of the queue.
+        /// The time to which the offsets are reset, in milliseconds since the epoch; -1 for the end
+        /// of the queue.
         timestamp: i64,
-        /// Whether offsets may also move forward. Ignored with `useServerSideResetOffset`.
+        /// Whether the reset may also move offsets forward. This field is ignored if the broker has
+        /// `useServerSideResetOffset` enabled.
         #[serde(default)]
         is_force: bool,
-        /// Explicit target offset instead of a time.
+        /// The queue offset to reset to, instead of `timestamp`. It is ignored if it is negative,
+        /// or if `queue_id` does not name a single queue.
         offset: Option<i64>,
         /// Index of the queue; negative for all queues of the topic.
         queue_id: Option<i32>,
     }
 
-    /// Header of GET_CONSUMER_STATUS_FROM_CLIENT (221) toward clients and
-    /// INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223) toward the broker.
+    /// Header of two requests: INVOKE_BROKER_TO_GET_CONSUMER_STATUS (223), which is sent to the
+    /// broker, and GET_CONSUMER_STATUS_FROM_CLIENT (221), which the broker sends to clients.
     GetConsumerStatusRequestHeader {
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
         /// Name of the consumer group, including any namespace.
         group: String,
-        /// The id of the client to query, not an address as the field name suggests. `None` selects
-        /// all members of the group.
+        /// The id of the client to query. Despite the field's name, this is not an address. `None`
+        /// selects all members of the group.
         client_addr: Option<String>,
     }
 }
@@ -762,34 +774,34 @@ headers! {
 
     /// Header of GET_ALL_TOPIC_CONFIG (21).
     GetAllTopicConfigRequestHeader {
-        /// Index of the first entry of the page, from 0.
+        /// For paging: the index of the first topic to return, from 0.
         topic_seq: Option<i32>,
         /// Version of the topic table. A client uses it to detect that the table has changed.
         data_version: Option<String>,
-        /// Page size in entries.
+        /// For paging: the maximum number of topics to return.
         max_topic_num: Option<i32>,
     }
 
     /// Ext fields of the response to a [`GetAllTopicConfigRequestHeader`].
     GetAllTopicConfigResponseHeader {
-        /// Number of entries on all pages together.
+        /// The total number of topics, over all pages.
         total_topic_num: Option<i32>,
     }
 
     /// Header of GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201).
     GetAllSubscriptionGroupRequestHeader {
-        /// Index of the first entry of the page, from 0.
+        /// For paging: the index of the first consumer group to return, from 0.
         group_seq: Option<i32>,
         /// Version of the table of consumer groups. A client uses it to detect that the table has
         /// changed.
         data_version: Option<String>,
-        /// Page size in entries.
+        /// For paging: the maximum number of consumer groups to return.
         max_group_num: Option<i32>,
     }
 
     /// Ext fields of the response to a [`GetAllSubscriptionGroupRequestHeader`].
     GetAllSubscriptionGroupResponseHeader {
-        /// Number of entries on all pages together.
+        /// The total number of consumer groups, over all pages.
         total_group_num: Option<i32>,
     }
 
@@ -824,7 +836,7 @@ headers! {
         group_name: String,
         /// Whether to delete the group's offsets too.
         clean_offset: Option<bool>,
-        /// The name of `clean_offset` in 4.9.
+        /// The same flag as `clean_offset`, under the name that RocketMQ 4.9 uses.
         remove_offset: Option<bool>,
     }
 
@@ -893,10 +905,10 @@ headers! {
 
     /// Header of QUERY_CORRECTION_OFFSET (308).
     QueryCorrectionOffsetHeader {
-        /// Groups to leave out, separated by commas.
+        /// The consumer groups to leave out of the comparison, separated by commas.
         filter_groups: Option<String>,
-        /// The consumer group whose offsets are compared with the lowest offsets that any group has
-        /// in the topic's queues.
+        /// The consumer group to compare. In each queue of the topic, this group's offset is
+        /// compared with the lowest offset of any group.
         compare_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: String,
@@ -910,7 +922,8 @@ headers! {
         dest_group: String,
         /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
-        /// Whether to copy regardless of the source group's current subscriptions.
+        /// If true, offsets are copied even for topics to which the source group does not currently
+        /// subscribe.
         offline: Option<bool>,
     }
 
@@ -940,7 +953,8 @@ headers! {
     ResumeCheckHalfMessageRequestHeader {
         /// Full topic name, including any namespace or retry prefix.
         topic: Option<String>,
-        /// Offset message id: the broker's address and the log position.
+        /// The offset message id, which encodes the broker's address and the message's log
+        /// position.
         msg_id: Option<String>,
     }
 
@@ -1006,7 +1020,8 @@ headers! {
         /// If set, the response reports the group's lag in this lite topic only. Otherwise it
         /// covers all lite topics.
         lite_topic: Option<String>,
-        /// Maximum length of each list of the most lagging lite topics in the response.
+        /// The response lists the lite topics with the worst lag. This field is the maximum length
+        /// of each such list.
         top_k: Option<i32>,
     }
 
@@ -1214,10 +1229,10 @@ headers! {
         min_broker_id: Option<i64>,
         /// The `brokerName` that a master and its slaves share.
         broker_name: Option<String>,
-        /// The `host:port` for clients of the broker that has the lowest id.
+        /// The client-facing `host:port` of the broker that has the lowest id.
         min_broker_addr: Option<String>,
-        /// The address of the broker that went offline, if that is what changed the lowest broker
-        /// id.
+        /// If the lowest broker id changed because a broker went offline, the address of that
+        /// broker.
         offline_broker_addr: Option<String>,
         /// Replication address of the broker with the lowest id.
         ha_broker_addr: Option<String>,

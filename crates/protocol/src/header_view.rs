@@ -1,12 +1,13 @@
 //! Reads a header without building a map: [`RemotingHeaderView`] borrows the frame and iterates
 //! over the ext fields in place.
 //!
-//! It allocates memory only if a JSON string has escapes. It accepts the same headers as upstream's
-//! decoder: unknown keys, numbers and booleans as ext values, any order, white space, `null`, and
-//! invalid UTF-8 (which is replaced).
+//! The view allocates memory only if a JSON string has escapes. It accepts the same headers as
+//! upstream's decoder. So it tolerates unknown keys, numbers and booleans as ext values, keys in
+//! any order, white space and `null`. It also tolerates invalid UTF-8, and replaces the invalid
+//! bytes.
 
-// The cache modules are submodules of this one, because the view of a repeated send header may
-// refer to the cached copy of that header.
+// A connection caches send headers, and a `RemotingHeaderView` may refer to such a cached header.
+// That is why the cache modules are submodules of this module.
 pub(crate) mod header_cache;
 pub mod send;
 mod send_cache;
@@ -33,8 +34,8 @@ const MAX_INDEXED_FIELDS: usize = 16;
 /// Maximum length of a header that can have a [`JsonHeaderFieldIndex`].
 const MAX_INDEXED_HEADER_LEN: usize = i16::MAX as usize;
 
-/// The position of a text in the header, and whether the text has escapes. Valid only for headers
-/// of at most [`MAX_INDEXED_HEADER_LEN`] bytes.
+/// The position of a key or value in a header, and whether its text has escapes. A span is valid
+/// only for headers of at most [`MAX_INDEXED_HEADER_LEN`] bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HeaderTextSpan {
     start: u16,
@@ -103,18 +104,19 @@ impl JsonHeaderFieldIndex {
 
 #[derive(Clone, Copy, Debug)]
 enum ExtFieldsRepresentation<'a> {
-    /// The whole header, and the positions of keys and values in it.
+    /// A JSON header that has an index. Holds the whole header, and the positions of the ext
+    /// fields' keys and values in that header.
     Indexed {
         header: &'a [u8],
         fields: &'a [[HeaderTextSpan; 2]],
     },
-    /// The content of a JSON object.
+    /// The ext fields as JSON text: the content of the object that holds them.
     Json(&'a [u8]),
     Binary(&'a [u8]),
 }
 
-/// The borrowed header of a frame. [`RemotingHeaderView::parse`] has checked the ext fields, so
-/// iterating over them cannot fail.
+/// A view of a frame's header, which borrows the frame. [`RemotingHeaderView::parse`] has checked
+/// the ext fields, so iterating over them cannot fail.
 #[derive(Clone, Copy, Debug)]
 pub struct RemotingHeaderView<'a> {
     /// A [`crate::request_code`], or in a response a [`crate::response_code`].
@@ -148,7 +150,7 @@ impl<'a> RemotingHeaderView<'a> {
     }
 
     /// Parses any header that upstream accepts. A header in fastjson's dialect is first converted
-    /// to plain JSON in `strict_json`.
+    /// to plain JSON, which is stored in the buffer `strict_json`.
     ///
     /// # Errors
     ///
@@ -305,8 +307,8 @@ impl<'a> RemotingHeaderView<'a> {
     /// ext field: length i16, key, length i32, value
     /// ```
     fn parse_binary(header: &'a [u8]) -> Result<Self, DecodeError> {
-        // Split off the fields from `code` to `flag`. `BINARY_FIXED` also counts the 4-byte lengths
-        // of the remark and of the ext fields, which are read below.
+        // Split off the fields from `code` to `flag`. Their size is `BINARY_FIXED - 8`, because
+        // `BINARY_FIXED` also counts the two 4-byte lengths that are read below.
         let Some((fixed, rest)) = header.split_at_checked(BINARY_FIXED - 8) else {
             return Err(DecodeError::Truncated);
         };
@@ -386,6 +388,8 @@ pub struct ExtFieldsIter<'v, 'a> {
 impl<'a> Iterator for ExtFieldsIter<'_, 'a> {
     type Item = (EscapedHeaderText<'a>, EscapedHeaderText<'a>);
 
+    /// Returns the key and the value of the next ext field. `self.position` counts fields if the
+    /// source is `Indexed`, and bytes otherwise.
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         match *self.source {
@@ -538,7 +542,7 @@ impl<'a> JsonScanner<'a> {
     /// and without escapes in the key. Returns `None` for any other form, without moving the
     /// cursor.
     #[inline]
-    fn compact_member(&mut self) -> Option<[HeaderTextSpan; 2]> {
+    fn try_read_compact_member(&mut self) -> Option<[HeaderTextSpan; 2]> {
         let input = self.input;
         if self.peek() != Some(b'"') {
             return None;
@@ -568,7 +572,7 @@ impl<'a> JsonScanner<'a> {
 
     /// Reads one ext member in any valid form. Returns `None` if its value is null.
     #[inline]
-    fn general_member(&mut self) -> Result<Option<[HeaderTextSpan; 2]>, DecodeError> {
+    fn read_any_member(&mut self) -> Result<Option<[HeaderTextSpan; 2]>, DecodeError> {
         // After a string is read, the cursor is past the closing quote. A span excludes the quotes,
         // so it ends one byte before the cursor.
         self.expect(b'"')?;
@@ -698,9 +702,13 @@ impl<'a> JsonScanner<'a> {
             .ok_or(DecodeError::Json { at })
     }
 
-    /// Reads and validates the value of `extFields`, and stores the positions of its members in
-    /// `index`. The value must be an object, or `null` for no fields. Returns the text between the
-    /// object's braces.
+    /// Reads and validates the value of `extFields`, which must be an object, or `null` for no
+    /// fields. Returns the text between the object's braces.
+    ///
+    /// Also stores the positions (*spans*) of each member's key and value in `index`, so that the
+    /// fields need not be parsed again. The index has a fixed capacity. If `index.field_count` ends
+    /// up above that capacity, the index is *unusable*, and the fields are read from the returned
+    /// text instead.
     fn ext_fields(
         &mut self,
         index: &mut JsonHeaderFieldIndex,
@@ -722,13 +730,13 @@ impl<'a> JsonScanner<'a> {
         let mut field_count = 0;
         if !self.consume_close(b'}') {
             loop {
-                let member = match self.compact_member() {
+                let member = match self.try_read_compact_member() {
                     Some(spans) => Some(spans),
-                    None => self.general_member()?,
+                    None => self.read_any_member()?,
                 };
                 if let Some(spans) = member {
-                    // Keep counting when the index is full. A `field_count` above the index's
-                    // capacity marks the index as unusable.
+                    // If the index is full, keep counting, so that the count marks the index as
+                    // unusable.
                     if let Some(field) = fields.get_mut(field_count) {
                         *field = spans;
                     }
@@ -741,7 +749,7 @@ impl<'a> JsonScanner<'a> {
         }
 
         // A span cannot represent the positions in a very long header. For such a header, mark the
-        // index as unusable in the same way, with a count above its capacity.
+        // index as unusable with a count of `usize::MAX`.
         index.field_count = match self.input.len() {
             ..=MAX_INDEXED_HEADER_LEN => field_count,
             _ => usize::MAX,

@@ -35,8 +35,8 @@ impl ReplicaCounts {
     }
 
     /// Raises `expected` to `brokers`, the number of the group's brokers that are registered with
-    /// the name servers. The master's own count can be too low, because it omits slaves that have
-    /// never connected.
+    /// the name servers. The group size that the master reports can be too low, because the master
+    /// does not count slaves that have never connected.
     pub fn with_registered(self, brokers: usize) -> Self {
         Self {
             expected: self.expected.max(brokers),
@@ -81,11 +81,11 @@ pub struct BrokerHealthReport {
     pub elects_master: bool,
     /// The group's replica counts. Only a master knows `in_sync`; other members report 0.
     pub replicas: ReplicaCounts,
-    /// In controller mode: whether the controller does not answer, so that no master could be
-    /// elected now.
+    /// Whether the controller does not answer. No new master can be elected while that is the case.
+    /// Applies only in controller mode.
     pub lacks_controller: bool,
-    /// In controller mode: why this member is neither a master nor following one, and how to fix
-    /// that.
+    /// If this member is not a master and does not follow a master, the reason and how to fix it.
+    /// Applies only in controller mode.
     pub election_problem: Option<String>,
     /// Why the store accepts no messages.
     pub not_writable_reason: Option<String>,

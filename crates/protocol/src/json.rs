@@ -54,7 +54,7 @@ pub enum MessageQueueJsonKeyStyle {
 }
 
 impl MessageQueueJsonKeyStyle {
-    /// The form for a response to a program in this language.
+    /// Returns the key style to use in a response to a client that is written in `language`.
     pub fn for_language(language: LanguageCode) -> Self {
         match language {
             LanguageCode::Java | LanguageCode::Go => Self::Raw,
@@ -187,13 +187,15 @@ fn write_plain<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     debug_assert!(written.is_ok());
 }
 
-/// Limit of the bytes that references may add to a document. Without it, many references to a large
-/// part could use enormous memory.
+/// The maximum number of bytes by which a document may grow when its `$ref` references are
+/// resolved. Without this limit, many references to one large value could use an enormous amount of
+/// memory.
 const MAX_REFERENCED: usize = 16 * 1024 * 1024;
 
 /// Replaces the references within `value` by copies of their targets in `root`, and subtracts the
 /// size of each copy from `budget`. A reference is left in place if it has no target, or if the
-/// copy would exceed the budget. It is later handled like any other unexpected value.
+/// copy would exceed the budget. Such an unresolved reference is later handled like any other
+/// unexpected value.
 fn resolve_references(root: &Value, value: &mut Value, budget: &mut usize) {
     match value {
         Value::Object(members) => {
@@ -299,7 +301,8 @@ impl FastjsonParser<'_> {
         }
     }
 
-    /// Skips `close` if it comes next, with any number of commas before it. Returns whether it did.
+    /// Skips any commas, and then the closing bracket `close` if it comes next. Returns whether
+    /// `close` was found.
     fn consume_close(&mut self, close: u8) -> bool {
         self.skip_whitespace();
         while self.peek() == Some(b',') {
@@ -331,7 +334,7 @@ impl FastjsonParser<'_> {
         }
     }
 
-    /// Begins an object or an array.
+    /// Consumes the opening bracket of an object or an array. Fails if `depth` exceeds `MAX_DEPTH`.
     fn enter(&mut self, depth: usize) -> Result<(), JsonError> {
         if depth > MAX_DEPTH {
             return Err(self.error("less nesting"));

@@ -46,12 +46,13 @@ pub use header_view::{ExtFieldsIter, RemotingHeaderView, send};
 pub use language::LanguageCode;
 pub use text::EscapedHeaderText;
 
-/// The version number that is sent in every frame, which stands for V4_9_8. Clients use this number
-/// to find out which features a broker supports. So it is chosen to match the supported features,
-/// and is unrelated to this project's own release number.
+/// The version number that is sent in every frame. It stands for upstream's `V4_9_8`. Clients use
+/// this number to find out which features a broker supports. The number is therefore chosen to
+/// match the supported features, and is unrelated to this project's own release number.
 pub const VERSION: i32 = 409;
 
-/// Returns the version number of a release such as `5.3.3`, or `None` if the release has no number.
+/// Returns the protocol's version number for a RocketMQ release such as `5.3.3`, or `None` if there
+/// is no version number for that release.
 pub fn version_number(release: &str) -> Option<i32> {
     const V4_0_0: i32 = 213;
     let mut parts = release.split(['.', '-']).map(str::parse::<u8>);

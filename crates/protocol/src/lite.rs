@@ -28,8 +28,8 @@ pub const QUEUE_PREFIX: &str = "%LMQ%$";
 
 /// The `message.type` of a parent topic.
 pub const MESSAGE_TYPE: &str = "LITE";
-/// Parent topic attribute: the number of minutes after its last message at which a lite topic is
-/// removed. With -1, lite topics are never removed.
+/// Parent topic attribute: a lite topic is removed this many minutes after its last message. With
+/// -1, lite topics are never removed.
 pub const EXPIRATION: &str = "lite.topic.expiration";
 /// Highest value of [`EXPIRATION`]: 30 days.
 pub const MAX_EXPIRATION_MINUTES: i64 = 30 * 24 * 60;
@@ -104,8 +104,8 @@ pub struct InvalidLiteTopicName {
 ///
 /// # Errors
 ///
-/// If it is empty, longer than `max_bytes`, or has other characters than ASCII letters, digits, `-`
-/// and `_`.
+/// If the name is empty, is longer than `max_bytes`, or contains a character other than ASCII
+/// letters, digits, `-` and `_`.
 pub fn validate_name(name: &str, max_bytes: usize) -> Result<(), InvalidLiteTopicName> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     if (1..=max_bytes).contains(&name.len()) && name.bytes().all(is_allowed) {
@@ -222,11 +222,11 @@ pub struct LiteOffsetOption {
 }
 
 impl LiteOffsetOption {
-    /// The offset policy that resumes at the consumer group's current offset.
+    /// The offset policy with which a consumer group resumes at its current offset.
     pub const POLICY_LAST: i64 = 0;
-    /// The policy that begins at the first stored message.
+    /// The offset policy with which a consumer group begins at the first stored message.
     pub const POLICY_MIN: i64 = 1;
-    /// The policy that begins after the last message.
+    /// The offset policy with which a consumer group begins after the last message.
     pub const POLICY_MAX: i64 = 2;
 }
 

@@ -1,7 +1,7 @@
 //! The binary encoding of messages: records (as stored in the CommitLog and sent in pull
 //! responses), properties, message ids, hashes and batch bodies.
 //!
-//! The functions borrow the bytes and check every length.
+//! The functions in this module borrow their input bytes, and check every length field.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -71,7 +71,7 @@ pub mod property {
     pub const TAGS: &str = "TAGS";
     /// `false` if the broker may respond without waiting for the flush and for replication.
     pub const WAIT: &str = "WAIT";
-    /// Delay level, from 1; 0 means no delay.
+    /// The delay level of a message. Levels start at 1, and 0 means no delay.
     pub const DELAY: &str = "DELAY";
     /// The topic that a retried message was first sent to.
     pub const RETRY_TOPIC: &str = "RETRY_TOPIC";
@@ -81,7 +81,7 @@ pub mod property {
     pub const REAL_QID: &str = "REAL_QID";
     /// `true` for a transactional message.
     pub const TRAN_MSG: &str = "TRAN_MSG";
-    /// The producer group that is asked for the state of a transaction.
+    /// The producer group that the broker asks for the state of this message's transaction.
     pub const PGROUP: &str = "PGROUP";
     /// The queue's minimum offset, added by the client after a pull.
     pub const MIN_OFFSET: &str = "MIN_OFFSET";
@@ -97,8 +97,8 @@ pub mod property {
     pub const CORRECTION_FLAG: &str = "CORRECTION_FLAG";
     /// Legacy marker that upstream reserves as a system property.
     pub const MQ2_FLAG: &str = "MQ2_FLAG";
-    /// The retry count of a message. It is set when the client itself sends the message to the
-    /// retry topic.
+    /// The retry count of a message. The client sets this property when it sends the message to the
+    /// retry topic itself.
     pub const RECONSUME_TIME: &str = "RECONSUME_TIME";
     /// The broker's `regionId`.
     pub const MSG_REGION: &str = "MSG_REGION";
@@ -106,12 +106,12 @@ pub mod property {
     pub const TRACE_ON: &str = "TRACE_ON";
     /// The message id that the producer generated.
     pub const UNIQ_KEY: &str = "UNIQ_KEY";
-    /// The maximum number of retries, as set by the client. After that, the message goes to the
-    /// dead-letter queue.
+    /// The maximum number of retries, as set by the client. A message that has used up its retries
+    /// goes to the dead-letter queue.
     pub const MAX_RECONSUME_TIMES: &str = "MAX_RECONSUME_TIMES";
     /// When the client began to consume the message, in milliseconds since the epoch.
     pub const CONSUME_START_TIME: &str = "CONSUME_START_TIME";
-    /// Queue offset of the first copy of a half message.
+    /// In a copy of a half message: the queue offset of the original half message.
     pub const TRAN_PREPARED_QUEUE_OFFSET: &str = "TRAN_PREPARED_QUEUE_OFFSET";
     /// The number of times that the broker has asked the producer for the state of the transaction.
     pub const TRANSACTION_CHECK_TIMES: &str = "TRANSACTION_CHECK_TIMES";
@@ -134,9 +134,9 @@ pub mod property {
     pub const CLUSTER: &str = "CLUSTER";
     /// `reply` for a reply message.
     pub const MESSAGE_TYPE: &str = "MSG_TYPE";
-    /// Receipt handle with which a popped message is acknowledged.
+    /// The receipt handle that a consumer uses to acknowledge a popped message.
     pub const POP_CK: &str = "POP_CK";
-    /// The message group within which FIFO order holds.
+    /// The message group of a FIFO message. Messages of the same group are delivered in order.
     pub const SHARDING_KEY: &str = "__SHARDINGKEY";
     /// Upstream's optional checksum over the record, including its properties.
     pub const CRC32: &str = "__CRC32#";
@@ -319,7 +319,8 @@ impl<'a> MessageRecordView<'a> {
         find_property(self.properties, name)
     }
 
-    /// The message id, which contains the position of the message.
+    /// Returns the message id, which encodes the broker's address and the message's position in the
+    /// commit log.
     pub fn message_id(&self) -> MessageId {
         MessageId {
             host: self.store_host,
@@ -611,8 +612,8 @@ impl MessagePropertyFinder {
     }
 }
 
-/// Appends a property, first terminating the previous entry if it lacks its separator. A property
-/// with an empty value is not written, because readers would ignore it.
+/// Appends a property to `text`. If the last property in `text` lacks its separator, the separator
+/// is added first. A property with an empty value is not written, because readers would ignore it.
 pub fn push_property(text: &mut Vec<u8>, name: &str, value: &[u8]) {
     if value.is_empty() {
         return;

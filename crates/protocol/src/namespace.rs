@@ -56,14 +56,15 @@ const SYSTEM_TOPICS: [&str; 6] = [
     "TRANS_CHECK_MAX_TIME_TOPIC",
 ];
 
-/// Why a request cannot be served in its namespace, as a remark for the client.
+/// Why a request cannot be served in its namespace. The error's text is sent to the client as the
+/// remark of the response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NamespaceError {
     /// The namespace is empty, too long or contains an invalid character.
     #[error("a namespace must have 1 to {MAX_NAMESPACE_BYTES} letters, digits, - and _")]
     InvalidName,
-    /// The namespace has this reserved prefix, so its qualified names would look like system topics
-    /// or groups.
+    /// The namespace begins with this reserved prefix. Its qualified names would therefore look
+    /// like the names of system topics or system groups.
     #[error("a namespace may not begin with {0}")]
     Reserved(&'static str),
     /// The request exceeds [`MAX_NAMES_PER_REQUEST`].
@@ -145,9 +146,9 @@ impl Namespace {
     /// Returns the qualified name of a topic.
     ///
     /// The name of a POP retry topic (`%RETRY%group+topic` or `%RETRY%group_topic`) contains a
-    /// group and a topic, and both are qualified. Group and topic names may themselves contain `_`.
-    /// The form with `_` is therefore recognized only with the help of `group`, the unqualified
-    /// consumer group of the request.
+    /// group and a topic, and both are qualified. Group and topic names may themselves contain `_`,
+    /// so the separator `_` is ambiguous. That form is therefore recognized only if the caller
+    /// passes `group`, which is the request's unqualified consumer group.
     pub fn qualify_topic(&self, topic: &str, group: Option<&str>) -> String {
         let group_len = topic
             .strip_prefix(RETRY_GROUP_TOPIC_PREFIX)

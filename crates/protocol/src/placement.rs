@@ -30,15 +30,15 @@ pub fn queue_of_key(key: &str, queue_count: i32) -> i32 {
     }
 }
 
-/// Whether the topic maps each key to a fixed queue, among the queues of all broker groups. This is
-/// always the case for a parent of lite topics.
+/// Whether the topic maps each key to one fixed queue, chosen from the queues of all broker groups.
+/// This is always true for a topic that is the parent of lite topics.
 pub fn is_placed(config: &TopicConfig) -> bool {
     let placement = config.attributes.get(ORDER_PLACEMENT);
     placement.is_some_and(|value| value == PLACEMENT_CLUSTER) || lite::is_parent(&config.attributes)
 }
 
-/// The write queue count of one broker group, with its revision. When two entries are compared, the
-/// greater one is the newer one.
+/// The write queue count of one broker group, with the revision of that count. The type is ordered
+/// by revision first, so a newer value compares greater than an older one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct VersionedWriteQueueCount {
     revision: u64,
@@ -57,8 +57,9 @@ impl OrderTopicQueueCounts {
         config.attributes.get(ORDER_QUEUES)?.parse().ok()
     }
 
-    /// The broker group and the queue id of a key; `None` if there is no queue. Queues are ordered
-    /// by broker name and id (upstream `SendMessageQueueSelector`, `MessageQueueSelector`).
+    /// Returns the broker group and the queue id to which `key` maps, or `None` if the topic has no
+    /// write queue. For the mapping, the queues are ordered by broker name and id (upstream
+    /// `SendMessageQueueSelector`, `MessageQueueSelector`).
     pub fn owner(&self, key: &str) -> Option<(&str, i32)> {
         let queue_counts = self.0.values().map(|entry| entry.write_queue_nums);
         let mut index = queue_of_key(key, queue_counts.fold(0, i32::saturating_add));
@@ -91,9 +92,9 @@ impl OrderTopicQueueCounts {
     /// Merges the responses of other broker groups. Each response holds the queue counts that its
     /// group knows, or `None` if that group does not map this topic's keys to fixed queues.
     ///
-    /// A group that has responded is authoritative for its own count. For any other group the
-    /// newest entry is kept, unless the user has declared the group lost (`lost_groups`), which
-    /// sets its count to 0.
+    /// A group that has responded is authoritative for its own count. For a group that has not
+    /// responded, the newest known entry is kept. If the user has declared such a group lost
+    /// (`lost_groups`), its count is set to 0 instead.
     pub fn merge(&mut self, responses: &[(&str, Option<Self>)], lost_groups: &[&str]) {
         // Keep the newest entry that any response has for each group.
         let reported_counts = responses.iter().filter_map(|(_, counts)| counts.as_ref());

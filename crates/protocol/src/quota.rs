@@ -110,8 +110,8 @@ impl Quota {
             .collect()
     }
 
-    /// Writes this quota into `attributes`, in place of the quota that they had. Other attributes
-    /// are kept.
+    /// Writes this quota into `attributes`, replacing any existing quota attributes. Other
+    /// attributes are kept.
     pub fn write_attributes(self, attributes: &mut BTreeMap<String, String>) {
         attributes.retain(|key, _| QuotaKind::of_attribute(key).is_none());
         let limits = self.limits();

@@ -24,7 +24,7 @@ pub struct TopicQueueMappingInfo {
     pub curr_id_map: BTreeMap<i32, i32>,
     /// Whether the mapping is marked as outdated.
     pub dirty: bool,
-    /// Generation of the mapping; the highest wins.
+    /// The generation of the mapping. If mappings conflict, the one with the highest epoch wins.
     pub epoch: i64,
     /// Scope of the mapping; normally `__global__`.
     pub scope: String,
@@ -42,10 +42,11 @@ pub struct TopicQueueMappingDetail {
     pub bname: String,
     /// Generation of the mapping; it grows with each change.
     pub epoch: i64,
-    /// The history of each logical queue, by its id: the physical queues that have backed it, with
-    /// the current one last.
+    /// The history of each logical queue, by logical queue id. A history lists the physical queues
+    /// that have backed the logical queue, and ends with the current physical queue.
     pub hosted_queues: BTreeMap<i32, Vec<LogicQueueMappingItem>>,
-    /// The scope of the mapping, which clients use instead of a broker name to identify the queues.
+    /// The scope of the mapping. Clients use the scope instead of a broker name to identify the
+    /// logical queues.
     pub scope: String,
     /// Full topic name, including any namespace.
     pub topic: String,
@@ -127,8 +128,8 @@ impl TopicQueueMappingDetail {
         }
     }
 
-    /// Returns the first logical queue that was moved to or from this broker. A queue that was
-    /// never moved has the same offsets as its physical queue.
+    /// Returns the id of the first logical queue that was moved to or from this broker. If there is
+    /// none, all logical queues on this broker have the same offsets as their physical queues.
     pub fn remapped_queue(&self) -> Option<i32> {
         let was_never_moved = |items: &[LogicQueueMappingItem]| {
             matches!(items, [only] if only.bname == self.bname
@@ -138,8 +139,8 @@ impl TopicQueueMappingDetail {
         queues.find_map(|(logical, items)| (!was_never_moved(items)).then_some(*logical))
     }
 
-    /// Checks that each logical queue has its own physical queue, with an id below
-    /// `physical_queues`.
+    /// Checks that each logical queue has its own physical queue, and that the id of each physical
+    /// queue is below `physical_queues`.
     ///
     /// # Errors
     ///

@@ -122,27 +122,7 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
                     continue;
                 }
 
-                // The escape holds one UTF-16 code unit. If it is a high surrogate and the next
-                // escape is a low surrogate, the two form one character.
-                let unit = hex4(bytes);
-                bytes = bytes.get(4..).unwrap_or_default();
-                let mut code_point = unit;
-                if (0xD800..0xDC00).contains(&unit) && bytes.starts_with(b"\\u") {
-                    let low = hex4(&bytes[2..]);
-                    if (0xDC00..0xE000).contains(&low) {
-                        code_point = 0x10000 + ((unit - 0xD800) << 10) + (low - 0xDC00);
-                        bytes = &bytes[6..];
-                    }
-                }
-
-                match code_point {
-                    0..=0x7F => out.push(code_point as u8),
-                    _ => {
-                        let text =
-                            char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER);
-                        out.extend_from_slice(text.encode_utf8(&mut [0; 4]).as_bytes());
-                    }
-                }
+                push_code_point(take_code_point(&mut bytes), out);
             }
             // RocketMQ 3.x clients use fastjson 1.1, which writes the separators of message
             // properties as `\1` and `\2`.
@@ -152,6 +132,37 @@ fn unescape(mut bytes: &[u8], out: &mut Vec<u8>) {
         }
     }
     out.extend_from_slice(bytes);
+}
+
+/// Takes the four hex digits of a `\u` escape from the start of `bytes`, and returns the code
+/// point. The digits encode one UTF-16 code unit. If that unit is a high surrogate and the next
+/// escape is a low surrogate, the next escape is taken too, because the pair forms one character.
+#[inline]
+fn take_code_point(bytes: &mut &[u8]) -> u32 {
+    let unit = hex4(bytes);
+    *bytes = bytes.get(4..).unwrap_or_default();
+
+    let is_high_surrogate = (0xD800..0xDC00).contains(&unit);
+    if is_high_surrogate && bytes.starts_with(b"\\u") {
+        let next_unit = hex4(&bytes[2..]);
+        let is_low_surrogate = (0xDC00..0xE000).contains(&next_unit);
+        if is_low_surrogate {
+            *bytes = &bytes[6..];
+            return 0x10000 + ((unit - 0xD800) << 10) + (next_unit - 0xDC00);
+        }
+    }
+    unit
+}
+
+/// Appends `code_point` to `out` as UTF-8, or U+FFFD if it is not a character.
+#[inline]
+fn push_code_point(code_point: u32, out: &mut Vec<u8>) {
+    if code_point <= 0x7F {
+        out.push(code_point as u8);
+    } else {
+        let character = char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER);
+        out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+    }
 }
 
 /// Parses four hexadecimal digits. For invalid digits it returns a lone surrogate, which is later

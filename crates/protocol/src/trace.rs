@@ -40,7 +40,8 @@ pub enum TraceType {
     SubAfter,
 }
 
-/// The ordinals of those variants of upstream's `MessageType` that exist in all versions.
+/// The ordinals of upstream's `MessageType`. Only the variants that exist in all versions are
+/// listed.
 pub mod message_type {
     /// A message that is neither transactional nor delayed.
     pub const NORMAL: i32 = 0;

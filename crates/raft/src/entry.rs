@@ -1,5 +1,5 @@
-//! Raft entries, the log that stores them, and the hard state that must be durable before a message
-//! is sent.
+//! Raft entries, the log that stores them, and the hard state. The hard state is the part of a
+//! member's state that must be durable before the member sends a message.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,8 +10,8 @@ pub const MAX_MEMBERS: usize = 16;
 /// The longest address of a member, in bytes.
 pub const MAX_ADDRESS: usize = 256;
 /// The maximum number of configurations in the hard state. Each membership change adds a
-/// configuration. Log compaction drops the configurations that were replaced before the start of
-/// the log.
+/// configuration. Log compaction drops a configuration once the entry that replaced it is no longer
+/// in the log.
 pub const MAX_CONFS: usize = 4096;
 
 /// The kind of content that a Raft entry holds.
@@ -41,8 +41,8 @@ impl RaftEntryKind {
     }
 }
 
-/// Describes a Raft entry by its index, its term and its position in the CommitLog. These values
-/// are the same on all members, even the position.
+/// Describes a Raft entry by its index, its term and its position in the CommitLog. All three
+/// values, including the position, are the same on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftEntryDescriptor {
     /// The Raft index. The first entry has index 1, and there are no gaps.
@@ -73,7 +73,8 @@ pub struct RaftLogCompactionPoint {
     pub index: u64,
     /// The term of the entry at that index.
     pub term: u64,
-    /// Where the first entry's frame begins or will begin: the beginning of a segment.
+    /// The position at which the frame of the log's first entry begins, or will begin if the log is
+    /// empty. This is always the beginning of a segment.
     pub phy_offset: u64,
 }
 
@@ -86,8 +87,8 @@ pub struct RaftLogCompactionPoint {
 /// If a method returns an error, the member stops and reports the error.
 pub trait RaftEntryLog {
     /// The point before the first entry. It moves forward when old segments are deleted. A segment
-    /// may be deleted only once an entry after it has been applied
-    /// ([`compactable`](super::member::RaftMember::compactable)).
+    /// may be deleted only once the member has applied an entry in a later segment
+    /// ([`super::member::RaftMember::applied_and_persisted_index`]).
     fn base(&self) -> RaftLogCompactionPoint;
 
     /// Returns the index of the last entry that was appended or adopted. For an empty log, returns
@@ -96,7 +97,8 @@ pub trait RaftEntryLog {
 
     /// Returns the term of an entry in `base().index ..= last_index()`, or `None` if the entry is
     /// out of range or cannot be read. The Raft library calls this often, so implementations should
-    /// answer from memory. That takes little memory, because long runs of entries share a term.
+    /// keep the terms in memory. The terms need little space, because long runs of entries share a
+    /// term.
     fn term(&self, index: u64) -> Option<u64>;
 
     /// The entry at this index, if it is in the log and can be read.
@@ -109,15 +111,16 @@ pub trait RaftEntryLog {
     /// [`RaftEntryKind::Change`].
     fn payload(&self, entry: &RaftEntryDescriptor) -> io::Result<Vec<u8>>;
 
-    /// Whether `frame`, which came from the network, is the frame that `entry` describes: length,
-    /// index, term, position, kind and checksums match. The member checks this before it accepts
-    /// the entry.
+    /// Whether `frame`, which came from the network, is the frame that `entry` describes. The
+    /// length, index, term, position, kind and checksums must all match. The member checks this
+    /// before it accepts the entry.
     fn verify(&self, entry: &RaftEntryDescriptor, frame: &[u8]) -> bool;
 
-    /// Whether the log has room for `bytes` bytes of frames now. The member calls this before it
-    /// processes an append message. There is no room while the disk is full or too far behind with
-    /// its writes. The member then drops the message, and the leader resends the entries. The call
-    /// may block briefly.
+    /// Whether the log has room for `bytes` bytes of frames now. There is no room while the disk is
+    /// full or too far behind with its writes. The call may block briefly.
+    ///
+    /// The member calls this before it processes an append message. If there is no room, the member
+    /// drops the message, and the leader resends the entries.
     fn has_room(&mut self, bytes: u64) -> bool;
 
     /// Appends an entry on a follower. `entry.index` is `last_index() + 1`. If `entry.phy_offset`
@@ -349,15 +352,15 @@ pub struct HardState {
     /// An index that is committed and applied. `memberships_by_start_index` includes every
     /// membership change up to this index.
     pub commit: u64,
-    /// Whether the member may have lost data. This decides whether it is allowed to vote and to
-    /// acknowledge entries.
+    /// Whether the member may have lost data. This state decides whether the member is allowed to
+    /// vote and to acknowledge entries.
     pub data_loss_state: RaftMemberDataLossState,
     /// The member's incarnation: the number of its current session, which lasts from a start to the
     /// next stop. The number grows with each start, so that other members can recognize stale
     /// messages from an earlier session.
     pub incarnation: u64,
-    /// Configurations, each with the index from which it is in force, in ascending order. The first
-    /// one is in force at the beginning of the log.
+    /// The group's configurations, each with the log index at which it takes effect. They are
+    /// sorted by that index. The first configuration is in force at the beginning of the log.
     pub memberships_by_start_index: Vec<(u64, Membership)>,
 }
 
@@ -424,8 +427,9 @@ impl HardState {
         let commit = reader.u64()?;
         let incarnation = reader.u64()?;
 
-        // The memberships follow. There must be at least one, and their start indices must be
-        // strictly ascending.
+        // The memberships follow, each with the log index at which it takes effect (its *start
+        // index*). There must be at least one membership, and the start indices must be strictly
+        // ascending.
         let membership_count = reader.u32()? as usize;
         if membership_count == 0 || membership_count > MAX_CONFS {
             return None;

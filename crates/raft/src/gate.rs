@@ -25,8 +25,8 @@ pub struct AssignedRaftIndex {
     /// The entry's index.
     pub index: u64,
     /// Whether the caller must wake the Raft group's thread. This is true if no earlier frame was
-    /// waiting for that thread. Otherwise, the caller that added the earlier frame has already
-    /// woken it.
+    /// waiting for that thread. If an earlier frame was waiting, the caller that added it has
+    /// already woken the thread.
     pub must_wake_raft_thread: bool,
 }
 
@@ -80,7 +80,7 @@ impl RaftProposalGate {
 
     /// Like [`RaftProposalGate::stamp`], for a log that numbers its entries itself.
     /// Succeeds only if the frame would get exactly this term and index.
-    pub fn stamp_as(
+    pub fn register_frame_as(
         &self,
         term: u64,
         index: u64,
@@ -91,11 +91,13 @@ impl RaftProposalGate {
         self.stamp_if(|t, i| (t, i) == (term, index), kind, position, len)
     }
 
-    /// Assigns the next Raft index to the frame of `len` bytes at `phy_offset`, and queues the
-    /// frame for the Raft thread.
+    /// Assigns the next Raft index to a *frame*, which is one Raft entry in the log, and queues the
+    /// frame for the Raft thread. The frame has `len` bytes and starts at `phy_offset`.
     ///
-    /// Rejects the frame if the gate is closed, if `is_expected` returns `false` for the term and
-    /// index that the frame would get, or if too many bytes before the frame are uncommitted.
+    /// Rejects the frame in three cases:
+    /// - This gate is closed, which means that this member may not propose entries now.
+    /// - `is_expected` returns `false` for the term and index that the frame would get.
+    /// - Too many bytes before the frame are uncommitted.
     fn stamp_if(
         &self,
         is_expected: impl FnOnce(u64, u64) -> bool,
@@ -159,8 +161,8 @@ impl RaftProposalGate {
         state.next_index = next_index;
     }
 
-    /// Closes the gate, so that further frames are rejected with `rejection`. Frames that already
-    /// have an index can still be taken.
+    /// Closes the gate, so that further frames are rejected with `rejection`. `take` still returns
+    /// the frames that already have an index.
     pub fn close(&self, rejection: RaftProposalRejection) {
         self.state.lock().closed_reason = Some(rejection);
     }

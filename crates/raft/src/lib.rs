@@ -2,9 +2,9 @@
 //! Raft log.
 //!
 //! A Raft entry is one frame of the CommitLog: a 48-byte header, followed by the entry's content.
-//! The library (`raft`) sees only a short description of each frame
-//! ([`entry::RaftEntryDescriptor`]: index, term, size). The frames themselves stay in the log, and
-//! are sent after the messages that contain their descriptions.
+//! The `raft` library sees only a short descriptor of each frame ([`entry::RaftEntryDescriptor`]:
+//! index, term, size). The frames themselves stay in the log. When a member sends a Raft message
+//! with descriptors, it sends the corresponding frames right after that message.
 //!
 //! [`member::RaftMember`] makes all decisions. It has no clock, socket, thread or file of its own,
 //! and accesses storage through the traits [`entry::RaftEntryLog`] and [`entry::HardStateStore`].

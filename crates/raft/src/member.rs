@@ -56,23 +56,26 @@ pub struct RaftSettings {
     /// The members of the group as configured in `dLegerPeers`. This membership is used only until
     /// the log contains a configuration of its own.
     pub membership: Membership,
-    /// The preferred leader (`preferredLeaderId`), to which any other leader transfers the
-    /// leadership.
+    /// The preferred leader (`preferredLeaderId`). Any other member that becomes the leader
+    /// transfers the leadership to the preferred one.
     ///
-    /// The election priorities of the `raft` library are not used for this. With priorities, the
-    /// preferred member would refuse its vote even to a candidate with a more up-to-date log.
-    /// Whenever the preferred member could not win itself, no member could be elected.
+    /// The preference is not implemented with the election priorities of the `raft` library. With
+    /// priorities, the preferred member would refuse its vote even to a candidate with a more
+    /// up-to-date log. An election could then fail whenever the preferred member could not win that
+    /// election itself.
     pub preferred_leader: Option<u64>,
-    /// The shortest time without a message from the leader before a member campaigns. It must
-    /// exceed [`LEADERLESS_ELECTION_TICKS`]. Each election timeout is drawn at random between this
-    /// value and twice this value.
+    /// The minimum time for which a member waits for a message from the leader before it campaigns.
+    /// The value must exceed [`LEADERLESS_ELECTION_TICKS`]. Each actual timeout is drawn at random
+    /// between this value and twice this value.
     ///
-    /// The timeout matters only when a leader is silent, because its machine has lost power or the
-    /// network, or because it gets no CPU time. The timeout should be generous, since an election
-    /// only makes things worse when CPU time is short. A leader that exits is detected without the
-    /// timeout: its connections close, and [`RaftMember::peer_lost`] starts an election at once.
+    /// The timeout matters only when the leader falls silent. That happens if the leader's machine
+    /// loses power or its network, or if the leader gets no CPU time. The timeout should be
+    /// generous, since an election only makes things worse when CPU time is short. A leader that
+    /// exits is detected without the timeout: its connections close, and [`RaftMember::peer_lost`]
+    /// starts an election at once.
     pub election_timeout: Duration,
-    /// Whether the log may have lost acknowledged entries (the broker's `may_have_lost`).
+    /// Whether the log may have lost entries that this member has acknowledged. The broker
+    /// determines this at startup, with `may_have_lost`.
     pub may_have_lost_entries: bool,
     /// The wall-clock time at startup, from which [`HardState::incarnation`] is derived.
     pub now_ms: u64,
@@ -87,8 +90,8 @@ pub enum RaftRole {
     Seeking,
     /// The member follows a leader and copies its log.
     Following,
-    /// The member was elected but does not accept frames yet, because entries of earlier leaders
-    /// are not committed.
+    /// The member was elected leader, but does not accept new frames yet. It first waits until the
+    /// entries of earlier leaders are committed.
     Elected,
     /// The member is the leader and accepts new frames through its proposal gate. The gate may be
     /// paused for a moment.
@@ -114,8 +117,8 @@ pub struct RaftRoleState {
 pub struct RaftCommitWatermark {
     /// The index of the last committed entry in this member's log.
     pub index: u64,
-    /// Where the frame of the last committed entry ends. The store exposes records up to this
-    /// position.
+    /// The log position at which the frame of the last committed entry ends. The store makes
+    /// records visible up to this position.
     pub end_phy_offset: u64,
 }
 
@@ -123,20 +126,22 @@ pub struct RaftCommitWatermark {
 /// action.
 #[derive(Debug, Default)]
 pub struct RaftPendingActions {
-    /// The Raft messages to send. Each message goes to the member in its `to` field, followed by
-    /// the frames of the message's entries. The transport may lose, duplicate or delay messages.
+    /// The Raft messages to send. Send each message to the member in its `to` field, and then send
+    /// the frames of that message's entries. The transport may lose, duplicate or delay messages.
     pub messages: Vec<RaftPeerMessage>,
     /// The new end of the committed part of the log, if that end has moved.
     pub new_commit: Option<RaftCommitWatermark>,
-    /// The new role, term and leader, if any of them changed. If a producer's send request from an
-    /// earlier term is still waiting, its outcome is unknown.
+    /// The new role, term and leader, if any of them changed. After a change of term, the outcome
+    /// of producers' send requests that are still waiting from an earlier term is unknown.
     pub new_role: Option<RaftRoleState>,
     /// Whether the log was emptied and now starts where the leader's log starts.
     pub was_log_reset: bool,
-    /// The position at which the log was truncated, if it was. If a producer's send request waits
-    /// for a frame beyond this position, the request fails or its outcome is unknown.
+    /// The position at which the log was truncated, or `None` if it was not truncated. A producer's
+    /// send request may still be waiting for a frame beyond this position. Such a request fails, or
+    /// its outcome is unknown.
     pub truncated_phy_offset: Option<u64>,
-    /// The new configuration. The caller connects to new members and disconnects removed ones.
+    /// The new membership of the group, if it has changed. The caller must connect to new members
+    /// and disconnect from removed ones.
     pub new_membership: Option<Membership>,
 }
 
@@ -151,7 +156,7 @@ pub struct RaftPeerStatus {
     pub match_index: u64,
     /// Whether a message from the member arrived within the last election timeout.
     pub is_recently_active: bool,
-    /// Whether the member may vote and acknowledge.
+    /// Whether the member may vote in elections and acknowledge entries.
     pub may_vote_and_ack: bool,
     /// Whether the member may lead ([`LeaderIneligibility`]).
     pub may_lead: bool,
@@ -164,7 +169,8 @@ pub struct RaftStatus {
     pub id: u64,
     /// The role.
     pub role: RaftRoleState,
-    /// Whether the member may vote and acknowledge.
+    /// Whether the member may vote in elections and acknowledge entries, or is still recovering
+    /// from a possible loss of data.
     pub data_loss_state: RaftMemberDataLossState,
     /// The reason why this member must not lead, or `None` if it may lead.
     pub ineligibility: Option<LeaderIneligibility>,
@@ -184,16 +190,16 @@ pub struct RaftStatus {
     pub peers: Vec<RaftPeerStatus>,
 }
 
-/// The maximum number of entries by which a member may lag and still receive the leadership or
-/// become a voter.
+/// A member can receive the leadership or become a voter only if it lags by at most this many
+/// entries.
 const MAX_LAG_ENTRIES: u64 = 4096;
 /// The hard state is saved each time this many more entries have been committed. This bounds the
 /// number of entries that a member has to reread after a restart.
 const SAVE_INTERVAL_ENTRIES: u64 = 65_536;
-/// The `raft` library's limit on the total weight of uncommitted entries. The weight of an entry is
-/// the length of the data that the library sees, which is a small fraction of the length of the
-/// entry's frame. The proposal gate counts whole frames, so it reaches its own limit long before
-/// the library reaches this one.
+/// The `raft` library's limit on the total weight of uncommitted entries. An entry's weight is the
+/// length of the data that the library sees, which is only a small fraction of the entry's frame.
+/// The proposal gate has a limit of its own, and counts whole frames. So the gate reaches its limit
+/// long before the library reaches this one.
 const MAX_UNCOMMITTED_WEIGHT: u64 = 64 * 1024 * 1024;
 /// The limit on the total weight of the entries in one message (see [`MAX_UNCOMMITTED_WEIGHT`]).
 const MAX_MESSAGE_WEIGHT: u64 = 64 * 1024;
@@ -272,8 +278,7 @@ struct Leadership {
     first_index: u64,
 }
 
-/// A `Ready` from the `raft` library that has been processed, but whose entries are not yet known
-/// to be persisted.
+/// A processed `Ready` from the `raft` library, whose entries are not yet known to be persisted.
 struct UnpersistedReady {
     number: u64,
     /// The index up to which the log must be persisted before this `Ready` counts as persisted. It
@@ -303,8 +308,9 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     /// Acknowledgements that are held back until the entries that they acknowledge are persisted.
     acks_awaiting_persist: VecDeque<RaftPeerMessage>,
     /// A reusable buffer for the frames that are taken from the proposal gate.
-    sequenced_entries_buffer: Vec<RaftEntryDescriptor>,
-    /// The frames that have been proposed but not yet adopted by the log.
+    spare_frame_buffer: Vec<RaftEntryDescriptor>,
+    /// The frames that have been proposed to the `raft` library, but that the log has not yet
+    /// adopted as Raft entries.
     entries_being_proposed: VecDeque<RaftEntryDescriptor>,
     /// The membership change that is being proposed. The change is written to the log once the
     /// `raft` library has assigned it an index.
@@ -318,17 +324,20 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     reported_role: RaftRoleState,
     reported_commit: RaftCommitWatermark,
     votes: VoteTally,
-    /// The term in which every voter voted for the leader.
+    /// The term whose leader was elected with the votes of all voters, if such a term is known.
     unanimous_election_term: Option<u64>,
-    /// The term and the candidate of the last vote that this member has granted since its start.
+    /// The term and the candidate of the last vote that this member has granted since it was
+    /// started.
     granted_vote: Option<(u64, u64)>,
     /// Whether this member knows where its log begins. A member with an empty volume learns that
     /// position from the leader.
     knows_log_start: bool,
     /// The `(index, term)` that this member's log must reach before the member counts as recovered.
-    /// The leader sends this target in its rejoin response. Normally, the index is the leader's
-    /// commit index at some time after this member started. If this member has an empty volume, the
-    /// index is that of an entry written after this member started.
+    /// The leader sends this target in its response to a rejoin request.
+    ///
+    /// Normally, the index is a commit index that the leader had after this member started. If this
+    /// member has an empty volume, the index belongs to an entry that was written after this member
+    /// started.
     recovery_target: Option<(u64, u64)>,
     /// The tick at which this member last sent a rejoin request.
     last_rejoin_request_tick: u64,
@@ -338,17 +347,18 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     peers_owing_heartbeat_response: BTreeSet<u64>,
     /// The last tick at which a majority of the voters was able to acknowledge entries.
     last_quorum_tick: u64,
-    /// The newest known incarnation of each other member. An incarnation is the number of one run
-    /// of a member.
+    /// The newest known incarnation of each other member. An incarnation is a number that
+    /// identifies one run of a member, from its start to its stop.
     incarnation_by_peer: BTreeMap<u64, u64>,
-    /// For each follower that has asked to rejoin, the incarnation (run of the follower) that
-    /// asked. This leader has already reset the follower's replication progress for that
-    /// incarnation.
+    /// The followers that have asked this leader to rejoin the group, each with the incarnation
+    /// (run) that sent the request. This leader has already reset the follower's replication
+    /// progress for that incarnation.
     rejoined_incarnation_by_peer: BTreeMap<u64, u64>,
     /// The catch-up target of each member that has an empty volume, as `(incarnation, index)`. The
     /// index is that of an entry written after this incarnation of the member started.
     catch_up_target_by_empty_peer: BTreeMap<u64, (u64, u64)>,
-    /// Other members that reported that they may not vote or acknowledge.
+    /// The other members that have reported that they are still recovering, and so may not vote or
+    /// acknowledge entries.
     recovering_peers: BTreeSet<u64>,
     /// Other members that reported that they must not lead.
     peers_ineligible_to_lead: BTreeSet<u64>,
@@ -371,9 +381,11 @@ pub struct RaftMember<L: RaftEntryLog, F> {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Creates a member that uses `log`, and gives it a new incarnation number. `saved` is the
-    /// content of the member's state file. Without a state file, the member begins as
-    /// [`RaftMemberDataLossState::Empty`].
+    /// Creates a member that uses `log`. The member gets a new *incarnation*: a number by which
+    /// peers tell this start of the member from earlier starts.
+    ///
+    /// `saved` is the content of the member's state file. Without a state file, the member begins
+    /// as [`RaftMemberDataLossState::Empty`], which means that it has an empty volume.
     pub fn new(
         settings: RaftSettings,
         saved: Option<HardState>,
@@ -401,14 +413,18 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
 
         // A member with an empty volume has to learn from the leader where the log starts.
-        let knows_log_start =
-            hard_state.data_loss_state != RaftMemberDataLossState::Empty || log.last_index() > 0;
+        let has_empty_volume =
+            hard_state.data_loss_state == RaftMemberDataLossState::Empty && log.last_index() == 0;
+
+        // Find where the committed part of the log ends. Only later commits will be reported as
+        // new.
         let reported_commit = watermark(&log, hard_state.commit).ok_or(RaftMemberError::State(
             "the last committed entry cannot be read",
         ))?;
         let saved_commit = hard_state.commit;
         let term = hard_state.term;
 
+        // Proposals pass through `gate`. Reject them until this member becomes the leader.
         gate.close(RaftProposalRejection::NotLeader);
         let storage = RaftStorage::new(log, hard_state)?;
         let mut member = Self {
@@ -423,7 +439,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             saved_commit_index: saved_commit,
             unpersisted_readies: VecDeque::new(),
             acks_awaiting_persist: VecDeque::new(),
-            sequenced_entries_buffer: Vec::new(),
+            spare_frame_buffer: Vec::new(),
             entries_being_proposed: VecDeque::new(),
             pending_change: None,
             leadership: None,
@@ -439,7 +455,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             votes: VoteTally::default(),
             unanimous_election_term: None,
             granted_vote: None,
-            knows_log_start,
+            knows_log_start: !has_empty_volume,
             recovery_target: None,
             last_rejoin_request_tick: 0,
             last_heard_tick_by_peer: BTreeMap::new(),
@@ -456,8 +472,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             last_persist_progress_tick: 0,
             ineligible_to_lead_since_tick: None,
             random_election_timeout_ticks: 0,
-            // This is (term, role, leader). No member starts as the leader, so the value differs
-            // from the real state, which makes `randomize_election_timeout` draw a timeout.
+            // `randomize_election_timeout` draws a timeout only if the real (term, role, leader)
+            // differs from this value. No member starts as the leader, so the role `Leader` forces
+            // the first draw, at the end of this function.
             state_at_last_timeout_draw: (0, StateRole::Leader, 0),
             // Mix in the id, so that members with the same seed draw different timeouts.
             rng_state: settings.election_timeout_seed
@@ -479,8 +496,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         &self.raw_node.store().log
     }
 
-    /// Returns the log mutably, so that retention can delete old entries. After moving the log's
-    /// base, the caller must call [`RaftMember::compacted`].
+    /// Returns the log mutably, so that retention can delete old entries. After moving the
+    /// beginning of the log, the caller must call [`RaftMember::compacted`].
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.raw_node.mut_store().log
     }
@@ -493,7 +510,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Returns the index up to which retention may move the beginning of the log. Entries up to
     /// this index are applied and persisted, so they are never truncated and rewritten at another
     /// position.
-    pub fn compactable(&self) -> u64 {
+    pub fn applied_and_persisted_index(&self) -> u64 {
         self.raw_node
             .raft
             .raft_log
@@ -501,8 +518,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .min(self.log().persisted())
     }
 
-    /// Tells the member that the beginning of the log has moved. The member drops the group
-    /// configurations that were already superseded at the new beginning.
+    /// Tells the member that retention has moved the beginning of the log. The member drops the
+    /// group configurations that were superseded by the time of the new beginning.
     pub fn compacted(&mut self) -> Result<(), RaftMemberError> {
         let base = self.log().base().index;
         debug_assert!(base <= self.raw_node.raft.raft_log.applied);
@@ -515,7 +532,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             hard_state
                 .memberships_by_start_index
                 .drain(..obsolete_count);
-            self.save()?;
+            self.save_hard_state()?;
         }
         Ok(())
     }
@@ -531,37 +548,46 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         // timeout expires. If this member must not campaign, that tick is not passed to the
         // library.
         let must_not_campaign = self.must_not_campaign();
-        let raft = &mut self.raw_node.raft;
+        let raft = &self.raw_node.raft;
         let is_leader = raft.state == StateRole::Leader;
         let is_about_to_campaign =
             !is_leader && raft.election_elapsed + 1 >= self.random_election_timeout_ticks;
         let has_election_timer_fired = if is_about_to_campaign && must_not_campaign {
-            // The elapsed time must still grow. Otherwise this member would never vote for another
-            // candidate, because the library refuses votes until an election timeout has passed
-            // without a message from the leader.
-            raft.election_elapsed += 1;
-            if self.is_stopping {
-                // Forget the silent leader. Otherwise this member would delay its shutdown in order
-                // to forward requests to that leader.
-                raft.leader_id = raft::INVALID_ID;
-            }
+            self.tick_without_campaign();
             false
         } else {
             // On a leader, `tick` returns `true` for other timers, such as the heartbeat timer.
-            self.raw_node.tick() && !is_leader
+            let has_any_timer_fired = self.raw_node.tick();
+            has_any_timer_fired && !is_leader
         };
 
         self.randomize_election_timeout(has_election_timer_fired);
-        self.advance(None)?;
+        self.process_ready(None)?;
         self.step_down_without_recovered_quorum()?;
         self.step_down_if_ineligible()?;
         self.run_follow_ups()?;
 
         // Save the commit index now and then, so that a restart has few entries to reread.
         if self.raw_node.raft.raft_log.applied >= self.saved_commit_index + SAVE_INTERVAL_ENTRIES {
-            self.save()?;
+            self.save_hard_state()?;
         }
         Ok(())
+    }
+
+    /// Advances this member by one tick without starting a campaign. This is used when the election
+    /// timeout has expired, but the member must not campaign.
+    fn tick_without_campaign(&mut self) {
+        // `election_elapsed` must still grow. The library refuses to vote until an election timeout
+        // has passed without a message from the leader. If the counter stopped, this member would
+        // never vote for another candidate.
+        let raft = &mut self.raw_node.raft;
+        raft.election_elapsed += 1;
+
+        if self.is_stopping {
+            // Forget the silent leader. Otherwise this member would delay its shutdown in order to
+            // forward requests to that leader.
+            raft.leader_id = raft::INVALID_ID;
+        }
     }
 
     /// Handles a message from a peer. `frames` holds the encoded log entries that came with the
@@ -574,19 +600,22 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         mut message: RaftPeerMessage,
         frames: &[u8],
     ) -> Result<(), RaftMemberError> {
-        // Peers drop a message as stale unless it carries the sender's newest incarnation number.
-        // The peer may remember a higher incarnation of this member, from before this member's
-        // volume was emptied. If so, choose a new incarnation above that number.
-        let is_from_peer_to_self = message.to == self.id && message.from != self.id;
-        if is_from_peer_to_self && message.to_incarnation > self.incarnation() {
+        // An *incarnation* is a number that grows with each start of a member.
+        // `message.to_incarnation` is the incarnation that the peer remembers for this member. If
+        // this member's volume was emptied, the remembered incarnation can be higher than the
+        // current one. The peer would then drop this member's messages as outdated, so choose a
+        // still higher incarnation.
+        let is_addressed_to_this_member = message.to == self.id && message.from != self.id;
+        if is_addressed_to_this_member && message.to_incarnation > self.incarnation() {
             self.bump_incarnation(message.to_incarnation)?;
         }
 
-        // Discard any earlier error from reading the log, so that the checks below see only errors
-        // that this message causes. That is safe, because the Raft library retries the read that
-        // failed.
+        // Reads of the log record their errors in the store. Discard any earlier error, so that the
+        // checks below see only errors that this message causes. Discarding is safe, because the
+        // Raft library retries the read that failed.
         let _ = self.raw_node.store().take_read_error();
-        if !self.admit(&mut message, frames) {
+
+        if !self.validate_and_sanitize(&mut message, frames) {
             return Ok(());
         }
         if message.kind == RaftPeerMessageType::Append
@@ -607,6 +636,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let is_leader_of_message_term =
             self.leadership.is_some() && message.term == self.raw_node.raft.term;
         match message.kind {
+            // With `Rejoin`, a member that may have lost data asks the leader how to recover. The
+            // response has the log index that the member must reach before it may vote again.
             RaftPeerMessageType::Rejoin => self.handle_rejoin(&message)?,
             RaftPeerMessageType::RejoinResponse => {
                 let answers_current_request = message.context == self.rejoin_context()
@@ -618,38 +649,41 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::Snapshot if is_membership_only_snapshot => {
                 self.adopt_first_membership(&message)?;
             }
-            // A granted vote may have to be deferred, so `count_vote` decides when the Raft library
-            // gets it.
+            // A granted vote does not go straight to the Raft library. `count_vote` defers the vote
+            // if the voter or this member may have lost data.
             RaftPeerMessageType::VoteResponse | RaftPeerMessageType::PreVoteResponse
                 if !message.reject =>
             {
                 self.count_vote(message)?
             }
-            // On the leader, responses pass through flow control. They carry no entries and no
-            // snapshot.
+            // The leader uses the next two kinds of responses for flow control: they regulate how
+            // much it sends to the follower. These responses carry no entries and no snapshot.
             RaftPeerMessageType::HeartbeatResponse if is_leader_of_message_term => {
-                self.step_heartbeat_response(to_raft(message, &[], None))?;
+                let (entries, snapshot) = (&[], None);
+                self.step_heartbeat_response(to_raft(message, entries, snapshot))?;
             }
             RaftPeerMessageType::AppendResponse if is_leader_of_message_term => {
                 self.limit_inflight(message.from);
-                self.step_raft(to_raft(message, &[], None))?;
+                let (entries, snapshot) = (&[], None);
+                self.step_raft(to_raft(message, entries, snapshot))?;
             }
-            _ => self.step_and_advance(message, frames)?,
+            _ => self.step_and_process_ready(message, frames)?,
         }
 
         let has_election_timer_fired = false;
         self.randomize_election_timeout(has_election_timer_fired);
-        self.advance(None)?;
+        self.process_ready(None)?;
         self.run_follow_ups()
     }
 
     /// Passes a message to the Raft library, and writes the entries or the snapshot that the
     /// library accepts.
     ///
-    /// If this member is *recovering* (it may have lost data) and the message came from the leader,
-    /// the member then asks the leader to let it rejoin.
+    /// A member is *recovering* if it may have lost data. If this member is recovering and the
+    /// message came from the leader, this function also sends the leader a *rejoin request*, which
+    /// asks how far the member must catch up.
     #[inline]
-    fn step_and_advance(
+    fn step_and_process_ready(
         &mut self,
         mut message: RaftPeerMessage,
         frames: &[u8],
@@ -672,26 +706,27 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.store().take_read_error()?;
         }
 
-        // Remember whether all voters elected the leader. In that case, a recovering member needs
-        // no response to its rejoin request.
+        // Remember whether all voters elected the leader. After such an election, no member has
+        // more entries than the leader. So a recovering member can recover by following this
+        // leader, even without a response to its rejoin request.
         if is_leader_message && was_elected_unanimously && term == self.raw_node.raft.term {
             self.unanimous_election_term = Some(term);
         }
 
-        self.advance(Some(ReceivedRaftEntries {
+        self.process_ready(Some(ReceivedRaftEntries {
             entries: &entries,
             frames,
             snapshot: snapshot.as_deref(),
         }))?;
         if is_leader_message && from == self.raw_node.raft.leader_id {
-            self.request_rejoin();
+            self.request_rejoin_if_recovering();
         }
         Ok(())
     }
 
     /// Tells the member that [`RaftEntryLog::persisted`] may have moved.
     pub fn persisted(&mut self) -> Result<(), RaftMemberError> {
-        self.advance(None)?;
+        self.process_ready(None)?;
         self.run_follow_ups()
     }
 
@@ -770,13 +805,13 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.raw_node.store().hard_state.data_loss_state
     }
 
-    /// Whether this member may vote and acknowledge.
+    /// Whether this member has recovered, so that it may vote and acknowledge entries.
     fn is_recovered(&self) -> bool {
         self.data_loss_state() == RaftMemberDataLossState::Recovered
     }
 
     /// Saves the hard state: term, vote and commit index are durable when this returns.
-    fn save(&mut self) -> Result<(), RaftMemberError> {
+    fn save_hard_state(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
         let term = raft.term;
         let vote = raft.vote;
@@ -819,44 +854,47 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Processes each `Ready` (a batch of pending work) of the Raft library, in the order that Raft
-    /// requires: saves the hard state, writes the log, and then sends the messages.
+    /// requires: saves the hard state (term, vote and commit index), writes the log, and then sends
+    /// the messages.
     ///
     /// If a peer's message is being handled, `received` holds that message's entries and snapshot.
-    fn advance(
+    fn process_ready(
         &mut self,
         mut received: Option<ReceivedRaftEntries<'_>>,
     ) -> Result<(), RaftMemberError> {
         self.advance_persisted();
         while self.raw_node.has_ready() {
             let mut ready = self.raw_node.ready();
+
+            // The role or the term may have changed, so update what depends on them.
             let has_election_timer_fired = false;
             self.randomize_election_timeout(has_election_timer_fired);
-            self.check_leadership()?;
+            self.update_leadership()?;
 
             // Save a changed term or vote. A changed commit index alone need not be durable.
             if let Some(hard_state) = ready.hs() {
                 let saved = &self.raw_node.store().hard_state;
                 if hard_state.term != saved.term || hard_state.vote != saved.vote {
-                    self.save()?;
+                    self.save_hard_state()?;
                 }
             }
 
-            // The library is given neither the complete snapshot nor the content of the entries. So
-            // the data to write comes from `received` and not from `ready`.
+            // The library is given neither the complete snapshot nor the content of the entries,
+            // so `ready` only says what to write. The data itself comes from `received`.
             let has_snapshot = !ready.snapshot().is_empty();
             if has_snapshot {
-                let snapshot =
-                    received
-                        .as_ref()
-                        .and_then(|s| s.snapshot)
-                        .ok_or(RaftMemberError::State(
-                            "raft accepted a snapshot that was not received",
-                        ))?;
+                let snapshot = received
+                    .as_ref()
+                    .and_then(|received| received.snapshot)
+                    .ok_or(RaftMemberError::State(
+                        "raft accepted a snapshot that was not received",
+                    ))?;
                 self.install_snapshot(snapshot)?;
             }
 
-            // Write the entries. This `Ready` counts as persisted once the log is persisted up to
-            // `last_index`. Without entries, `last_index` stays 0, so there is nothing to wait for.
+            // Write the entries. They reach the disk later, so queue this `Ready` until the log is
+            // persisted up to `last_index`. `advance_persisted` then reports the `Ready` to the
+            // library. Without entries, `last_index` stays 0, so there is nothing to wait for.
             let entries = ready.take_entries();
             let mut last_index = 0;
             if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
@@ -869,9 +907,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             });
 
             // The library expects its "persisted messages" to be sent only after the `Ready` is
-            // durable. It is still safe to take them now: the term and vote are already saved, and
-            // `send_raft_message` holds back each acknowledgement until the acknowledged entries
-            // are persisted.
+            // persisted. It is still safe to pass them to `send_raft_message` earlier, for two
+            // reasons:
+            // - The term and the vote were saved above.
+            // - `send_raft_message` holds back each acknowledgement until the acknowledged entries
+            //   are persisted.
             let mut messages = ready.take_messages();
             messages.append(&mut ready.take_persisted_messages());
             let committed_entries = ready.take_committed_entries();
@@ -885,8 +925,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
 
             // Check whether this member has recovered from a possible loss of data. Do so before
-            // sending, because the messages carry its data loss state.
-            self.check_recovery()?;
+            // sending, because each message says whether its sender is still recovering.
+            self.recover_if_caught_up()?;
             for message in messages {
                 self.send_raft_message(message);
             }
@@ -914,8 +954,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.on_persist_ready(number);
         }
 
-        // The queue is only roughly in index order. Checking just its front is still safe: an
-        // acknowledgement that is queued after one with a higher index merely waits longer.
+        // The queue of acknowledgements is only roughly in index order. Checking just its front is
+        // still safe. If an acknowledgement is queued behind one with a higher index, it merely
+        // waits longer.
         while self
             .acks_awaiting_persist
             .front()
@@ -929,7 +970,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Updates the leader's state if this member has lost or gained the leadership. This ensures
     /// that the proposal gate is open only while the member is the leader of the current term.
-    fn check_leadership(&mut self) -> Result<(), RaftMemberError> {
+    fn update_leadership(&mut self) -> Result<(), RaftMemberError> {
         let raft = &self.raw_node.raft;
         let is_leader = raft.state == StateRole::Leader;
         if let Some(leadership) = self.leadership
@@ -968,9 +1009,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         });
 
         if self.ineligible_to_lead_since_tick.is_some() {
-            // This member was elected although it must not lead, usually because no other member
-            // could be elected. Offer the leadership to another member at once. Also restart the
-            // timeout after which an ineligible leader steps down.
+            // This member was elected although it is ineligible to lead, usually because no other
+            // member could be elected. Offer the leadership to another member at once. Also restart
+            // the timeout after which an ineligible leader steps down.
             self.next_leader_transfer_tick = self.ticks_since_start;
             self.ineligible_to_lead_since_tick = Some(self.ticks_since_start);
         } else {
@@ -982,8 +1023,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.unanimous_election_term = Some(self.raw_node.raft.term);
         }
         if !self.is_recovered() {
-            // A recovering member is elected only if all voters voted for it. So no other member
-            // has more entries than this member, and there is nothing left to recover.
+            // A recovering member is elected only if all voters voted for it. A voter does not vote
+            // for a candidate whose log is behind its own. So no other member has more entries than
+            // this member, and there is nothing left to recover.
             self.recover()?;
         }
         Ok(())
@@ -996,14 +1038,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// - Starts or continues a leadership transfer.
     /// - Reports changes of the role and the commit index.
     fn run_follow_ups(&mut self) -> Result<(), RaftMemberError> {
-        self.check_recovery()?;
+        self.recover_if_caught_up()?;
         let Some(leadership) = self.leadership else {
+            // This member is not the leader, so only the report remains to be done.
             self.report_changes();
             return Ok(());
         };
 
         // A new leader accepts proposals once its first entry is committed, because all entries of
-        // earlier leaders are then committed too.
+        // earlier leaders are then committed too. Proposals pass through a gate, so open that gate.
         let commit_index = self.raw_node.raft.raft_log.committed;
         if !self.has_enabled_proposals && commit_index >= leadership.first_index {
             self.has_enabled_proposals = true;
@@ -1012,7 +1055,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
 
         match self.leader_transfer {
-            // The leader waits until all entries are committed and the successor has them.
+            // A leadership transfer hands the leadership to a successor. First the leader waits
+            // until all entries are committed and the successor `to` has them.
             Some(LeaderTransferState::Draining { to, until }) => {
                 self.continue_draining(to, until)?
             }
@@ -1035,14 +1079,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Continues a leadership transfer. Once all entries are committed and `successor` has all of
-    /// them, asks `successor` to take over. Gives up the transfer if that has not happened by
+    /// them, asks `successor` to take over. Abandons the transfer if that point is not reached by
     /// `deadline_tick`.
     fn continue_draining(
         &mut self,
         successor: u64,
         deadline_tick: u64,
     ) -> Result<(), RaftMemberError> {
-        // Some frames may have received an index before the gate was closed.
+        // Propose the frames that received an index before the proposal gate was closed.
         self.propose_frames()?;
 
         let raft = &self.raw_node.raft;
@@ -1057,7 +1101,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.transfer_leader(successor);
             let until = self.ticks_since_start + self.takeover_ticks();
             self.leader_transfer = Some(LeaderTransferState::Asked { until });
-            self.advance(None)?;
+            self.process_ready(None)?;
         } else if self.ticks_since_start >= deadline_tick {
             self.end_transfer();
         }
@@ -1079,9 +1123,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         let has_started = self.transfer(transferee).is_ok();
 
-        // If the transfer has started, another offer is needed only if the takeover fails. Each
-        // attempt pauses the producers, so a leader that may keep leading waits a long time before
-        // that offer. If the transfer has not started, or if this member must not lead, retry soon.
+        // Schedule the next offer. After a transfer has started, another offer is needed only if
+        // the takeover fails. Each attempt pauses the producers, so wait a long time in that case.
+        // Retry soon if the transfer has not started, or if this member is ineligible to lead.
         let retry_ticks = if has_started && self.ineligible_to_lead_since_tick.is_none() {
             FAILED_TAKEOVER_RETRY_TICKS
         } else {
@@ -1100,8 +1144,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
 
         let commit_index = self.raw_node.raft.raft_log.committed;
-        // If the committed entry cannot be read, nothing is reported, and the next call tries
-        // again.
+        // If the committed entry cannot be read, do not report the commit index now. The next call
+        // tries again.
         if commit_index > self.reported_commit.index
             && let Some(new_commit) = watermark(self.log(), commit_index)
         {
@@ -1113,13 +1157,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 }
 
-/// Returns the hard state with which the member starts. `saved` is the content of its state file,
-/// if that file exists. Fails if the state file is inconsistent with the log.
+/// Returns the hard state with which the member starts. `saved` is the content of the member's
+/// state file, or `None` if that file does not exist. Fails if the state file is inconsistent with
+/// the log.
 fn initial_hard_state(
     settings: &RaftSettings,
     saved: Option<HardState>,
     log: &impl RaftEntryLog,
 ) -> Result<HardState, RaftMemberError> {
+    // The log starts after the compaction point. All earlier entries have been deleted.
     let compaction_point = log.base();
     let mut state = match saved {
         Some(saved) => saved,
@@ -1146,8 +1192,8 @@ fn initial_hard_state(
     }
 
     // The log may lack acknowledged entries if the settings say so, or if the log ends before the
-    // saved commit index. The state then becomes `LostTail`, unless it already is the more severe
-    // `Empty`.
+    // saved commit index. Record that as the data loss state `LostTail`. If the member is already
+    // marked `Empty` (it has lost its whole volume), `max` keeps that more severe state.
     if settings.may_have_lost_entries || state.commit > log.last_index() {
         state.data_loss_state = state.data_loss_state.max(RaftMemberDataLossState::LostTail);
     }
@@ -1163,7 +1209,8 @@ fn initial_hard_state(
     // A term is saved before any of its entries is written, so an entry with a higher term means
     // that the state file is outdated.
     let last_term = log.term(log.last_index());
-    if last_term.is_none_or(|term| term > state.term) {
+    let is_state_file_current = last_term.is_some_and(|term| term <= state.term);
+    if !is_state_file_current {
         return Err(RaftMemberError::State(
             "the log is newer than its state file",
         ));

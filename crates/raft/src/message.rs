@@ -1,9 +1,9 @@
 //! The messages between Raft members, and their encoding. The encoding is our own: it has fixed
 //! fields and bounded lists, and does not use the decoders of the Raft library.
 //!
-//! An encoded message contains only the descriptors of its entries. The frames of the entries are
-//! sent after the message, back to back. Each descriptor gives the length of its frame
-//! ([`RaftPeerMessage::frames_len`]).
+//! An encoded message contains only a descriptor for each log entry. The data of an entry is called
+//! its frame. The frames are sent after the message, back to back. Each descriptor gives the length
+//! of its frame ([`RaftPeerMessage::frames_len`]).
 
 use super::entry::{
     Membership, RaftEntryDescriptor, RaftEntryKind, RaftFieldReader, RaftLogCompactionPoint,
@@ -32,17 +32,17 @@ const ENTRY_BYTES: usize = 21;
 pub enum RaftPeerMessageType {
     /// A leader sends entries and its commit index.
     Append = 1,
-    /// The response to an append. On success, it has the index up to which the follower's log
-    /// matches the leader's and is persisted. On rejection, it has the index that the leader should
-    /// try next.
+    /// The response to an append. On success, it contains the last index that the follower has
+    /// persisted and that matches the leader's log. On rejection, it contains the index that the
+    /// leader should try next.
     AppendResponse = 2,
     /// A candidate asks for a vote.
     Vote = 3,
     /// The response to [`Self::Vote`].
     VoteResponse = 4,
-    /// Tells a follower to restart its log at the base of the leader's log. It is sent when the
-    /// leader's log starts after the end of the follower's log. A snapshot at index 0 only carries
-    /// the group's first configuration.
+    /// Tells a follower to discard its log, and to begin a new one at the point where the leader's
+    /// log starts. The leader sends this message when its own log starts after the end of the
+    /// follower's log. A snapshot at index 0 only carries the group's first configuration.
     Snapshot = 5,
     /// Heartbeat of a leader.
     Heartbeat = 6,
@@ -81,8 +81,8 @@ impl RaftPeerMessageType {
     }
 }
 
-/// The point at which a follower restarts its log: the base of the leader's log, and the
-/// configuration at that point.
+/// The content of a snapshot message: the point at which the leader's log starts, and the group's
+/// configuration at that point. The follower begins its new log there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftSnapshotMetadata {
     /// The point before the leader's first entry.
@@ -122,7 +122,7 @@ pub struct RaftPeerMessage {
     pub reject: bool,
     /// In a rejection, the index to try next.
     pub reject_hint: u64,
-    /// The leader was elected by every voter.
+    /// Whether every voter has voted for the leader.
     pub elected_unanimously: bool,
     /// Whether the sender is recovering from a possible data loss, and so is not allowed to vote or
     /// to acknowledge entries ([`super::entry::RaftMemberDataLossState`]).
@@ -311,8 +311,9 @@ impl RaftPeerMessage {
         }
         // The entries are numbered from `self.index + 1` on. Reject the message if these indices
         // would overflow.
-        self.index.checked_add(count as u64 + 1)?;
+        let _index_after_entries = self.index.checked_add(count as u64 + 1)?;
 
+        // `self.log_term` is the term of the entry that precedes the first entry of this message.
         let mut entries = Vec::with_capacity(count);
         let mut previous_term = self.log_term;
         let mut previous_frame_end = 0;

@@ -1,6 +1,6 @@
-//! Presents our log to the Raft library. Instead of the real frame, each entry gets placeholder
-//! data. The length of that data is the entry's *weight*, which is proportional to the size of the
-//! frame.
+//! Presents our log to the Raft library. In our log, each entry is stored as a frame. The library
+//! does not get these frames; it gets placeholder data for each entry instead. The length of that
+//! data is the entry's *weight*, which is proportional to the size of the frame.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -23,9 +23,10 @@ static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 /// length of their data and never sees their frames, so this length stands in for the frame's size.
 fn weight(descriptor: &RaftEntryDescriptor) -> usize {
     match descriptor.kind {
-        // The Raft library creates these entries itself, and adds their size to its total of
-        // uncommitted bytes before they have a frame. When they are committed, it subtracts their
-        // weight from that total. The weight must not exceed what was added, so it is 0.
+        // The Raft library keeps a total of uncommitted bytes. It creates these two kinds of
+        // entries itself, and adds their size to the total before they have a frame. When an entry
+        // is committed, the library subtracts the entry's weight. The weight must not exceed the
+        // size that was added, so the weight is 0.
         RaftEntryKind::Empty | RaftEntryKind::Change => 0,
         RaftEntryKind::Records | RaftEntryKind::Tables => {
             ((descriptor.frame_len / FRAME_BYTES_PER_WEIGHT) as usize + 1).min(WEIGHTS.len())
@@ -80,7 +81,8 @@ pub(super) struct RaftStorage<L> {
 }
 
 impl<L: RaftEntryLog> RaftStorage<L> {
-    /// Creates a storage over a log whose entries up to `hard_state.commit` are applied.
+    /// Creates the storage for `log`. The entries up to `hard_state.commit` must already be
+    /// applied.
     pub(super) fn new(log: L, hard_state: HardState) -> io::Result<Self> {
         let mut membership_indices = BTreeSet::new();
         for index in hard_state.commit + 1..=log.last_index() {
@@ -142,10 +144,10 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
 
     /// Returns the entries in `low..high`.
     ///
-    /// If the `raft` library needs the entries to send them (`context.can_async()`), it puts the
-    /// whole result into one message. So the result is then limited to [`MAX_ENTRIES`] entries and
-    /// about [`APPEND_BYTES`] of frames, but has at least one entry. For any other purpose, the
-    /// whole range is returned.
+    /// `context.can_async()` is true if the `raft` library wants to send the entries to another
+    /// member. The library then puts the whole result into one message. So the result is limited to
+    /// [`MAX_ENTRIES`] entries and about [`APPEND_BYTES`] of frames (the entries' bytes in the
+    /// log), but has at least one entry. For any other purpose, the whole range is returned.
     fn entries(
         &self,
         low: u64,
@@ -158,7 +160,8 @@ impl<L: RaftEntryLog> raft::Storage for RaftStorage<L> {
         }
 
         let unavailable = Error::Store(StorageError::LogTemporarilyUnavailable);
-        if !context.can_async() {
+        let is_for_sending = context.can_async();
+        if !is_for_sending {
             // The library wants to apply or inspect these entries, and expects all of them.
             return (low..high)
                 .map(|index| self.entry_for_inspection(index))

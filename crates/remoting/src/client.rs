@@ -1,9 +1,9 @@
-//! The client side of the remoting protocol. A client has one connection for each address. It opens
-//! the connection on first use, and reopens it if it has closed.
+//! The client side of the remoting protocol. A client has one connection for each address. The
+//! client opens a connection on first use, and reopens a connection that has closed.
 //!
-//! An address consists of a host name and a port. The name is resolved again for each new
-//! connection, so the next call finds a server that has moved. Requests that the server sends to
-//! the client are passed to a handler.
+//! An address consists of a host name and a port. The host name is resolved again for each new
+//! connection, so the client can find a server whose IP address has changed. Requests that the
+//! server sends to the client are passed to a handler.
 
 use std::collections::HashMap;
 use std::io;
@@ -41,8 +41,8 @@ pub struct ClientConfig {
     pub serialize_type: SerializeType,
     /// Resolves the host names of the addresses that the client connects to.
     pub resolver: HostResolver,
-    /// The source address of connections. Tests and local clusters use it to give each node its own
-    /// address.
+    /// The local IP address from which connections are opened. Tests and local clusters use this
+    /// setting to give each node its own address.
     pub source_ip: Option<std::net::IpAddr>,
     /// The TLS settings, which decide whether connections are encrypted. Default: none.
     pub tls: Option<Arc<TlsContext>>,
@@ -71,7 +71,7 @@ impl Default for ClientConfig {
 
 /// Handles a request from the server. The response that the handler returns is sent, unless the
 /// request is oneway. The handler runs on the connection's task and must not block. If a response
-/// takes long, the handler can send it later with [`Connection::send`].
+/// takes long to produce, the handler can send that response later with [`Connection::send`].
 pub type ServerPushRequestHandler =
     Arc<dyn Fn(&Arc<Connection>, RemotingCommand) -> Option<RemotingCommand> + Send + Sync>;
 
@@ -84,8 +84,8 @@ pub type InProcessRequestHandler = Box<
         + Sync,
 >;
 
-/// A client. It is cheap to clone, and clones share their connections. Dropping the last clone
-/// closes them.
+/// A client of the remoting protocol. It is cheap to clone, and clones share their connections.
+/// Dropping the last clone closes the connections.
 #[derive(Clone)]
 pub struct RemotingClient {
     inner: Arc<RemotingClientInner>,
@@ -170,8 +170,8 @@ impl RemotingClient {
         }
     }
 
-    /// Returns a client with the same settings that signs its requests with `credentials`. It has
-    /// its own connections.
+    /// Returns a new client that has the same settings, but signs its requests with `credentials`.
+    /// The new client does not share this client's connections.
     #[must_use]
     pub fn signed_as(&self, credentials: Option<Arc<Credentials>>) -> Self {
         Self::new(ClientConfig {
@@ -191,7 +191,7 @@ impl RemotingClient {
         *self.inner.server_push_service.handler.write() = Some(Arc::new(handler));
     }
 
-    /// Resolves the host names of the addresses that the client connects to.
+    /// Returns the resolver that this client uses for host names.
     pub fn resolver(&self) -> &HostResolver {
         &self.inner.config.resolver
     }
@@ -237,8 +237,8 @@ impl RemotingClient {
     /// `clientCloseSocketIfTimeout`. This is for callers that cannot wait for
     /// [`ClientConfig::dead_peer_timeout`] to detect a dead connection.
     ///
-    /// Closing fails the other requests on the connection. Later requests use a new connection, so
-    /// the server may process them before the request that timed out.
+    /// Closing the connection makes all other requests on it fail. Later requests use a new
+    /// connection, so the server may process them before the request that timed out.
     ///
     /// # Errors
     ///

@@ -1,15 +1,17 @@
 //! A connection: the task that owns the socket, and the handle that other threads use.
 //!
 //! The task reads into a reused buffer, passes every complete frame of a read to the service, and
-//! writes all responses with one call. Other threads can also send frames. If the task sleeps and
-//! has no unsent output, the sending thread writes its frame directly to the socket. Otherwise, or
-//! if the socket does not accept the whole frame, the frame goes into the outbox, and the task is
-//! woken if it sleeps.
+//! writes all responses with one call.
+//!
+//! Other threads can also send frames. If the task is asleep and has no unsent output, the sending
+//! thread writes its frame directly to the socket. Otherwise the frame goes into the outbox, a
+//! queue that the task empties. The frame also goes there if the socket accepts only a part of it.
+//! Adding a frame to the outbox wakes the task.
 //!
 //! Input and output are charged to the process's [`memory::MemoryBudget`]. The task stops reading
-//! while a long frame waits for memory, and while the peer leaves too much output unread. A
-//! connection is closed if its peer makes no progress while the connection holds memory that other
-//! connections are waiting for.
+//! while it waits for memory for a long frame, and while the peer leaves too much output unread.
+//! If a connection holds memory that other connections are waiting for, it is closed when its peer
+//! makes no progress.
 
 mod input;
 mod output;
@@ -52,8 +54,8 @@ use crate::tls::{self, MaybeTlsStream};
 /// A buffer with a larger capacity than this is freed as soon as it is empty.
 const MAX_RETAINED_BUFFER: usize = 1024 * 1024;
 
-/// How often a connection that holds budgeted memory frees its empty buffers and checks its peer's
-/// progress.
+/// How often a connection frees its empty buffers and checks that its peer makes progress. The
+/// connection does so only while it holds memory from the memory budget.
 const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The largest length field that plausibly comes from a remoting peer. If a peer speaks a text
@@ -64,7 +66,7 @@ const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 /// request that was deferred earlier.
 const RESUMED: u64 = u64::MAX;
 
-/// Why a call of [`Connection::invoke`] has no response.
+/// Why a call to [`Connection::invoke`] got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum InvokeError {
     /// No connection to this address could be opened.
@@ -76,7 +78,8 @@ pub enum InvokeError {
     /// This address did not respond in time; the request may still be processed.
     #[error("{0} did not answer within {1:?}")]
     Timeout(String, Duration),
-    /// The request to this address, of this many bytes, does not fit into a frame.
+    /// The request does not fit into a frame. The fields are the peer's address and the length of
+    /// the request body in bytes.
     #[error(
         "the request to {0} has {1} bytes, but a frame can have only {MAX_BODY}: send it in several requests"
     )]
@@ -89,8 +92,8 @@ struct ConnectionOutbox {
     /// The number of unsent bytes in the write queue of the connection's task, as the task last
     /// reported it. These bytes count toward the outbox limits.
     write_queue_unsent_bytes: usize,
-    /// The waker of the connection's task. It is set while the task sleeps and has not been woken
-    /// yet.
+    /// The waker of the connection's task. It is `Some` only while the task is asleep and has not
+    /// been woken yet.
     waker: Option<Waker>,
     /// The writing half of the socket, which other threads can write to directly. `None` if the
     /// socket is not shared with other threads, or if the connection has ended.
@@ -117,9 +120,9 @@ impl ConnectionOutbox {
         }
     }
 
-    /// Writes as much of `frames` as the socket accepts at once, and returns the number of bytes
-    /// written. To avoid interleaving frames, it writes only if the connection's task sleeps and
-    /// all earlier output has been sent.
+    /// Writes as much of `frames` as the socket accepts without blocking, and returns the number of
+    /// bytes written. To avoid interleaving frames, this method writes only if the connection's
+    /// task is asleep and all earlier output has been sent.
     fn send_now(&mut self, frames: &[u8]) -> usize {
         if self.waker.is_none() || self.write_queue_unsent_bytes > 0 || !self.frames.is_empty() {
             return 0;
@@ -135,8 +138,8 @@ impl ConnectionOutbox {
         sent
     }
 
-    /// Whether another thread has written to the socket since the last call, or has queued a frame
-    /// that is next to be written.
+    /// Returns whether another thread has written to the socket since the last call. Also returns
+    /// true if the outbox has frames and the task's write queue is empty.
     fn take_activity(&mut self) -> bool {
         std::mem::take(&mut self.was_written_by_other_thread)
             || self.write_queue_unsent_bytes == 0 && !self.frames.is_empty()
@@ -229,7 +232,8 @@ pub struct Connection {
     outbox_backpressure_bytes: usize,
     outbox_hard_limit_bytes: usize,
     response_memory: MemoryPool,
-    /// Lets large responses take turns; see [`Connection::response_turn`].
+    /// The lock that lets only one large response be queued at a time; see
+    /// [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
     /// Notified when the connection is no longer congested, or has closed.
     outbox_drained: Notify,
@@ -323,8 +327,8 @@ impl Connection {
     }
 
     /// Records that the peer has authenticated. From now on, the connection is not closed to make
-    /// room for a new connection. Its requests also no longer share a memory pool with the requests
-    /// of unauthenticated peers.
+    /// room for a new connection. The peer's requests also no longer share a memory pool with the
+    /// requests of unauthenticated peers.
     #[inline]
     pub fn set_identified(&self) {
         self.is_peer_identified.store(true, Ordering::Relaxed);
@@ -416,9 +420,9 @@ impl Connection {
         (!self.is_congested()).then_some(LargeResponsePermit { _guard })
     }
 
-    /// Waits for the turn to queue a large response. The turn comes when earlier large responses
-    /// are queued and the connection is not congested. This limits one peer to a small part of the
-    /// memory budget. Returns `None` if the connection closes.
+    /// Waits until the caller may queue a large response. The wait ends when earlier large
+    /// responses are queued and the connection is not congested. Waiting limits one peer to a small
+    /// part of the memory budget. Returns `None` if the connection closes.
     pub async fn response_turn(&self) -> Option<LargeResponsePermit> {
         let _guard = Arc::clone(&self.large_response_lock).lock_owned().await;
         while self.is_open() {
@@ -435,7 +439,8 @@ impl Connection {
         None
     }
 
-    /// Adds `bytes` to [`Connection::in_flight`], for a request whose response has to wait.
+    /// Adds `bytes` to [`Connection::in_flight`]. Call this with the size of a request that cannot
+    /// be answered right away.
     pub fn begin_waiting(&self, bytes: usize) {
         self.in_flight_request_bytes
             .fetch_add(bytes, Ordering::Relaxed);
@@ -526,8 +531,10 @@ impl Connection {
     }
 
     /// Like [`Connection::send`], but forwards a response that was received on another connection.
-    /// That other connection must have a [`ServerConfig::forwarded_response_pool`]. A long body is
-    /// already charged to the pool, so it is queued without being copied.
+    ///
+    /// That other connection must have a [`ServerConfig::forwarded_response_pool`]. A long response
+    /// body was charged to that pool when the body was read, so the body is queued without being
+    /// copied.
     pub fn relay(&self, response: RemotingCommand) -> bool {
         if response.body.len() <= SMALL_BYTES
             || response.is_oneway_response()
@@ -546,8 +553,8 @@ impl Connection {
         let waker = outbox.waker.take();
         let is_overfull =
             outbox.frames.len() + outbox.write_queue_unsent_bytes > self.outbox_hard_limit_bytes;
-        // If the connection is closed, its task may already have emptied the outbox for the last
-        // time. Drop the frames here, because otherwise their memory would stay allocated.
+        // If the connection is closed, its task may never empty the outbox again. Drop the frames
+        // here, because otherwise their memory would stay allocated.
         if is_overfull || !self.is_open() {
             outbox.frames.clear();
         }
@@ -570,7 +577,8 @@ impl Connection {
         self.send(&command)
     }
 
-    /// Sends a request and waits for its response. The connection assigns the opaque.
+    /// Sends a request and waits for its response. The connection assigns the request's `opaque`
+    /// id.
     ///
     /// # Errors
     ///
@@ -688,8 +696,8 @@ pub struct RemotingRequestView<'a> {
     pub frame_len: usize,
     /// When the last bytes of the request were read.
     pub received: Instant,
-    /// The client's namespace and the original request. Set if a service has added that namespace
-    /// to the names in `header` and `body`.
+    /// The client's namespace and the original request. This field is set if a service has added
+    /// the client's namespace to the topic and group names in `header` and `body`.
     pub namespaced: Option<&'a NamespacedRequest<'a>>,
 }
 
@@ -747,6 +755,19 @@ impl RequestCorrelationFields for RemotingRequestView<'_> {
     fn is_oneway(&self) -> bool {
         self.header.is_oneway()
     }
+}
+
+/// What [`ConnectionTask::dispatch_frame`] did with a frame in the read buffer.
+enum FrameOutcome {
+    /// The frame was handled, and its bytes must now be consumed from the buffer.
+    Handled { frame_len: usize },
+    /// The frame has not arrived completely yet.
+    Incomplete,
+    /// The service has deferred the request, which therefore stays in the buffer.
+    Deferred,
+    /// The whole read buffer was handed over as the body of a received response, so no bytes are
+    /// left to consume.
+    BufferHandedOver,
 }
 
 /// The events that wake the connection's task.
@@ -831,7 +852,8 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         && length < MAX_PLAUSIBLE_FRAME
     {
         let mut throttle = connection.shared.oversized_frame_log_throttle.lock();
-        // The throttle needs no reason, because it sees only this kind of failure.
+        // The throttle logs sooner when the reason for a failure changes. Here the reason is always
+        // the same, so none is passed.
         let no_reason = "";
         if throttle.record_failure(Instant::now(), no_reason) {
             tracing::warn!(
@@ -843,9 +865,10 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     }
     tracing::debug!(peer = %connection.peer, reason = %close_reason, "connection ended");
 
-    // If the service still has a timer set, it has postponed some requests. Dropping `task` closes
-    // the socket, and dropping `close_guard` notifies the service. Keep the service's state, so
-    // that the service can still finish the postponed requests.
+    // A timer that is still set means that the service has postponed some requests. These must be
+    // finished although the connection has ended. So close the socket (by dropping `task`) and
+    // notify the service (by dropping `close_guard`), but keep the service's state for running its
+    // timers.
     if task.service_timer.is_some() {
         drop(task);
         let state = std::mem::take(&mut close_guard.state);
@@ -932,7 +955,8 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     input: ConnectionReadBuffer,
     output: ConnectionWriteQueue,
     stall_detector: SlowPeerDetector,
-    /// When [`ConnectionTask::review_memory`] is due, if the connection holds memory.
+    /// When [`ConnectionTask::review_memory`] must run next. `None` if the connection holds no
+    /// memory.
     next_memory_check_at: Option<Instant>,
     /// When bytes were last transferred in either direction.
     last_active_at: Instant,
@@ -947,7 +971,8 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     request_deferred_until: Option<Instant>,
     /// The last result of [`RemotingService::timer`].
     service_timer: Option<Instant>,
-    /// Set during a shutdown: the time until which output is still written.
+    /// During a shutdown, the time at which the task stops writing its remaining output. `None`
+    /// before a shutdown.
     drain_deadline: Option<Instant>,
     /// The waker that is registered with the timer and with the stop signal. These two futures are
     /// polled again only if they have fired or if the task's waker has changed.
@@ -966,10 +991,11 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let mut stop_signal = pin!(shared.stop.cancelled());
 
         loop {
-            // Pick up the output that other threads have queued.
+            // Pick up the output that other threads have queued in the connection's outbox.
             let output_holds_memory = self.collect_outbox();
 
-            // While any buffer is charged to the memory budget, a memory review must be scheduled.
+            // A stalled peer must not hold shared memory forever. So while any buffer is charged to
+            // the memory budget, keep a review of that memory scheduled.
             let holds_memory = output_holds_memory || self.input.holds_memory();
             if holds_memory && self.next_memory_check_at.is_none() {
                 self.next_memory_check_at = Some(Instant::now() + MEMORY_REVIEW_INTERVAL);
@@ -979,6 +1005,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             if !self.connection.is_open() {
                 return ConnectionCloseReason::Closed;
             }
+
+            // `drain_deadline` is set during a shutdown, which ends once all output is written.
             if self.drain_deadline.is_some() && self.output.is_empty() {
                 return ConnectionCloseReason::Shutdown;
             }
@@ -1020,8 +1048,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     self.drain_deadline = Some(drain_deadline);
                     timer.as_mut().reset(drain_deadline);
 
-                    // The timer has changed. Forget the waker, so that `poll_event` polls the timer
-                    // again.
+                    // `poll_event` does not poll a pending timer while `registered_waker` is set.
+                    // The timer has changed and must be polled again, so clear that field.
                     self.registered_waker = None;
                 }
                 WakeEvent::EndOfStream => return ConnectionCloseReason::Peer,
@@ -1030,8 +1058,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
     }
 
-    /// Removes `count` written bytes from the output. If the output has shrunk to half of its
-    /// limit, also dispatches the frames that were held back by backpressure.
+    /// Removes `count` bytes from the output after they were written to the socket. If the output
+    /// has shrunk to half of the backpressure limit, also dispatches the received frames that
+    /// backpressure has held back.
     #[inline]
     fn on_sent(
         &mut self,
@@ -1060,8 +1089,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     ) -> Result<(), ConnectionCloseReason> {
         self.last_active_at = Instant::now();
         self.stall_detector.transferred(count);
-        // Check the service's timer here too, because the task's timer is not polled as long as
-        // there is something to read.
+        // Check the service's timer here too, because the task does not poll its own timer while
+        // the socket has data to read.
         self.run_service_timer(self.last_active_at, local);
 
         if !self.are_first_bytes_checked {
@@ -1141,8 +1170,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.service_timer = self.service.timer(local);
     }
 
-    /// Passes the deferred request to the service again if its delay has ended. In any case,
-    /// restarts the idle timeout and the frame timeout, because the peer did not cause the delay.
+    /// Passes the deferred request to the service again if the request's delay has ended. Whether
+    /// or not the delay has ended, restarts the idle timeout and the frame timeout, because the
+    /// peer did not cause the delay.
     fn resume(
         &mut self,
         now: Instant,
@@ -1164,7 +1194,11 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.dispatch_frames(local)
     }
 
-    /// If a memory review is due, frees empty buffers and checks the peer's progress. Fails if the
+    /// Reviews the memory of this connection's buffers, if a review is due. Frees the empty
+    /// buffers, and checks the peer's progress.
+    ///
+    /// The buffers are charged to memory pools that all connections share. A peer that stops
+    /// sending or reading keeps that memory from other connections. So this function fails if the
     /// peer has stalled while this connection holds memory of an exhausted pool.
     fn review_memory(&mut self, now: Instant) -> Result<(), ConnectionCloseReason> {
         let is_review_due = self
@@ -1182,7 +1216,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // Find the pools whose memory this connection holds until the peer sends or reads more.
         let response_pool = &self.connection.response_memory;
         let pools = [
-            // The input also counts as blocked while it waits behind a deferred request.
+            // The input may instead be waiting for a deferred request. Its pool counts in that case
+            // too.
             self.input.blocked_pool(),
             self.output.holds_memory().then_some(response_pool),
         ];
@@ -1207,8 +1242,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
         if !outbox.frames.is_empty() {
             // Normally, the frames of the outbox are sent after the task's own output. But if the
-            // first frame in the outbox is partly sent, its rest must go first. In that case,
-            // append the task's output to the outbox, which reverses the order.
+            // first frame in the outbox is partly sent, the rest of that frame must go first. In
+            // that case, append the task's output to the outbox, so that the outbox's frames are
+            // sent first.
             if std::mem::take(&mut outbox.is_first_frame_partly_sent) {
                 outbox.frames.append(&mut self.output);
             }
@@ -1236,67 +1272,14 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         timer: Pin<&mut tokio::time::Sleep>,
         stop_signal: Pin<&mut impl Future<Output = ()>>,
     ) -> Poll<WakeEvent> {
-        if !self.output.is_empty() {
-            match Pin::new(&mut self.io).poll_write(cx, self.output.front()) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(WakeEvent::EndOfStream),
-                Poll::Ready(Ok(count)) => return Poll::Ready(WakeEvent::Sent(count)),
-                Poll::Ready(Err(error)) => {
-                    return Poll::Ready(WakeEvent::Failed(error));
-                }
-                Poll::Pending => {}
-            }
+        if let Poll::Ready(event) = self.poll_write_output(cx) {
+            return Poll::Ready(event);
         }
-
-        // Pause reading while frames wait to be dispatched, during a shutdown, and while the peer
-        // does not read its responses. Further requests then wait in the socket.
-        let is_reading_paused = self.has_undispatched_frames
-            || self.drain_deadline.is_some()
-            || self.connection.needs_backpressure(self.output.len());
-        if is_reading_paused {
-            // The buffer need not grow during the pause, so stop waiting for memory.
-            self.input.stop_waiting();
-        } else if self.input.is_full() {
-            // Grow the buffer before reading more.
-            let pool = self.request_pool();
-            if self.input.poll_grow(cx, pool).is_ready() {
-                return Poll::Ready(WakeEvent::Grown);
-            }
-        } else {
-            match poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input.bytes) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(WakeEvent::EndOfStream),
-                Poll::Ready(Ok(count)) => {
-                    return Poll::Ready(WakeEvent::Received(count));
-                }
-                Poll::Ready(Err(error)) => {
-                    return Poll::Ready(WakeEvent::Failed(error));
-                }
-                Poll::Pending => {}
-            }
+        if let Poll::Ready(event) = self.poll_read_input(cx) {
+            return Poll::Ready(event);
         }
-
-        // To save work, the timer and the stop signal are polled only if they have fired, or if the
-        // current waker is not registered with them yet.
-        let is_waker_registered = self
-            .registered_waker
-            .as_ref()
-            .is_some_and(|waker| waker.will_wake(cx.waker()));
-        if (!is_waker_registered || timer.is_elapsed()) && timer.poll(cx).is_ready() {
-            return Poll::Ready(WakeEvent::Timer);
-        }
-
-        let is_stopping = self.connection.shared.stopping.load(Ordering::Acquire);
-        if self.drain_deadline.is_none()
-            && (!is_waker_registered || is_stopping)
-            && stop_signal.poll(cx).is_ready()
-        {
-            return Poll::Ready(WakeEvent::Shutdown);
-        }
-
-        // The timer and the stop signal have now stored the waker, unless tokio's cooperative
-        // budget is exhausted. In that case, do not record the waker as registered. Tokio then
-        // polls this task again, and the registration is repeated.
-        if !is_waker_registered && tokio::task::coop::has_budget_remaining() {
-            self.registered_waker = Some(cx.waker().clone());
+        if let Poll::Ready(event) = self.poll_timer_and_stop_signal(cx, timer, stop_signal) {
+            return Poll::Ready(event);
         }
 
         // Check the outbox last. A waker in the outbox tells other threads that this task is
@@ -1312,6 +1295,82 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         Poll::Pending
     }
 
+    /// Writes some of the unsent output, if there is any.
+    #[inline]
+    fn poll_write_output(&mut self, cx: &mut Context<'_>) -> Poll<WakeEvent> {
+        if self.output.is_empty() {
+            return Poll::Pending;
+        }
+        match Pin::new(&mut self.io).poll_write(cx, self.output.front()) {
+            Poll::Ready(Ok(0)) => Poll::Ready(WakeEvent::EndOfStream),
+            Poll::Ready(Ok(count)) => Poll::Ready(WakeEvent::Sent(count)),
+            Poll::Ready(Err(error)) => Poll::Ready(WakeEvent::Failed(error)),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// Reads into the read buffer, or grows the buffer if it is full.
+    #[inline]
+    fn poll_read_input(&mut self, cx: &mut Context<'_>) -> Poll<WakeEvent> {
+        // Pause reading while frames wait to be dispatched, during a shutdown, and while the peer
+        // does not read its responses. Further requests then wait in the socket.
+        let is_reading_paused = self.has_undispatched_frames
+            || self.drain_deadline.is_some()
+            || self.connection.needs_backpressure(self.output.len());
+        if is_reading_paused {
+            // The buffer need not grow during the pause, so stop waiting for memory.
+            self.input.stop_waiting();
+            return Poll::Pending;
+        }
+
+        if self.input.is_full() {
+            let pool = self.request_pool();
+            return self.input.poll_grow(cx, pool).map(|()| WakeEvent::Grown);
+        }
+
+        match poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input.bytes) {
+            Poll::Ready(Ok(0)) => Poll::Ready(WakeEvent::EndOfStream),
+            Poll::Ready(Ok(count)) => Poll::Ready(WakeEvent::Received(count)),
+            Poll::Ready(Err(error)) => Poll::Ready(WakeEvent::Failed(error)),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// Polls the timer, and then the stop signal unless the connection is already shutting down.
+    #[inline]
+    fn poll_timer_and_stop_signal(
+        &mut self,
+        cx: &mut Context<'_>,
+        timer: Pin<&mut tokio::time::Sleep>,
+        stop_signal: Pin<&mut impl Future<Output = ()>>,
+    ) -> Poll<WakeEvent> {
+        // To save work, the timer and the stop signal are polled only if they have fired, or if the
+        // current waker is not registered with them yet.
+        let is_waker_registered = self
+            .registered_waker
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(cx.waker()));
+        let should_poll_timer = !is_waker_registered || timer.is_elapsed();
+        if should_poll_timer && timer.poll(cx).is_ready() {
+            return Poll::Ready(WakeEvent::Timer);
+        }
+
+        let is_stopping = self.connection.shared.stopping.load(Ordering::Acquire);
+        let is_draining = self.drain_deadline.is_some();
+        let should_poll_stop_signal = !is_draining && (!is_waker_registered || is_stopping);
+        if should_poll_stop_signal && stop_signal.poll(cx).is_ready() {
+            return Poll::Ready(WakeEvent::Shutdown);
+        }
+
+        // Polling has registered the waker with the timer and the stop signal, so remember the
+        // waker. But if tokio's cooperative budget is exhausted, the polls have registered nothing.
+        // The waker is then not remembered, and tokio polls this task again.
+        if !is_waker_registered && tokio::task::coop::has_budget_remaining() {
+            self.registered_waker = Some(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
     fn request_pool(&self) -> &'c MemoryPool {
         if self.config.requires_authentication && !self.connection.is_identified() {
             &self.config.memory.pre_admission_requests
@@ -1320,8 +1379,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
     }
 
-    /// Checks the first bytes of the connection. Returns `true` once they have passed, and `false`
-    /// if more bytes are needed to decide.
+    /// Checks the first bytes that the peer has sent. Returns `true` if the bytes are acceptable,
+    /// and `false` if more bytes are needed to decide.
     ///
     /// Fails if the bytes are the start of a TLS handshake, or if the connection has a
     /// [filter](Connection::restrict_first_request) that rejects the first request.
@@ -1348,18 +1407,19 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(true);
         }
 
-        // A connection has a filter only if it was accepted after clients had used up their share
-        // of file descriptors. So log the limit on open files as the reason for the refusal.
+        // A connection has a first-request filter only if it was accepted after clients had used up
+        // their share of file descriptors. The real reason for this refusal is therefore the limit
+        // on open files, so log that limit.
         let shared = &self.connection.shared;
         shared.log_refusal(self.connection.peer, ConnectionLimit::OpenFiles);
         Err(ConnectionCloseReason::Closed)
     }
 
-    /// Passes the complete frames in the read buffer on, and then tells the service that this batch
+    /// Handles each complete frame in the read buffer, and then tells the service that this batch
     /// of frames has ended.
     ///
-    /// Stops early if there is too much unsent output or a request is deferred. The remaining
-    /// frames then stay in the buffer, and `has_undispatched_frames` is set.
+    /// Stops early if there is too much unsent output, or if the service defers a request. The
+    /// remaining frames then stay in the buffer, and `has_undispatched_frames` is set.
     fn dispatch_frames(
         &mut self,
         service_state: &mut S::ConnectionState,
@@ -1373,9 +1433,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 break Ok(());
             }
             match self.dispatch_frame(consumed_bytes, service_state) {
-                // No further frame can be handled now.
-                Ok(0) => break Ok(()),
-                Ok(length) => consumed_bytes += length,
+                Ok(FrameOutcome::Handled { frame_len }) => consumed_bytes += frame_len,
+                Ok(
+                    FrameOutcome::Incomplete
+                    | FrameOutcome::Deferred
+                    | FrameOutcome::BufferHandedOver,
+                ) => break Ok(()),
                 Err(error) => break Err(ConnectionCloseReason::Decode(error)),
             }
         };
@@ -1401,27 +1464,28 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         result
     }
 
-    /// Handles the frame that starts at `offset` in the read buffer, and returns how many bytes of
-    /// the buffer the caller must consume.
+    /// Handles the frame that starts at `offset` in the read buffer.
     ///
-    /// Returns 0 in three cases: the frame is incomplete, the service has deferred the request, or
-    /// the whole buffer was handed over as the body of a response.
+    /// Normally the frame stays in the buffer, for the caller to consume. The exception is a
+    /// response that is relayed to another peer: that response takes the whole buffer with it
+    /// (`BufferHandedOver`).
     fn dispatch_frame(
         &mut self,
         offset: usize,
         service_state: &mut S::ConnectionState,
-    ) -> Result<usize, DecodeError> {
+    ) -> Result<FrameOutcome, DecodeError> {
         // A frame is a four-byte length, followed by that many bytes of header and body.
         let Some((length, rest)) = self.input.bytes[offset..].split_first_chunk() else {
-            return Ok(0);
+            return Ok(FrameOutcome::Incomplete);
         };
         let length = u32::from_be_bytes(*length) as usize;
         if length > self.config.max_frame_bytes {
             return Err(DecodeError::TooLong(length));
         }
         let Some(frame) = rest.get(..length) else {
-            return Ok(0);
+            return Ok(FrameOutcome::Incomplete);
         };
+        let frame_len = 4 + length;
 
         let (serialize_type, header, body) = split_frame(frame)?;
         let mut json_scratch = Vec::new();
@@ -1434,23 +1498,22 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
             if self.input.is_relayed() {
                 // This response will be relayed to another peer, and has the buffer to itself. So
-                // hand over the buffer instead of copying the body. Nothing is left to consume
-                // then.
-                let body_start = 4 + length - body.len();
+                // hand over the buffer instead of copying the body.
+                let body_start = frame_len - body.len();
                 response.body = self.input.take().slice(body_start..);
                 self.connection.complete(response);
-                return Ok(0);
+                return Ok(FrameOutcome::BufferHandedOver);
             }
             response.body = Bytes::copy_from_slice(body);
             self.connection.complete(response);
-            return Ok(4 + length);
+            return Ok(FrameOutcome::Handled { frame_len });
         }
 
         let request = RemotingRequestView {
             header,
             body,
             serialize_type,
-            frame_len: 4 + length,
+            frame_len,
             received: self.last_active_at,
             namespaced: None,
         };
@@ -1471,9 +1534,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         if let Some(delay) = self.connection.take_deferral() {
             self.request_deferred_until = Some(Instant::now() + delay);
             self.has_undispatched_frames = true;
-            return Ok(0);
+            return Ok(FrameOutcome::Deferred);
         }
-        Ok(4 + length)
+        Ok(FrameOutcome::Handled { frame_len })
     }
 }
 

@@ -11,7 +11,8 @@ use protocol::{RemotingCommand, RemotingHeaderCache, RemotingHeaderView, Seriali
 use crate::proxy_protocol::{read_v1, read_v2};
 use crate::signature::{RequestSignatureFields, SigningKey};
 
-/// Checks that a PROXY protocol header is parsed or rejected without waiting for more input.
+/// Checks that the PROXY protocol parsers accept or reject `bytes` as a header, instead of waiting
+/// for more input.
 pub fn proxy_header(bytes: &[u8]) {
     let mut text = bytes;
     let mut binary = bytes;
@@ -20,7 +21,8 @@ pub fn proxy_header(bytes: &[u8]) {
     assert!(pin!(read_v2(&mut binary)).poll(context).is_ready());
 }
 
-/// Checks that no header is accepted as signed with a secret that the sender does not know.
+/// Checks that a sender who does not know the secret key cannot produce a header with a valid
+/// signature.
 pub fn signed_request(bytes: &[u8]) {
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
         if let Ok(header) = RemotingHeaderView::parse(kind, bytes) {
@@ -31,8 +33,8 @@ pub fn signed_request(bytes: &[u8]) {
     }
 }
 
-/// Treats each line as a header, and checks that the cache parses it like the uncached parser,
-/// whatever the cache has seen before.
+/// Treats each line of `bytes` as a header. Checks that the header cache gives the same result as
+/// the uncached parser, whatever headers the cache has seen before.
 pub fn header_cache(bytes: &[u8]) {
     let kind = SerializeType::Json;
     let mut cache = RemotingHeaderCache::default();

@@ -1,9 +1,9 @@
 //! Probes and metrics over HTTP.
 //!
-//! The server has its own thread and runtime, so that `/livez` responds in time even if the
+//! The HTTP server has its own thread and runtime, so that `/livez` responds in time even if the
 //! broker's threads are busy or its disk hangs. [`HealthCheck`] provides the content of the
-//! responses; only [`HealthCheck::metrics`] may block. [`serve_requests`] applies the same limits
-//! to other HTTP servers.
+//! responses. Of its methods, only [`HealthCheck::metrics`] may block. Other HTTP servers can use
+//! [`serve_requests`] to get the same limits on connections and request headers.
 
 use std::convert::Infallible;
 use std::io;
@@ -45,7 +45,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// keep the process alive.
 const METRICS_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The paths that this server serves, for warnings about an unavailable port.
+/// The paths that this server serves. They are listed in the warning that is logged if the server's
+/// port is unavailable.
 const SERVED_PATHS: &str = "/livez, /readyz, /startupz and /metrics";
 
 /// The port that is assumed if a `Host` header contains no port.
@@ -95,10 +96,10 @@ pub trait HealthCheck: Send + Sync + 'static {
     fn metrics(&self) -> String;
 }
 
-/// Answers `GET /readyz` at a port that otherwise serves remoting.
+/// Answers `GET /readyz` on a port that normally serves the remoting protocol.
 pub trait ReadinessProbe: std::fmt::Debug + Send + Sync + 'static {
-    /// The readiness probe. `endpoint` is the `host:port` that `client` has connected to, taken
-    /// from the HTTP `Host` header. Remoting requests do not carry this information.
+    /// The readiness probe. `endpoint` is the `host:port` to which `client` has connected. It comes
+    /// from the HTTP `Host` header, which has no equivalent in remoting requests.
     ///
     /// # Errors
     ///
@@ -180,11 +181,13 @@ pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<He
     start(listener, address, health, false)
 }
 
-/// Like [`serve`], but for a port that is only the default and was not configured.
+/// Like [`serve`], but for the case that the user has configured no port and the default port is
+/// used.
 ///
 /// Apache RocketMQ's servers open no such port, so our default port must not get in the way of
 /// other programs. If the port is in use, this function returns `None`. If another of our servers
-/// is configured to use the port, now or later, the port is released to that server.
+/// is explicitly configured with this port, now or later, this server closes the port so that the
+/// other server can bind it.
 pub fn serve_on_default_port(
     address: SocketAddr,
     health: Arc<dyn HealthCheck>,
@@ -238,7 +241,7 @@ struct PortRelease {
 
 impl PortRelease {
     /// Asks the accept loop to close the port, and responds once it is closed.
-    async fn release(&self) -> Response<Full<Bytes>> {
+    async fn close_port_and_respond(&self) -> Response<Full<Bytes>> {
         self.release_requested.cancel();
         self.port_closed.cancelled().await;
         Response::new(Full::default())
@@ -289,18 +292,16 @@ async fn accept_loop(
         let health = Arc::clone(&health);
         let metrics_semaphore = Arc::clone(&metrics_semaphore);
         connections.spawn(stream, peer, move |request| {
-            let is_release = request.method().as_str() == listen::RELEASE;
-            let release = if is_release {
-                permitted_release.clone()
-            } else {
-                None
-            };
+            let permitted_release = permitted_release.clone();
             let health = Arc::clone(&health);
             let metrics_semaphore = Arc::clone(&metrics_semaphore);
             async move {
-                Ok(match release {
-                    Some(release) => release.release().await,
-                    None => handle_request(&request, health, metrics_semaphore).await,
+                let asks_for_port = request.method().as_str() == listen::RELEASE;
+                Ok(match permitted_release {
+                    Some(port_release) if asks_for_port => {
+                        port_release.close_port_and_respond().await
+                    }
+                    _ => handle_request(&request, health, metrics_semaphore).await,
                 })
             }
         });
@@ -327,8 +328,9 @@ async fn accept_loop(
 /// Serves HTTP/1 until the future is dropped, which closes all connections.
 ///
 /// The server limits the size of the request headers, and the time that a client may take to send
-/// them. `respond` must itself limit the size of any body that it reads. A connection beyond
-/// `max_connections` replaces the oldest connection of the host with the most connections.
+/// them. `respond` must itself limit the size of any body that it reads. If `max_connections` are
+/// already open when a new connection arrives, the server picks the host with the most connections,
+/// and closes that host's oldest connection.
 pub async fn serve_requests<F, B>(
     listener: TcpListener,
     max_connections: usize,
@@ -422,9 +424,10 @@ impl HttpConnectionSet {
     }
 }
 
-/// Collects the metrics on a blocking thread. A semaphore permit allows only one collection at a
-/// time. The thread owns that permit, so collections do not overlap even if the client disconnects.
-/// Returns `None` if the collection panics.
+/// Collects the metrics on a blocking thread. Returns `None` if the collection panics.
+///
+/// A semaphore allows only one collection at a time. The blocking thread holds the permit, rather
+/// than the request's task, so collections do not overlap even if the client disconnects.
 async fn metrics(
     health: Arc<dyn HealthCheck>,
     metrics_semaphore: Arc<Semaphore>,

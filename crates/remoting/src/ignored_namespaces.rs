@@ -16,8 +16,8 @@ pub struct IgnoredNamespaceLog {
 }
 
 impl IgnoredNamespaceLog {
-    /// Logs a warning if `client` is the first to use `namespace`, unless [`MAX_NAMESPACES`] have
-    /// been logged already. Returns whether it was logged.
+    /// Logs a warning if `client` is the first to use `namespace`. Logs nothing once the server has
+    /// warned about [`MAX_NAMESPACES`] namespaces. Returns whether a warning was logged.
     pub fn record(&self, namespace: &str, client: SocketAddr) -> bool {
         // The client chooses the name, so truncate it to bound the size of the set and of the log
         // line.

@@ -1,8 +1,8 @@
 //! Detection of dead peers by the kernel.
 //!
 //! When a machine fails, it does not close its connections. By default, Linux keeps retransmitting
-//! to that machine for about 15 minutes. The connection hangs that long, although a new connection
-//! to the same name or Service might already reach a new pod.
+//! to that machine for about 15 minutes, and the connection hangs for all that time. Meanwhile, a
+//! new connection to the same host name or Service might already reach a new pod.
 
 use std::time::Duration;
 

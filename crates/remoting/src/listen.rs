@@ -1,11 +1,11 @@
-//! Opens listening sockets for IPv4 and IPv6, and lets servers on one machine release default ports
-//! to each other.
+//! Opens listening sockets for IPv4 and IPv6. Also lets a server release its default port when
+//! another server on the same machine needs that port.
 //!
 //! `0.0.0.0` means every address of the machine, including IPv6, as for a Java server.
 //!
-//! A server may occupy a port only because that port is its default. When another of our servers is
-//! explicitly configured to use the same port, the first server releases it on request. See
-//! [`crate::http::serve_on_default_port`].
+//! Sometimes a server listens on a port that was not configured, but is only its default. If
+//! another of our servers is explicitly configured to use that port, the first server releases the
+//! port on request. See [`crate::http::serve_on_default_port`].
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -19,8 +19,8 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to bind a port that was released.
 const REBIND_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The HTTP method of the request to release a port. It is non-standard, so that no web page can
-/// make a browser send the request.
+/// The HTTP method of the request to release a port. The method is non-standard, so that no web
+/// page can make a browser send the request.
 pub(crate) const RELEASE: &str = "RELEASE";
 
 /// Opens a non-blocking listening socket, and returns the socket and its address. If port 0 was
@@ -75,8 +75,8 @@ pub(crate) fn bind_if_free(
     Ok((listener, SocketAddr::new(address.ip(), port)))
 }
 
-/// Whether binding failed because of the port rather than because of IPv6. In that case, falling
-/// back to IPv4 would not help.
+/// Whether binding failed because of a problem with the port, and not because IPv6 is unavailable.
+/// If the port is the problem, falling back to IPv4 would not help.
 fn is_port_unavailable(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 /// If an operation keeps failing for the same reason, the failure is logged again after this time.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The minimum time between two log lines when the reason has changed. Without it, two alternating
-/// reasons would be logged at every attempt.
+/// The minimum time between two log lines when the reason for the failure has changed. Without this
+/// minimum, an operation that fails for two alternating reasons would be logged at every attempt.
 pub const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For this long after the start, failures to reach a peer are not logged, because the peer may
@@ -67,7 +67,8 @@ impl LogThrottle {
         is_due
     }
 
-    /// Records a successful attempt. Returns the length of the outage if its beginning was logged.
+    /// Records a successful attempt. If this ends an outage whose beginning was logged, returns the
+    /// duration of the outage.
     pub fn record_success(&mut self, now: Instant) -> Option<Duration> {
         let outage = self.outage.take()?;
         Some(now.saturating_duration_since(outage.since))

@@ -129,8 +129,8 @@ impl MetricsPage {
 #[derive(Debug, Default)]
 pub struct RequestsByCodeCounter(Family<RequestCodeLabel, Counter<u64, AtomicU64>>);
 
-/// The label with the name of a request code. Its cardinality is bounded, because all unknown codes
-/// share one value.
+/// The metric label that holds the name of a request code. The label's cardinality is bounded,
+/// because all unknown codes share one value.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct RequestCodeLabel {
     code: &'static str,

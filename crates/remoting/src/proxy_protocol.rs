@@ -1,6 +1,8 @@
-//! Versions 1 and 2 of the PROXY protocol, with which a load balancer sends its client's address
-//! before the client's first byte. Any connection may begin with such a header, but the address is
-//! used only if the load balancer is trusted, because permissions can depend on it.
+//! Versions 1 and 2 of the PROXY protocol. With this protocol, a load balancer sends a header with
+//! the client's address before the client's first byte.
+//!
+//! Any connection may begin with such a header. But permissions can depend on the client's address,
+//! so the address in the header is used only if the load balancer is trusted.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +20,8 @@ use crate::listen::canonical;
 
 /// Longest header of version 1, by the specification.
 const MAX_V1_BYTES: usize = 107;
-/// The fixed part of a header of version 2. It ends with the length of the rest.
+/// The length of the fixed part of a version 2 header. The last field of that part gives the length
+/// of the rest of the header.
 const V2_PREFIX_BYTES: usize = 16;
 /// The longest variable part of a version 2 header. Load balancers add a few hundred bytes about
 /// TLS or their endpoint.
@@ -28,7 +31,8 @@ const MAX_V2_REST_BYTES: usize = 4_096;
 const MAX_PEEKS: usize = 100;
 /// The pause between two peeks at the first bytes of a connection.
 const PEEK_INTERVAL: Duration = Duration::from_millis(20);
-/// A header that has begun must be complete within this time. Balancers send it in one piece.
+/// Once the first bytes of a PROXY header have arrived, the rest must arrive within this time. Load
+/// balancers send the header in one piece.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load balancers whose PROXY headers are trusted. Cheap to clone.

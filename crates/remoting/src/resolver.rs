@@ -1,8 +1,9 @@
 //! Resolves names: first with a hosts file, then with the system's resolver.
 //!
-//! `ROCKETMQ_HOSTS_FILE` names a file in the format of `/etc/hosts`. A name on several lines has
-//! several addresses. The file is reread for each lookup, so a name can change its address at any
-//! time. This lets the same configuration work with and without a cluster's DNS.
+//! `ROCKETMQ_HOSTS_FILE` names a file in the format of `/etc/hosts`. A host name that appears on
+//! several lines has several addresses. The file is reread for each lookup, so the address of a
+//! host name can change at any time. With such a file, a configuration that uses a cluster's DNS
+//! names also works without that DNS.
 
 use std::ffi::OsStr;
 use std::io;

@@ -39,16 +39,17 @@ pub async fn serve<S: RemotingService>(
     let config = Arc::new(config);
     let shared = Arc::new(SharedConnectionState::default());
 
-    // `admit` uses the reserved slots when clients have reached the limit on open files, so that
-    // other servers can still connect.
+    // Clients may use only a share of the process's file descriptors. A few more connections are
+    // reserved for other servers, so that servers can still connect when clients have used up their
+    // share. `admit` chooses the set for each new connection.
     let mut clients = ConnectionTaskSet::for_clients(config.max_connections);
     let mut reserved_for_servers = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
 
     loop {
         // Admitting the last connection may have evicted an older connection. Let the evicted
         // connection close its socket before accepting another.
-        clients.let_replaced_close().await;
-        reserved_for_servers.let_replaced_close().await;
+        clients.let_evicted_close().await;
+        reserved_for_servers.let_evicted_close().await;
 
         tokio::select! {
             biased;
@@ -99,9 +100,11 @@ fn spawn_connection<S: RemotingService>(
         first_request_filter,
     } = admission;
 
-    // When the task set is full, it evicts a connection whose peer has not authenticated. To find
-    // such a connection, it calls the `is_identified` closure of each task. The `Connection` does
-    // not exist yet, so the task will store it in `connection_cell` for the closure to read.
+    // A peer is *identified* once it has authenticated. If the server requires no authentication,
+    // any request identifies the peer. When the task set is full, it evicts a connection whose peer
+    // is not identified. To find such a connection, it calls the `is_identified` closure of each
+    // task. The `Connection` does not exist yet, so the task will store it in `connection_cell` for
+    // the closure to read.
     let connection_cell = Arc::new(OnceLock::<Weak<Connection>>::new());
     let is_identified = {
         let connection_cell = Arc::clone(&connection_cell);
@@ -133,7 +136,8 @@ fn spawn_connection<S: RemotingService>(
     tasks.spawn(is_identified, config.event_loop.run(task));
 }
 
-/// The slot that a new connection was granted, and the task set that the slot belongs to.
+/// The connection slot that was granted to a new connection, and the set of tasks to which that
+/// slot belongs.
 struct Admission<'a> {
     tasks: &'a mut ConnectionTaskSet,
     slot: ConnectionSlot,
@@ -177,8 +181,8 @@ fn log_task_exit(ended: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Rejects every request of a client without TLS, with an explanation. If the connection were just
-/// closed, the client could not tell why.
+/// A service for clients that connect without TLS. It rejects every request with an explanation. If
+/// the connection were just closed, the client could not tell why.
 struct RejectPlaintextService;
 
 impl RemotingService for RejectPlaintextService {

@@ -172,7 +172,10 @@ impl<'a> RequestSignatureFields<'a> {
     }
 
     /// Whether the request's signature was made with `secret`, and covers the request's fields and
-    /// body. Returns false if a field name is ambiguous.
+    /// body.
+    ///
+    /// A field name is *ambiguous* if it contains escapes, or occurs twice with different values. A
+    /// request with such a name counts as unsigned.
     pub fn is_signed_by(&mut self, secret: &SigningKey) -> bool {
         let Some(signature) = self.signature else {
             return false;
@@ -181,28 +184,20 @@ impl<'a> RequestSignatureFields<'a> {
             return false;
         };
 
-        // The signature covers the field values, sorted by field name.
+        // The signature covers the field values, sorted by field name. A field that is repeated with
+        // the same value is signed only once.
         self.fields.sort_by_key(|(name, _)| name.raw());
-
-        // The code that handles the request must see the same fields that are verified here. So
-        // reject a name that occurs with two different values. Also reject a name with escapes,
-        // which could be another spelling of a different field's name.
-        //
-        // A field that is repeated with the same value is signed only once, so remove such repeats.
-        let mut is_ambiguous = false;
         self.fields
             .dedup_by(|(name, value), (previous_name, previous_value)| {
-                let is_same_name = name.raw() == previous_name.raw();
-                let is_repeated = is_same_name && value.raw() == previous_value.raw();
-                is_ambiguous |= is_same_name && !is_repeated;
-                is_repeated
+                name.raw() == previous_name.raw() && value.raw() == previous_value.raw()
             });
-        if is_ambiguous || self.fields.iter().any(|(name, _)| name.is_escaped()) {
+
+        // Reject ambiguous names, because the request's handler could otherwise read a different
+        // value from the one that is verified here.
+        if self.has_ambiguous_field_name() {
             return false;
         }
-
-        let covers_all_fields = true;
-        if self.matches(secret, &signature, covers_all_fields) {
+        if self.matches(secret, &signature, SignedFields::All) {
             return true;
         }
 
@@ -211,16 +206,24 @@ impl<'a> RequestSignatureFields<'a> {
             .fields
             .iter()
             .any(|(name, _)| name.eq_bytes(UNIQUE_KEY_QUERY));
-        let covers_all_fields = false;
-        has_unique_key_query && self.matches(secret, &signature, covers_all_fields)
+        has_unique_key_query && self.matches(secret, &signature, SignedFields::AllButUniqueKeyQuery)
     }
 
-    /// Whether `signature` matches the fields and the body. [`UNIQUE_KEY_QUERY`] is left out unless
-    /// `covers_all_fields` is set.
-    fn matches(&self, secret: &SigningKey, signature: &[u8], covers_all_fields: bool) -> bool {
+    /// Whether a field name is ambiguous. A name is ambiguous if it occurs twice. A name with
+    /// escapes is also ambiguous, because it could be another spelling of a different field's name.
+    /// The fields must be sorted by name.
+    fn has_ambiguous_field_name(&self) -> bool {
+        let names = || self.fields.iter().map(|(name, _)| name);
+        let mut neighbors = names().zip(names().skip(1));
+        neighbors.any(|(name, next_name)| name.raw() == next_name.raw())
+            || names().any(|name| name.is_escaped())
+    }
+
+    /// Whether `signature` matches the `signed_fields` and the body.
+    fn matches(&self, secret: &SigningKey, signature: &[u8], signed_fields: SignedFields) -> bool {
         let mut content = Vec::with_capacity(1024);
         for (name, value) in &self.fields {
-            if covers_all_fields || !name.eq_bytes(UNIQUE_KEY_QUERY) {
+            if signed_fields == SignedFields::All || !name.eq_bytes(UNIQUE_KEY_QUERY) {
                 value.append_to(&mut content);
             }
         }
@@ -231,6 +234,14 @@ impl<'a> RequestSignatureFields<'a> {
         // The comparison runs in constant time.
         mac.verify_slice(signature).is_ok()
     }
+}
+
+/// The fields of a request that a signature covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SignedFields {
+    All,
+    /// All fields except [`UNIQUE_KEY_QUERY`].
+    AllButUniqueKeyQuery,
 }
 
 #[cfg(test)]

@@ -29,8 +29,8 @@ use self::stream::TcpStreamUnderTls;
 pub use self::stream::{AutoFlushTlsStream, MaybeTlsStream};
 use crate::fingerprint::FileFingerprint;
 
-/// The first byte of a TLS connection. No valid remoting frame begins with this byte, because a
-/// frame begins with its length, and such a length would be at least 369 MB.
+/// The first byte of a TLS connection. No valid remoting frame begins with this byte. A frame
+/// begins with its length, and a length with this first byte would be at least 369 MB.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// The time limit for a TLS handshake. It is the same as in upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,8 +49,9 @@ struct LoadedTlsConfig<T> {
     /// When the certificate expires, in seconds since 1970. `None` if no certificate was loaded
     /// from a file.
     certificate_expiry_unix_secs: Option<i64>,
-    /// Checks whether the certificate of a connecting peer belongs to another server. This is set
-    /// only in a server configuration that verifies client certificates.
+    /// The verifier that checks whether a connecting peer has a server certificate, which
+    /// identifies the peer as another server. It is set only in a server configuration that
+    /// verifies client certificates.
     peer_server_cert_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 
@@ -96,8 +97,8 @@ pub fn expires(certificate: &str) -> Option<i64> {
 #[derive(Debug)]
 pub struct RejectedTlsConnection {
     reason: io::Error,
-    /// The socket, if the client does not use TLS. The server can still use the socket to tell the
-    /// client why the connection was rejected.
+    /// The socket of the rejected connection, if the client does not use TLS. The server can still
+    /// use this socket to tell the client why the connection was rejected.
     pub(crate) plaintext_stream: Option<TcpStream>,
 }
 
@@ -327,11 +328,14 @@ impl TlsContext {
         result.map(|()| true)
     }
 
-    /// Reads the certificate and key files again. Replaces the TLS configurations only if every new
-    /// configuration is usable.
+    /// Reads the certificate and key files again, and builds new TLS configurations from them.
+    /// Replaces the current configurations only if every new one is usable.
+    ///
+    /// A context has up to three configurations: for accepting clients (`server`), for accepting
+    /// other servers (`peers`), and for connecting (`client`).
     fn reload(&self) -> Result<(), TlsSetupError> {
-        // Each configuration is stored in a slot, which is a lock. Load a new configuration for
-        // each slot that this context has. Nothing is replaced yet.
+        // Each configuration is stored in a lock, its *slot*. Pair each existing slot with a newly
+        // loaded configuration, but replace nothing yet.
         let server = self
             .server
             .as_ref()
@@ -461,8 +465,8 @@ impl TlsContext {
         })
     }
 
-    /// Performs the TLS handshake. If the connection is accepted with the configuration for peers,
-    /// also checks that the peer's certificate is valid for a server.
+    /// Performs the TLS handshake. If `server` is the separate configuration for slaves and members
+    /// of a replica group, also checks that the peer has a valid server certificate.
     async fn accept_encrypted(
         &self,
         stream: TcpStream,

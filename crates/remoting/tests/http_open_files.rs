@@ -13,9 +13,9 @@ use tokio::net::{TcpListener, TcpStream};
 const LOW_LIMIT: u64 = 256;
 const CONNECTIONS: usize = 32;
 
-/// A web server, such as the console, keeps its full number of connections even under a low limit
-/// on open files. Only probe ports accept fewer connections, because they must leave file
-/// descriptors for the store.
+/// A web server, such as the console, accepts its full number of connections even under a low limit
+/// on open files. Only servers on probe ports accept fewer connections, because they must leave
+/// file descriptors for the store.
 #[tokio::test]
 async fn a_web_server_keeps_all_the_connections_that_it_allows() {
     let low_limit = Rlimit {

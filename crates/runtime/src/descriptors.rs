@@ -25,12 +25,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The highest value to which the soft limit is raised. This is Linux's default maximum.
 const MAX_RAISED_LIMIT: u64 = 1 << 20;
-/// The soft limit to fall back to. macOS may refuse a higher soft limit, even if there is no hard
-/// limit.
+/// The soft limit on open files to try if raising it further fails. macOS may refuse a higher soft
+/// limit, even if there is no hard limit.
 const FALLBACK_RAISED_LIMIT: u64 = 10_240;
 
-/// The reserve consists of this many descriptors plus a quarter of the limit on open files, but is
-/// at most [`MAX_RESERVE`].
+/// The fixed part of the reserve of file descriptors. The whole reserve is this number plus a
+/// quarter of the limit on open files, but at most [`MAX_RESERVE`].
 const BASE_RESERVE: usize = 64;
 const MAX_RESERVE: usize = 2_048;
 const MAX_CACHED_FILES: usize = 16_384;
@@ -135,7 +135,7 @@ pub fn reserved_connections(requested: usize) -> usize {
     requested.min(share.max(MIN_RESERVED_CONNECTIONS))
 }
 
-/// The right to keep one socket open for a client, until this is dropped.
+/// A permit to keep one socket open for a client. Dropping the value returns the permit.
 #[derive(Debug)]
 pub struct ClientPermit(());
 
@@ -166,8 +166,8 @@ impl Drop for ClientPermit {
     }
 }
 
-/// A file that stays open as long as it exists. Each such file reduces the clients' share of
-/// descriptors by one.
+/// A file that the process keeps open for the file's whole lifetime. Each such file reduces the
+/// clients' share of descriptors by one.
 #[derive(Debug)]
 pub struct LongLivedFile(File);
 
@@ -193,9 +193,10 @@ impl Drop for LongLivedFile {
     }
 }
 
-/// Takes an exclusive lock on an open directory. The lock is held until the directory is closed. A
-/// simulated process takes no lock: its files stay open when it is killed, so the lock would
-/// prevent its restart.
+/// Takes an exclusive lock on an open directory. The lock is held until the directory is closed.
+///
+/// In a simulation, no lock is taken. The files of a killed simulated process stay open, so the
+/// lock would prevent that process from restarting.
 ///
 /// # Errors
 ///

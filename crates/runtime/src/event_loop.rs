@@ -19,15 +19,14 @@ use tokio::task::coop;
 
 use crate::context::IS_DRIVING;
 
-/// Another driver is woken when there are more ready tasks than this per awake driver. The tasks of
-/// one send request and of the pull requests that it triggers stay below this limit, so they run on
-/// one thread.
+/// The number of ready tasks per awake driver above which another driver is woken. One send request
+/// and the pull requests that it triggers stay below this limit, so their tasks run on one thread.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
 /// The minimum number of drivers, even with only one worker thread. With two drivers, even the
 /// single-threaded simulation tests the case in which one driver overtakes another.
 const MIN_DRIVERS: usize = 2;
 
-/// An executor that runs inside a tokio runtime, namely the runtime in which its first task is
+/// An executor that runs inside a tokio runtime. It uses the runtime in which its first task is
 /// spawned. Clones share the same executor. The executor stops when all its clones and tasks are
 /// gone, or when the runtime shuts down.
 #[derive(Clone, Default)]
@@ -67,7 +66,7 @@ impl EventLoop {
     ///
     /// # Panics
     ///
-    /// If the first call is made outside of a runtime.
+    /// Panics if the first call of this method is made outside of a tokio runtime.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.start(task).detach();
     }
@@ -87,8 +86,9 @@ impl EventLoop {
 
     /// Wakes another driver, and with it another tokio worker.
     ///
-    /// Call this regularly from a thread outside the runtime. If the only awake worker is stuck in
-    /// a system call, tokio polls neither sockets nor timers until another worker is woken.
+    /// Call this regularly from a thread outside the runtime. The only awake worker may be stuck in
+    /// a system call. In that case, tokio polls neither sockets nor timers until another worker is
+    /// woken.
     pub fn relieve(&self) {
         wake_driver(self.0.run_queue.lock());
     }
@@ -327,7 +327,7 @@ mod tests {
             Poll::Pending
         }));
         event_loop.run(tokio::task::yield_now()).await;
-        // Poll more often than the cooperative budget of a tokio task allows, which is 128 times.
+        // Poll more than 128 times, which is the cooperative budget of a tokio task.
         let mut polls = 0..1000;
         let has_budget = std::future::poll_fn(move |cx| {
             assert!(coop::has_budget_remaining());

@@ -66,7 +66,7 @@ func consume(ctx context.Context, config *rmq.Config) error {
 	}
 	defer consumer.GracefulStop()
 	for received := 0; received < count; {
-		// A message that is not acknowledged within 30 s comes again.
+		// A message that is not acknowledged within 30 s is redelivered.
 		messages, err := consumer.Receive(ctx, 16, 30*time.Second)
 		status, ok := rmq.AsErrRpcStatus(err)
 		if ok && status.GetCode() == int32(v2.Code_MESSAGE_NOT_FOUND) {

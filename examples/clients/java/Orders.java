@@ -52,7 +52,7 @@ public class Orders {
                 System.out.println("received " + new String(message.getBody(), UTF_8));
                 remaining.countDown();
             }
-            // With RECONSUME_LATER, or after an exception, the messages come again.
+            // With RECONSUME_LATER, or after an exception, the messages are redelivered.
             return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
         });
         consumer.start();

@@ -38,7 +38,7 @@ def consume(config):
         while received < COUNT:
             if time.monotonic() > deadline:
                 raise TimeoutError("not all orders have arrived")
-            # A message that is not acknowledged within 30 s comes again.
+            # A message that is not acknowledged within 30 s is redelivered.
             for message in consumer.receive(max_message_num=16, invisible_duration=30) or []:
                 print("received", message.body.decode())
                 consumer.ack(message)

@@ -78,18 +78,18 @@ impl ControllerLeaderState {
         *confirmed = sent_at.max(*confirmed);
     }
 
-    /// Whether this leader holds its lease: a majority has confirmed it within the lease duration.
-    /// If a newer leader exists nevertheless, that leader was elected less than one lease duration
-    /// ago.
+    /// Whether this leader holds its lease, which means that a majority has confirmed this leader
+    /// within the lease duration. A newer leader may exist even then, but it was elected less than
+    /// one lease duration ago.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         self.is_confirmed_within(self.election_timeout.leader_lease(), now)
     }
 
     /// Whether this leader may extend the lease of the master of `group`.
     ///
-    /// This is like [`Self::has_lease`], but the lease duration is derived from the group's own
-    /// election timeout, which may be shorter than that of the name servers. A new leader waits
-    /// only for the group's timeout before it replaces the master.
+    /// This is like [`Self::has_lease`], but the lease duration is derived from the election
+    /// timeout of `group`, which may be shorter than that of the name servers. The group's timeout
+    /// is used because a new leader waits only that long before it replaces the group's master.
     pub(super) fn has_lease_for(&self, group: &str, now: Duration) -> bool {
         let is_recent = |row: &BrokerGroupState| {
             self.is_confirmed_within(row.election_timeout.leader_lease(), now)
@@ -106,8 +106,8 @@ impl ControllerLeaderState {
         recent.count() >= self.followers_needed_for_quorum
     }
 
-    /// Whether the leader has lost contact with the majority. This is the case if it has no lease,
-    /// although it has been the leader for long enough to obtain one.
+    /// Whether the leader has lost contact with the majority. This is the case if the leader has no
+    /// lease, although it has been in office long enough to obtain one.
     pub(super) fn is_cut_off(&self, now: Duration) -> bool {
         !self.has_lease(now) && now >= self.leader_since + self.election_timeout.leader_lease()
     }
@@ -144,9 +144,9 @@ impl ControllerLeaderState {
     /// Applies the staged changes to a copy of the table, and returns it as the proposal for the
     /// log entry `index`.
     ///
-    /// Returns `None` while another proposal is in flight, or if nothing is staged. With
-    /// `needs_compaction`, even an unchanged table is proposed, because a new entry lets the log
-    /// drop the older ones.
+    /// Returns `None` while another proposal is in flight, or if nothing is staged. If
+    /// `needs_compaction` is set, the table is proposed even if nothing is staged, because a new
+    /// entry lets the log drop the older entries.
     pub(super) fn propose(
         &mut self,
         index: u64,
@@ -178,7 +178,7 @@ impl ControllerLeaderState {
     ///
     /// Returns the old and the new state of each group that the proposal changed. The old state is
     /// `None` for a new group. Removed groups are not listed.
-    pub(super) fn commit(
+    pub(super) fn adopt_proposal_if_committed(
         &mut self,
         index: u64,
     ) -> Vec<(Option<BrokerGroupState>, BrokerGroupState)> {
@@ -270,9 +270,9 @@ mod tests {
         assert!(leader.propose(5, false).is_some());
         leader.stage(creation("b", String::new())).unwrap();
         assert!(leader.propose(6, true).is_none());
-        assert!(leader.commit(4).is_empty());
+        assert!(leader.adopt_proposal_if_committed(4).is_empty());
         assert!(leader.is_changing("a") && leader.committed_table.get("a").is_none());
-        assert_eq!(leader.commit(5).len(), 1);
+        assert_eq!(leader.adopt_proposal_if_committed(5).len(), 1);
         assert!(!leader.is_changing("a") && leader.is_changing("b"));
         assert_eq!(leader.propose(6, false).unwrap().rows().len(), 2);
     }

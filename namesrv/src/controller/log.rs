@@ -1,7 +1,7 @@
 //! The controller's Raft log and hard state on disk.
 //!
-//! Each entry holds either the whole table of broker group states, or nothing. The log therefore
-//! needs no entries before its last committed table, and a snapshot needs no content. The log stays
+//! Each entry either holds the whole table of broker group states, or is empty. So all entries
+//! before the last committed table can be dropped, and a snapshot needs no content. The log stays
 //! only a few entries long, so its file is simply replaced as a whole.
 
 use std::io;
@@ -19,7 +19,8 @@ use crate::kv_config::{read_if_exists, write_atomically};
 
 const LOG_FILE: &str = "log";
 const HARD_STATE_FILE: &str = "state";
-/// The frame of an entry without a table. Every other frame contains a state table in JSON.
+/// The frame (payload) of a Raft entry that carries no state table. Every other frame contains a
+/// state table in JSON.
 const EMPTY_FRAME: &str = "null";
 
 /// Why the controller's directory cannot be used.
@@ -109,8 +110,9 @@ pub(super) struct ControllerRaftLog {
     proposed_frame: Option<String>,
 }
 
-/// Opens or creates the Raft log and the hard state file in `directory`, for the controller with
-/// this `identity`.
+/// Opens or creates the Raft log and the *hard state* file in `directory`, for the controller with
+/// this `identity`. The hard state is the part of Raft's state that must survive a restart, such as
+/// the term and the vote.
 ///
 /// Returns the log, the hard state file, and the hard state that was stored in that file. The hard
 /// state is `None` if this controller has never taken part in a Raft term.
@@ -137,10 +139,10 @@ pub(super) fn open(
 
     // The directory must belong to the configured controller. An unused directory is exempt: it
     // holds no votes or entries, so a typo in the configuration can still be corrected.
-    let is_unused = stored_state.as_ref().is_none_or(|state| state.term == 0)
-        && contents.entries.is_empty()
-        && contents.base_index == 0;
-    if !is_unused && contents.controller_identity != identity {
+    let has_entered_a_term = stored_state.as_ref().is_some_and(|state| state.term != 0);
+    let has_had_entries = !contents.entries.is_empty() || contents.base_index != 0;
+    let is_used = has_entered_a_term || has_had_entries;
+    if is_used && contents.controller_identity != identity {
         return Err(ControllerStoreError::OtherController {
             stored: contents.controller_identity,
             configured: identity,
@@ -160,7 +162,7 @@ pub(super) fn open(
     // durable, in case the previous process exited before it had synced its last write.
     log.sync()?;
 
-    let hard_state = if is_unused { None } else { stored_state };
+    let hard_state = if is_used { stored_state } else { None };
     Ok((log, HardStateFile(state_path), hard_state))
 }
 
@@ -183,9 +185,9 @@ impl ControllerRaftLog {
         last.map_or(self.contents.base_position, |entry| entry.end())
     }
 
-    /// Stores the frame that the leader is proposing, until the next [`RaftEntryLog::adopt`] adds
-    /// it to the log.
-    pub(super) fn set_proposed(&mut self, frame: String) {
+    /// Stores the frame that the leader is proposing. The next call of [`RaftEntryLog::adopt`] adds
+    /// the frame to the log.
+    pub(super) fn set_proposed_content(&mut self, frame: String) {
         self.proposed_frame = Some(frame);
     }
 
@@ -198,8 +200,9 @@ impl ControllerRaftLog {
         }
     }
 
-    /// Finds the last entry with a table at or before the index `applied`, and drops all entries
-    /// before that entry. The file is updated at the next sync.
+    /// Compacts the log. Among the entries up to the index `applied`, finds the last entry that
+    /// contains a state table, and drops all entries before it. The log file is updated at the next
+    /// sync.
     pub(super) fn compact(&mut self, applied: u64) {
         let has_table = |entry: &RaftEntryDescriptor| entry.kind == RaftEntryKind::Tables;
 

@@ -26,9 +26,9 @@ use super::state::SharedLeadership;
 use super::transport::{self, RaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// A leader is considered lost when it has been silent for this fraction of the election timeout.
-/// The brokers of a dledger group wait longer. The controller can afford a shorter wait, because a
-/// needless election of its leader interrupts no client.
+/// A follower considers the leader lost when the leader has been silent for this fraction of the
+/// election timeout. The brokers of a dledger group wait longer. The controller can afford a
+/// shorter wait, because a needless election among the name servers interrupts no client.
 const LEADER_SILENCE: f64 = 0.4;
 /// When the Raft log has more entries than this, the leader appends the table of broker groups
 /// again, so that compaction can drop all earlier entries. Otherwise the log would keep growing,
@@ -36,6 +36,35 @@ const LEADER_SILENCE: f64 = 0.4;
 const MAX_LOG_ENTRIES: usize = 32;
 /// How long to wait before a failed Raft member is restarted from its files.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(PartialEq, Eq)]
+enum PauseEnd {
+    TimeIsUp,
+    StopRequested,
+}
+
+/// Discards events until `pause` has passed, or until the thread is asked to stop.
+fn discard_events_for(pause: Duration, events: &Receiver<RaftThreadEvent>) -> PauseEnd {
+    let ends_at = Instant::now() + pause;
+    while let Some(remaining) = ends_at.checked_duration_since(Instant::now()) {
+        if let Ok(RaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) =
+            events.recv_timeout(remaining)
+        {
+            return PauseEnd::StopRequested;
+        }
+    }
+    PauseEnd::TimeIsUp
+}
+
+/// Publishes that this name server neither leads nor follows, and wakes the waiting requests so
+/// that they fail.
+fn give_up_roles(shared: &SharedLeadership) {
+    let mut state = shared.state.lock();
+    state.followed_leader_id = None;
+    state.leadership = None;
+    drop(state);
+    shared.raft_loop_iteration_ended.notify_waiters();
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RaftDriverError {
@@ -127,19 +156,12 @@ impl ControllerRaftDriver {
         let outboxes = self.outbox_by_peer_id.clone();
         let mut failure_log_throttle = LogThrottle::default();
 
-        let mut next_driver = Ok(self);
+        let mut driver_or_open_error = Ok(self);
         loop {
-            let outcome = next_driver.and_then(|mut driver| driver.serve(events));
+            let outcome = driver_or_open_error.and_then(|mut driver| driver.serve(events));
 
-            // The member has stopped or failed, so this name server neither leads nor follows.
-            // Clear both roles in the shared state, and wake the waiting requests so that they
-            // fail.
-            {
-                let mut state = shared.state.lock();
-                state.followed_leader_id = None;
-                state.leadership = None;
-            }
-            shared.raft_loop_iteration_ended.notify_waiters();
+            // The member has stopped or failed.
+            give_up_roles(&shared);
 
             let Err(error) = outcome else { return };
             if failure_log_throttle.record_failure(Instant::now(), &error.to_string()) {
@@ -149,16 +171,11 @@ impl ControllerRaftDriver {
                 );
             }
 
-            // Discard events during the pause, except for a request to stop.
-            let restart_at = Instant::now() + RESTART_PAUSE;
-            while let Some(remaining) = restart_at.checked_duration_since(Instant::now()) {
-                if let Ok(RaftThreadEvent::Stop) | Err(RecvTimeoutError::Disconnected) =
-                    events.recv_timeout(remaining)
-                {
-                    return;
-                }
+            if discard_events_for(RESTART_PAUSE, events) == PauseEnd::StopRequested {
+                return;
             }
-            next_driver = Self::open(Arc::clone(&settings), Arc::clone(&shared), outboxes.clone());
+            driver_or_open_error =
+                Self::open(Arc::clone(&settings), Arc::clone(&shared), outboxes.clone());
         }
     }
 
@@ -220,9 +237,9 @@ impl ControllerRaftDriver {
 
     /// Extends the leader's lease if `message` acknowledges one of its heartbeats.
     fn record_heartbeat_ack(&self, message: &RaftPeerMessage) {
-        // Ignore a sender that is recovering from data loss. The sender may have voted in a later
-        // term and forgotten that vote. So its response does not prove that this member is still
-        // the leader.
+        // Ignore a sender that is recovering from data loss. Such a sender may have voted in a
+        // later term and then forgotten that vote. Its response therefore does not prove that this
+        // member is still the leader.
         if message.kind != RaftPeerMessageType::HeartbeatResponse || message.is_sender_recovering {
             return;
         }
@@ -256,7 +273,7 @@ impl ControllerRaftDriver {
                 self.send(message);
             }
 
-            let applied = self.member.compactable();
+            let applied = self.member.applied_and_persisted_index();
             let log = self.member.log_mut();
             log.compact(applied);
             if log.persisted() == log.last_index() {
@@ -272,16 +289,15 @@ impl ControllerRaftDriver {
     /// has changed.
     fn publish(&mut self) -> Result<(), RaftDriverError> {
         let raft_status = self.member.role();
-        // `compactable` is the highest index that is both applied and persisted.
-        let applied_index = self.member.compactable();
+        let applied_index = self.member.applied_and_persisted_index();
         let is_leading = raft_status.role == RaftRole::Leading;
         let followed_leader_id = raft_status
             .leader
             .filter(|leader| *leader != self.settings.raft_id);
 
         let mut state = self.shared.state.lock();
-        let follows_new_leader =
-            followed_leader_id.is_some() && followed_leader_id != state.followed_leader_id;
+        let newly_followed_id =
+            followed_leader_id.filter(|id| Some(*id) != state.followed_leader_id);
         state.term = raft_status.term;
         state.followed_leader_id = followed_leader_id;
 
@@ -303,14 +319,20 @@ impl ControllerRaftDriver {
             ));
         }
 
-        // If the table that this leader has proposed is committed now, adopt it. Each row describes
-        // a broker group. A row that is new or has a new epoch counts as an election.
-        let changed_rows = state
-            .leadership
-            .as_mut()
-            .map_or_else(Vec::new, |leadership| leadership.commit(applied_index));
+        // If the table that this leader has proposed is now committed, adopt that table. Each row
+        // of the table describes a broker group. A new epoch in a row means that the group has
+        // elected a master.
+        let changed_rows = match &mut state.leadership {
+            Some(leadership) => leadership.adopt_proposal_if_committed(applied_index),
+            None => Vec::new(),
+        };
         for (old_row, row) in &changed_rows {
-            if old_row.as_ref().is_none_or(|old| old.epoch != row.epoch) {
+            let has_elected_master = match old_row {
+                Some(old_row) => old_row.epoch != row.epoch,
+                // A new group starts with an election.
+                None => true,
+            };
+            if has_elected_master {
                 let reason = row.election.reason.to_string();
                 *state.master_elections_by_reason.entry(reason).or_default() += 1;
             }
@@ -326,9 +348,7 @@ impl ControllerRaftDriver {
         if starts_leading {
             tracing::info!("controller: leader in term {}", raft_status.term);
         }
-        if let Some(leader) = followed_leader_id.and_then(|id| self.settings.peers.get(&id))
-            && follows_new_leader
-        {
+        if let Some(leader) = newly_followed_id.and_then(|id| self.settings.peers.get(&id)) {
             tracing::info!("controller: follows {leader} in term {}", raft_status.term);
         }
         for (old_row, row) in &changed_rows {
@@ -337,11 +357,15 @@ impl ControllerRaftDriver {
         Ok(())
     }
 
-    /// Appends a new table of broker groups, which includes the staged changes, to the Raft log as
-    /// one entry. Does nothing if this member does not lead, if an earlier entry is not committed
-    /// yet, or if no entry is needed.
+    /// Appends a new version of the table of broker groups to the Raft log, as one entry. The new
+    /// version includes the *staged* changes, which are the changes that wait to be proposed. Does
+    /// nothing if this member does not lead, or if an earlier entry is not committed yet.
+    ///
+    /// Without staged changes, an entry is appended only if the log needs compaction. Each entry
+    /// holds the whole table, so a new entry lets the log drop the older ones.
     fn propose(&mut self) -> Result<(), RaftDriverError> {
-        // The gate is open only while this member may append entries.
+        // The proposal gate admits new entries to the log. It is open only while this member may
+        // append entries.
         if self.proposal_gate.check().is_err() {
             return Ok(());
         }
@@ -362,21 +386,22 @@ impl ControllerRaftDriver {
             (term, serde_json::to_string(table).map_err(io::Error::from)?)
         };
 
-        // Appending takes three steps. `stamp_as` registers the entry with the gate. `set_proposed`
-        // hands the entry's content to the log. `propose_pending` takes the entry from the gate and
-        // appends it.
+        // Register the entry with the gate, and hand its content to the log. The member then takes
+        // the entry from the gate and appends it.
         let kind = RaftEntryKind::Tables;
         let length = table_json.len() as u32;
-        let registration = self
-            .proposal_gate
-            .stamp_as(term, index, kind, log.end(), length);
-        log.set_proposed(table_json);
+        let registration =
+            self.proposal_gate
+                .register_frame_as(term, index, kind, log.end(), length);
+        log.set_proposed_content(table_json);
         self.member.propose_pending()?;
 
-        // If the entry was not appended, return an error, which restarts the member and so discards
-        // the proposal. If the proposal were kept, the commit of another entry at this index would
-        // be mistaken for the commit of the proposed table.
-        if registration.is_err() || self.member.log().term(index) != Some(term) {
+        // The call of `leadership.propose` has made the leader wait for the commit of `index`. If
+        // this entry was not appended, another entry will get that index. The leader would then
+        // mistake the commit of the other entry for the commit of this table. So return an error,
+        // because an error restarts the member and discards the proposal.
+        let is_appended = registration.is_ok() && self.member.log().term(index) == Some(term);
+        if !is_appended {
             return Err(RaftMemberError::State("the leader could not append an entry").into());
         }
         Ok(())
@@ -402,8 +427,8 @@ impl ControllerRaftDriver {
     }
 }
 
-/// Logs the new master of a broker group. If the group's epoch is unchanged, logs the new set of
-/// in-sync replicas instead.
+/// Writes a log line about a change of a broker group. The line names the new master if the group's
+/// epoch has changed, and the new set of in-sync replicas otherwise.
 fn log_change(old: Option<&BrokerGroupState>, row: &BrokerGroupState) {
     let group = row.broker_name.escape_debug();
     if old.is_none_or(|old| old.epoch != row.epoch) {

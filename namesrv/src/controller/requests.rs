@@ -1,6 +1,6 @@
-//! Serves requests to the controller. They come from brokers, from administrators, and from the
-//! other name servers that form the controller. A name server's main port also accepts
-//! administrators' requests, and forwards them to the leader.
+//! Serves requests to the controller. The requests come from brokers, from administrators, and from
+//! the other name servers that form the controller. A name server's main port also accepts
+//! administrators' requests, and forwards them to the controller's leader.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -49,15 +49,15 @@ const READS: [i32; 4] = [
 /// The requests with which an administrator changes the controller's table of broker groups.
 const CHANGES: [i32; 2] = [request::CONTROLLER_ELECT_MASTER, request::CLEAN_BROKER_DATA];
 
-/// How long a request to elect a master waits for the switchover. The controller abandons a
-/// switchover that has not begun by then.
+/// How long a request to elect a master waits for the switchover to the new master. If the
+/// switchover has not begun within this time, the controller abandons it.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the leader's response to a forwarded read or heartbeat.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the leader's response to a forwarded change.
 const FORWARDED_CHANGE_TIMEOUT: Duration = Duration::from_secs(13);
-/// The limit on the total size of waiting requests. Three classes of requests each have their own
-/// limit of this size: reads, Raft messages, and all other requests.
+/// The limit on the total size of the requests that are waiting for a response. The limit applies
+/// separately to each of three classes of requests: reads, Raft messages, and all other requests.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
 /// Each waiting request counts as at least this many bytes towards `MAX_WAITING_BYTES`.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
@@ -70,8 +70,8 @@ pub(crate) fn is_admin_request(code: i32) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 enum ControllerRequestError {
-    /// This name server does not lead. The request has changed nothing, so it may be retried on
-    /// another name server.
+    /// This name server is not the controller's leader. The request has changed nothing, so it may
+    /// be retried on another name server.
     #[error("this name server does not lead the controller")]
     NotLeader,
     #[error(
@@ -141,7 +141,7 @@ pub(crate) struct ControllerConnectionState {
     raft_peer_id: Option<u64>,
 }
 
-/// The service of the controller's port.
+/// The service that handles the requests that arrive on the controller's port.
 pub(super) struct ControllerService(pub(super) Arc<ControllerRequestProcessor>);
 
 impl RemotingService for ControllerService {
@@ -180,11 +180,11 @@ pub(crate) struct ControllerRequestProcessor {
     /// The client that forwards requests to the leader. A forwarded request keeps its original
     /// sender's signature, because a name server signs only its own requests.
     pub(super) forwarding_client: RemotingClient,
-    /// Tracks the tasks of waiting requests, the listener and the Raft senders.
+    /// Tracks the tasks that serve waiting requests, accept connections and send Raft messages.
     pub(super) tasks: TaskTracker,
     shutdown: CancellationToken,
-    /// Limits the total size of waiting reads. Reads have their own limit because anyone can send
-    /// them without an account, and they must not crowd out other requests.
+    /// Limits the total size of waiting read requests. Anyone can send read requests without an
+    /// account, so they have their own limit, which keeps them from crowding out other requests.
     pending_read_permits: Arc<Semaphore>,
     pending_raft_message_permits: Arc<Semaphore>,
     pending_change_permits: Arc<Semaphore>,
@@ -236,8 +236,8 @@ impl ControllerRequestProcessor {
             Err(error) => {
                 let code = request.header.code;
 
-                // Slow down failed sign-ins by deferring the request. After the delay it is
-                // processed again, with `is_resumed` set, and is then rejected without another
+                // Slow down failed sign-ins by deferring the request. After the delay, the request
+                // is processed again with `is_resumed` set, and is then rejected without another
                 // delay.
                 if error.code(code) == response::NO_PERMISSION && !connection.is_resumed() {
                     let delay = self.record_refusal(connection, request, &error);
@@ -313,8 +313,9 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Records a broker's heartbeat, or forwards it to the leader. A spawned task sends the
-    /// response.
+    /// Handles a broker's heartbeat on one of the name servers that form the controller's Raft
+    /// group. Either records the heartbeat, or forwards it to the Raft leader. A spawned task sends
+    /// the response.
     fn start_heartbeat(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -339,13 +340,17 @@ impl ControllerRequestProcessor {
             return Ok(());
         }
 
+        // The heartbeat is for this name server. It has come either directly from the broker, or
+        // through a follower.
+        let is_direct = forward_to.is_none();
         let heartbeat: ReplicaHeartbeat = command.json().map_err(invalid)?;
         let group = heartbeat.broker_name.clone();
 
-        // Mark the connection, so that the elector is told when it closes. Do so only for a direct
-        // heartbeat. A forwarded heartbeat arrives on a follower's connection, whose closing says
+        // The *elector*, which elects the groups' masters, must be told when a broker's connection
+        // closes. The flag below arranges that. A forwarded heartbeat does not set the flag,
+        // because it arrives on a follower's connection, and the closing of that connection says
         // nothing about the broker.
-        connection_state.has_received_heartbeats |= forward_to.is_none();
+        connection_state.has_received_heartbeats |= is_direct;
 
         // Record the heartbeat here and not in the spawned task. Otherwise the elector could learn
         // that the connection has closed before it sees the heartbeat.
@@ -355,8 +360,8 @@ impl ControllerRequestProcessor {
         Ok(())
     }
 
-    /// Serves an administrator's request in a task. If `may_forward` is set and this name server
-    /// does not lead, the request is forwarded to the leader.
+    /// Serves an administrator's request in a new task. If `may_forward` is set and this name
+    /// server is not the leader, the request is forwarded to the leader.
     fn start_admin_request(
         self: &Arc<Self>,
         connection: &Arc<Connection>,
@@ -500,8 +505,8 @@ impl ControllerRequestProcessor {
         Ok(from)
     }
 
-    /// The term in which this name server leads. Fails with `NotLeader` if it does not lead, or is
-    /// cut off from the majority.
+    /// Returns the term in which this name server is the leader. Fails with `NotLeader` if this
+    /// name server is not the leader, or is cut off from the majority.
     fn leading_term(&self) -> Result<u64> {
         let state = self.shared.state.lock();
         match &state.leadership {
@@ -512,12 +517,13 @@ impl ControllerRequestProcessor {
 
     /// Calls `attempt` until it returns `Some`: once now, and again after each round of the Raft
     /// thread. `attempt` gets the leader's state and the current time. Returns `None` if `timeout`
-    /// passes or `term` ends first.
+    /// passes first, or if this name server is no longer the leader in the Raft term `term`.
     ///
-    /// `attempt` is called only while the state is *settled*. That requires that this name server
-    /// holds the leader's lease in `term`. If a broker group is given in `group`, the lease must
-    /// also be valid for that group, and no change to the group may be in flight.
-    async fn when_settled<T>(
+    /// A call is skipped unless the state is *settled*, which requires the following:
+    /// - The leader holds its *lease*: a majority has recently confirmed its leadership.
+    /// - If `group` names a broker group, that confirmation is also recent enough for the group's
+    ///   own election timeout, and the group has no uncommitted change.
+    async fn poll_while_settled<T>(
         &self,
         (term, group): (u64, Option<&str>),
         timeout: Duration,
@@ -548,17 +554,18 @@ impl ControllerRequestProcessor {
         }
     }
 
-    /// Calls `step` once, as soon as the leader's state is settled (see [`Self::when_settled`]).
-    /// `scope` gives the leader's term and, optionally, the broker group that must be settled.
-    /// Fails with `NotLeader` if the term ends or an election timeout passes first.
-    async fn once_settled<T>(
+    /// Calls `step` once, as soon as the leader's state is settled (see
+    /// [`Self::poll_while_settled`]). `scope` gives the leader's term and, optionally, the broker
+    /// group that must be settled. Fails with `NotLeader` if the term ends, or an election timeout
+    /// passes, before the state is settled.
+    async fn call_once_when_settled<T>(
         &self,
         scope: (u64, Option<&str>),
         mut step: impl FnMut(&mut ControllerLeaderState, Duration) -> Result<T>,
     ) -> Result<T> {
         let step_once = |leader: &mut ControllerLeaderState, now| Some(step(leader, now));
         let limit = self.settings.election_timeout.duration();
-        let result = self.when_settled(scope, limit, step_once).await;
+        let result = self.poll_while_settled(scope, limit, step_once).await;
         result.ok_or(NotLeader)?
     }
 
@@ -605,16 +612,16 @@ impl ControllerRequestProcessor {
             );
             change.map_or(Ok(()), |change| self.stage(leader, change))
         };
-        self.once_settled(scope, decide).await?;
+        self.call_once_when_settled(scope, decide).await?;
 
-        // Wait until the group is settled again, so that the response reflects only committed
-        // changes.
+        // Wait until no change to the group is in flight, so that the response reflects only
+        // committed changes.
         let respond = |leader: &mut ControllerLeaderState, now| {
             Ok(leader
                 .master_elector
                 .response(&leader.committed_table, group, id, now))
         };
-        Ok(success().json_body(&self.once_settled(scope, respond).await?))
+        Ok(success().json_body(&self.call_once_when_settled(scope, respond).await?))
     }
 
     /// Serves an administrator's request on the leader.
@@ -644,10 +651,11 @@ impl ControllerRequestProcessor {
         command: &RemotingCommand,
     ) -> Result<RemotingCommand> {
         let group = command.ext("brokerName").unwrap_or_default();
-        let read_row =
-            |leader: &mut ControllerLeaderState, _| Ok(row_of(leader, "", group)?.cloned());
+        let read_row = |leader: &mut ControllerLeaderState, _| {
+            Ok(checked_group_state(leader, "", group)?.cloned())
+        };
         let row = self
-            .once_settled((term, None), read_row)
+            .call_once_when_settled((term, None), read_row)
             .await?
             .ok_or_else(|| ControllerAdminError::UnknownGroup(group.to_owned()))?;
 
@@ -677,17 +685,22 @@ impl ControllerRequestProcessor {
         }))
     }
 
-    /// The status of every group, read while this name server holds the lease of `term`.
+    /// Returns the status of every broker group. The statuses are read while this name server holds
+    /// the leader's lease in `term`.
     async fn group_statuses(&self, term: u64) -> Result<Vec<BrokerGroupFailoverStatus>> {
         let read_statuses = |leader: &mut ControllerLeaderState, now| {
             Ok(leader.master_elector.status(&leader.committed_table, now))
         };
-        self.once_settled((term, None), read_statuses).await
+        self.call_once_when_settled((term, None), read_statuses)
+            .await
     }
 
     /// Promotes a member of a broker group to master, and responds once that member has taken over.
     /// Fails if another member is elected instead, or if the outcome is still unknown after
     /// [`PROMOTE_TIMEOUT`].
+    ///
+    /// Each step waits until the group is *settled*: this name server is the controller's leader in
+    /// the Raft term `term`, and the group has no uncommitted change.
     async fn elect_master(
         &self,
         term: u64,
@@ -696,73 +709,89 @@ impl ControllerRequestProcessor {
         let group = fields.broker_name.as_str();
         let term_and_group = (term, Some(group));
 
-        // Without a broker id, or with a negative one, the elector chooses the member.
+        // If the request has no broker id, or a negative one, the controller chooses the member.
         let requested_id = fields
             .broker_id
             .filter(|broker_id| *broker_id >= 0)
             .map(i64::unsigned_abs);
 
-        // Ask the elector for the promotion. An orderly switchover (`Awaited`) is carried out
-        // during later heartbeats. A forced election is staged for the Raft log immediately, and
-        // comes with an estimate of the data that it loses.
-        let promote = |leader: &mut ControllerLeaderState, now| {
-            let epoch = row_of(leader, &fields.cluster_name, group)?
-                .map_or(0, |group_state| group_state.epoch);
-            let table = &leader.committed_table;
-            let monotonic_and_unix_time = (now, runtime::time::unix_ms());
-            match leader.master_elector.promote(
-                table,
-                group,
-                requested_id,
-                fields.accept_loss,
-                monotonic_and_unix_time,
-            )? {
-                MasterPromotionOutcome::Awaited(promoted_id) => Ok((promoted_id, epoch, None)),
-                MasterPromotionOutcome::Forced(change, loss) => {
-                    let promoted_id = change
-                        .state
-                        .as_ref()
-                        .map_or(0, |group_state| group_state.master);
-                    self.stage(leader, *change)?;
-                    Ok((promoted_id, epoch, Some(loss.to_string())))
-                }
-            }
+        let start = |leader: &mut ControllerLeaderState, now| {
+            self.start_promotion(leader, fields, requested_id, now)
         };
-        let (promoted_id, old_epoch, estimated_loss) =
-            self.once_settled(term_and_group, promote).await?;
+        let promotion = self.call_once_when_settled(term_and_group, start).await?;
 
-        // Wait until the promoted member has taken over, or another member has been elected
-        // instead. The closure returns `None` to keep waiting.
-        let check_outcome = |leader: &mut ControllerLeaderState, now| {
-            let group_state = leader.committed_table.get(group)?;
-            if group_state.master != promoted_id {
-                // If the epoch is unchanged, the old master is still in place. A later epoch
-                // means that another member has won an election.
-                let error = ControllerRequestError::OtherElected(group_state.master);
-                return (group_state.epoch > old_epoch).then_some(Err(error));
-            }
-            has_taken_over(leader, group_state, now).then(|| Ok(group_state.clone()))
+        let check_outcome =
+            |leader: &mut ControllerLeaderState, now| promotion.outcome(leader, group, now);
+        let Some(outcome) = self
+            .poll_while_settled(term_and_group, PROMOTE_TIMEOUT, check_outcome)
+            .await
+        else {
+            return Err(OutcomeUnknown(
+                "the member has not taken over in time, or the controller's leader has changed",
+            ));
         };
-        let outcome = self
-            .when_settled(term_and_group, PROMOTE_TIMEOUT, check_outcome)
-            .await;
-        let election_result = outcome.ok_or(OutcomeUnknown(
-            "the member has not taken over in time, or the controller's leader has changed",
-        ))?;
-        let group_state = election_result?;
+        let group_state = outcome?;
 
-        Ok(elect_master_response(group_state, estimated_loss))
+        Ok(elect_master_response(group_state, promotion.estimated_loss))
     }
 
-    /// Removes members or a whole group from the controller's table, and responds once the removal
-    /// is committed.
+    /// Asks the *elector*, which chooses the masters, to make a member the master of its broker
+    /// group. The member is `requested_id`, or the elector's choice if `requested_id` is `None`.
+    ///
+    /// The elector answers in one of two ways:
+    /// - `Awaited`, the normal case: later heartbeats lead to the member's election, so the caller
+    ///   only has to wait.
+    /// - `Forced`: the member is elected at once, and messages may be lost. This function then
+    ///   *stages* the group's new state, that is, queues it for the Raft log.
+    fn start_promotion(
+        &self,
+        leader: &mut ControllerLeaderState,
+        fields: &ElectMasterRequestHeader,
+        requested_id: Option<ReplicaId>,
+        now: Duration,
+    ) -> Result<StartedPromotion> {
+        let group = fields.broker_name.as_str();
+        let old_epoch = checked_group_state(leader, &fields.cluster_name, group)?
+            .map_or(0, |group_state| group_state.epoch);
+        let monotonic_and_unix_time = (now, runtime::time::unix_ms());
+        let outcome = leader.master_elector.promote(
+            &leader.committed_table,
+            group,
+            requested_id,
+            fields.accept_loss,
+            monotonic_and_unix_time,
+        )?;
+
+        let (promoted_id, estimated_loss) = match outcome {
+            MasterPromotionOutcome::Awaited(promoted_id) => (promoted_id, None),
+            MasterPromotionOutcome::Forced(change, loss) => {
+                let promoted_id = change
+                    .state
+                    .as_ref()
+                    .map_or(0, |group_state| group_state.master);
+                self.stage(leader, *change)?;
+                (promoted_id, Some(loss.to_string()))
+            }
+        };
+        Ok(StartedPromotion {
+            promoted_id,
+            old_epoch,
+            estimated_loss,
+        })
+    }
+
+    /// Removes members or a whole broker group from the controller's table, and responds once the
+    /// removal is committed.
+    ///
+    /// The removal starts only when the group is *settled*: this name server is the controller's
+    /// leader in the Raft term `term`, and the group has no uncommitted change.
     async fn clean_broker_data(
         &self,
         term: u64,
         fields: &CleanControllerBrokerDataRequestHeader,
     ) -> Result<RemotingCommand> {
         let group = fields.broker_name.as_str();
-        let scope = (term, Some(group));
+        let term_and_group = (term, Some(group));
         let ids: Vec<ReplicaId> = fields
             .broker_controller_ids_to_clean
             .split(';')
@@ -773,17 +802,20 @@ impl ControllerRequestProcessor {
             .ok_or_else(|| invalid("brokerControllerIdsToClean: expected ids such as `1;2`"))?;
 
         let forget = |leader: &mut ControllerLeaderState, now| {
-            row_of(leader, &fields.cluster_name, group)?;
+            // Fails if the group belongs to another cluster.
+            checked_group_state(leader, &fields.cluster_name, group)?;
             let change = leader
                 .master_elector
                 .forget(&leader.committed_table, group, &ids, now)?;
             self.stage(leader, change)
         };
-        self.once_settled(scope, forget).await?;
+        self.call_once_when_settled(term_and_group, forget).await?;
 
-        // Wait until the change is committed. Waiting for the group to be settled does that,
-        // because a group is not settled while a change to it is in flight.
-        let committed = self.once_settled(scope, |_, _| Ok(success())).await;
+        // The removal is now an uncommitted change of the group. So wait until the group is settled
+        // again, which means that the removal has been committed.
+        let committed = self
+            .call_once_when_settled(term_and_group, |_, _| Ok(success()))
+            .await;
         committed.map_err(|_| OutcomeUnknown("the controller has lost its majority"))
     }
 
@@ -803,8 +835,9 @@ impl ControllerRequestProcessor {
 
         let client = &self.forwarding_client;
 
-        // Fail with `NoLeader` only if the request can safely be retried. If the leader may have
-        // received a change but has not responded, report that the outcome is unknown.
+        // Fail with `NoLeader` only if the request can safely be retried. If the request is a
+        // change, and the leader may have received it without responding, report instead that the
+        // outcome is unknown.
         match client.invoke_or_disconnect(leader, request, timeout).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),
@@ -821,17 +854,49 @@ fn success() -> RemotingCommand {
     RemotingCommand::response(response::SUCCESS)
 }
 
-/// Acquires permits from `limit` for the size of the request. Fails if too many requests are
-/// waiting.
+/// Acquires permits from `limit` in proportion to the size of the request. Fails if too many
+/// requests are waiting.
 fn reserve(limit: &Arc<Semaphore>, view: &RemotingRequestView<'_>) -> Result<OwnedSemaphorePermit> {
     let weight = u32::try_from(view.frame_len.max(MIN_REQUEST_WEIGHT)).unwrap_or(u32::MAX);
     let permit = Arc::clone(limit).try_acquire_many_owned(weight);
     permit.map_err(|_| ControllerRequestError::Busy)
 }
 
+/// A promotion of a broker to master that the master elector has accepted.
+struct StartedPromotion {
+    promoted_id: ReplicaId,
+    /// The group's epoch before the promotion.
+    old_epoch: u64,
+    /// A description of the data that is lost if the election was forced.
+    estimated_loss: Option<String>,
+}
+
+impl StartedPromotion {
+    /// Returns the group's state once the promoted member has taken over, or an error once another
+    /// member has been elected instead. Returns `None` until then.
+    fn outcome(
+        &self,
+        leader: &ControllerLeaderState,
+        group: &str,
+        now: Duration,
+    ) -> Option<Result<BrokerGroupState>> {
+        let group_state = leader.committed_table.get(group)?;
+        if group_state.master == self.promoted_id {
+            has_taken_over(leader, group_state, now).then(|| Ok(group_state.clone()))
+        } else if group_state.epoch > self.old_epoch {
+            Some(Err(ControllerRequestError::OtherElected(
+                group_state.master,
+            )))
+        } else {
+            // The old master is still in place.
+            None
+        }
+    }
+}
+
 /// Returns the committed state of `group`, or `None` if the group is unknown. Fails if `cluster` is
 /// not empty and the group belongs to another cluster.
-fn row_of<'a>(
+fn checked_group_state<'a>(
     leader: &'a ControllerLeaderState,
     cluster: &str,
     group: &str,
@@ -845,7 +910,8 @@ fn row_of<'a>(
     }
 }
 
-/// Whether the master in `row` has reported that it leads in the row's epoch and session.
+/// Whether the broker that `row` names as master has reported that it is the master. The report
+/// must match the epoch and the session in `row`.
 fn has_taken_over(leader: &ControllerLeaderState, row: &BrokerGroupState, now: Duration) -> bool {
     let groups = leader.master_elector.status(&leader.committed_table, now);
     let master = groups

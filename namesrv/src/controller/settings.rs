@@ -45,8 +45,8 @@ pub(crate) struct ControllerSettings {
     /// The directory for the Raft files. It is a subdirectory named after this name server's id,
     /// because Apache's examples run three name servers with the same `controllerStorePath`.
     pub(super) directory: PathBuf,
-    /// The accounts that may send heartbeats and changes; if empty, anyone may. The first account
-    /// signs this name server's Raft messages.
+    /// The accounts that may send heartbeats and change requests to the controller. If the list is
+    /// empty, anyone may send them. The first account signs this name server's Raft messages.
     pub(super) authorized_accounts: Vec<Credentials>,
 }
 
@@ -98,8 +98,8 @@ impl ControllerSettings {
         }))
     }
 
-    /// Records the port that was actually bound. If the configured port is 0, the operating system
-    /// has chosen this port.
+    /// Records the port that was actually bound. It differs from the configured port if that is 0,
+    /// because the operating system then chooses the port.
     pub(crate) fn set_port(&mut self, port: u16) {
         self.port = port;
         if let Some(this_peer) = self.peers.get_mut(&self.raft_id)
@@ -111,7 +111,7 @@ impl ControllerSettings {
 
     /// The controller's identity: `controllerDLegerGroup` and the names of all peers, as in
     /// `group(n0,n1,n2)`. All name servers and their Raft directories must have the same identity.
-    /// With different lists of peers, two majorities could exist.
+    /// If the name servers had different lists of peers, they could form two separate majorities.
     pub(super) fn identity(&self) -> String {
         let names: Vec<_> = self.peers.values().map(|peer| peer.name.as_str()).collect();
         format!("{}({})", self.dledger_group, names.join(","))

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::leadership::ControllerLeaderState;
 
-/// The reasons for which a master is elected. Each reason has a metric series that starts at 0, so
-/// that even the first election with that reason shows up as an increase.
+/// All reasons for which a master can be elected. The metric series of each reason is initialized
+/// to 0, so that even the first election with that reason shows up as an increase.
 const ELECTION_REASONS: [ElectionReason; 7] = [
     ElectionReason::Created,
     ElectionReason::MasterLost,
@@ -28,15 +28,16 @@ pub(super) struct LeadershipState {
     pub(super) term: u64,
     /// The Raft id of the leader that this name server follows.
     pub(super) followed_leader_id: Option<u64>,
-    /// The leader's state. It is set while this name server is the Raft leader and has applied all
-    /// entries of earlier terms.
+    /// The state that only the Raft leader keeps. This field is set while this name server is the
+    /// Raft leader and has applied all entries of earlier terms.
     pub(super) leadership: Option<ControllerLeaderState>,
     /// The number of master elections that this process has committed, keyed by reason.
     pub(super) master_elections_by_reason: BTreeMap<String, u64>,
 }
 
 impl LeadershipState {
-    /// The leader's state, if this name server leads and holds the lease.
+    /// Returns the leader's state if this name server is the Raft leader and its leader lease has
+    /// not expired.
     pub(super) fn leader_with_lease(&self, now: Duration) -> Option<&ControllerLeaderState> {
         self.leadership
             .as_ref()
@@ -46,7 +47,7 @@ impl LeadershipState {
 
 pub(super) struct SharedLeadership {
     /// This lock is never held during I/O. So a slow disk delays only the requests of broker groups
-    /// whose state is being changed.
+    /// that are waiting for a change of their state to be committed.
     pub(super) state: Mutex<LeadershipState>,
     /// Notified after each iteration of the Raft thread's loop. That happens at least once per Raft
     /// tick.

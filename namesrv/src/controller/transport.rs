@@ -30,8 +30,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What wakes the Raft thread.
 pub(super) enum RaftThreadEvent {
-    /// A received Raft message, the frames of its entries, and a semaphore permit. The permit
-    /// counts the message's size towards the limit on waiting messages.
+    /// A received Raft message, the frames of its entries, and a semaphore permit. While the permit
+    /// is held, the message counts towards the size limit for messages that wait for the Raft
+    /// thread.
     Message(Box<RaftPeerMessage>, Bytes, OwnedSemaphorePermit),
     /// A connection to or from this peer has failed.
     PeerLost(u64),

@@ -1,6 +1,6 @@
 //! The queues of one topic, by broker name. There can be 100,000 topics, and most are on only one
-//! or two brokers. So each topic has a sorted list, and the lists share the strings with the broker
-//! names. A map for each topic would need a kilobyte.
+//! or two brokers. A map for each topic would need a kilobyte. So each topic has a sorted list
+//! instead, and all lists share the same broker name strings.
 
 use std::sync::Arc;
 
@@ -58,11 +58,13 @@ impl TopicQueueDataByBroker {
         }
     }
 
-    /// Keeps only the queues of the brokers for which `keep` is true. Returns whether any queue is
-    /// left.
-    pub(super) fn retain(&mut self, keep: impl Fn(&str) -> bool) -> bool {
+    /// Keeps only the queues of the brokers for which `keep` is true.
+    pub(super) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         self.0.retain(|queue| keep(&queue.broker_name));
-        !self.0.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &BrokerQueueData> {

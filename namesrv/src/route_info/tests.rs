@@ -89,7 +89,7 @@ fn leave(routes: &mut RouteInfoManager, name: &str, id: i64, addr: &str) -> Vec<
         broker_name: name.to_owned(),
         broker_addr: addr.to_owned(),
         broker_id: id,
-        closed_connection: None,
+        observed_connection: None,
     };
     let notices = routes.unregister(&[u]);
     routes.check_invariants();
@@ -388,7 +388,7 @@ fn a_batch_that_empties_a_group_leaves_nothing_behind() {
             broker_name: "b".into(),
             broker_addr: addr.into(),
             broker_id: id,
-            closed_connection: None,
+            observed_connection: None,
         })
         .to_vec();
     assert_eq!(routes.unregister(&all), vec![]);
@@ -482,7 +482,7 @@ fn entries_expire_by_their_own_timeout_and_with_their_connection() {
         .unwrap();
     let names = |list: Vec<BrokerUnregistration>| {
         list.into_iter()
-            .map(|u| (u.closed_connection.unwrap(), u.broker_name))
+            .map(|u| (u.observed_connection.unwrap(), u.broker_name))
             .collect::<Vec<_>>()
     };
     assert_eq!(names(routes.expired(NOW + 10_000)), vec![]);
@@ -714,9 +714,9 @@ fn a_live_broker_whose_id_is_taken_by_another_is_reported() {
 
     let other = broker("b", 0, "two", &["T"]);
     assert_eq!(replaced(&mut routes, other).as_deref(), Some("one"));
-    // The next two registrations reuse broker id 0, but neither is a conflict. The first comes from
-    // a new leader, which has a higher state version. The second arrives after the previous holder
-    // of the id has unregistered.
+    // The next two registrations reuse broker id 0, but neither is a conflict. The first
+    // registration comes from a new leader, which has a higher state version. The second
+    // registration arrives after the previous holder of the id has unregistered.
     assert_eq!(
         replaced(
             &mut routes,

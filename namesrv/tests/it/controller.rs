@@ -126,7 +126,8 @@ impl TestController {
         admin_client_on(RemotingClient::default(), self.peers[peer].main_port())
     }
 
-    /// Reads the group's row from the leader.
+    /// Reads the broker group's committed state (its row in the controller's table) from the
+    /// controller's leader.
     async fn row(&self) -> Option<BrokerGroupState> {
         let groups = async || {
             self.admin(self.leader().await)
@@ -301,8 +302,8 @@ async fn a_frozen_leader_is_replaced_and_confirms_nothing_when_it_wakes() {
         slave.beat(&controller).await.filter(is_new)
     })
     .await;
-    // Before it elected a new master, the new leader waited a full election timeout for a heartbeat
-    // from the old master.
+    // The new controller leader must not replace the master at once. It must first wait a full
+    // election timeout for a heartbeat from the old master.
     assert!(frozen.elapsed() >= row.election_timeout.duration());
 
     let thawing = async { controller.peers[old].process.resume() };
@@ -326,8 +327,8 @@ async fn an_empty_volume_has_no_vote_until_it_has_copied_the_compacted_log() {
     let row = master.propose(&controller, &[1]).await;
     assert!(controller.peers[holder].log().matches(GROUP).count() <= 2 * 3);
 
-    // Run only two of the three peers, neither of which has the latest changes. They must not elect
-    // a leader.
+    // Run only two of the three peers: one that has missed the latest changes, and one that has
+    // lost its volume. These two peers must not elect a leader.
     controller.peers[holder].stop().await;
     controller.peers[emptied].stop().await;
     controller.peers[emptied].lose_volume();
@@ -652,8 +653,8 @@ async fn a_different_peer_list_is_rejected_over_the_network_and_at_startup() {
     let error = NameServer::start(peer.config.clone()).await.err().unwrap();
     assert!(error.to_string().contains("cannot change"), "{error}");
 
-    // If only a peer's address changes, the controller is still the same one, so the name server
-    // starts.
+    // If only a peer's address changes, the peers still count as the same controller, so the name
+    // server must be able to start.
     peer.config.controller_d_leger_peers = "n0-127.0.0.1:0".to_owned();
     peer.start().await;
     let address = peer

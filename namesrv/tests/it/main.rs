@@ -142,7 +142,7 @@ async fn a_route_appears_and_vanishes_with_its_broker() {
         "compact, with quoted keys"
     );
 
-    // The broker's process ends: its connection closes, and the name server removes it.
+    // Stop the broker. Its connection closes, so the name server must remove the broker.
     broker.shutdown().await;
     let left = async {
         loop {

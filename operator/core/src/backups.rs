@@ -10,7 +10,7 @@ use crate::api::{
 use crate::status::{ConditionUpdate, READY, condition, reconciling};
 use crate::text::list;
 
-/// The broker that backs up its group.
+/// The broker that creates the backup for its broker group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSourcePod {
     /// The broker name of the group.
@@ -81,20 +81,21 @@ pub fn status_from_progress(
     let mut completed = Vec::new();
     let mut wait_reasons = Vec::new();
     for (source, response) in responses {
-        match (response, &source.pod) {
-            (BackupProgress::Done { time, bytes }, Some(pod)) => {
-                completed.push(BrokerGroupBackupStatus {
-                    name: source.group.clone(),
-                    pod: pod.clone(),
-                    time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
-                    size_bytes: *bytes,
-                })
+        let Some(pod) = &source.pod else {
+            wait_reasons.push(format!("{} has no master", source.group));
+            continue;
+        };
+        match response {
+            BackupProgress::Done { time, bytes } => completed.push(BrokerGroupBackupStatus {
+                name: source.group.clone(),
+                pod: pod.clone(),
+                time: Time(Timestamp::from_millisecond(*time).unwrap_or(now.0)),
+                size_bytes: *bytes,
+            }),
+            BackupProgress::Pending(Some(reason)) => wait_reasons.push(format!("{pod}: {reason}")),
+            BackupProgress::Pending(None) => {
+                wait_reasons.push(format!("{pod} is backing up its store"))
             }
-            (BackupProgress::Pending(Some(reason)), Some(pod)) => {
-                wait_reasons.push(format!("{pod}: {reason}"))
-            }
-            (_, Some(pod)) => wait_reasons.push(format!("{pod} is backing up its store")),
-            (_, None) => wait_reasons.push(format!("{} has no master", source.group)),
         }
     }
 

@@ -31,8 +31,8 @@ pub fn value_error(name: &str, value: &str) -> Option<String> {
     (!CLAMPED_KEYS.contains(&name)).then(|| format!("{value} is not between {low} and {high}"))
 }
 
-/// Returns whether `desired` and `running` are the same setting of the key, once a broker has
-/// parsed and clamped both values.
+/// Returns whether `desired` and `running` are equivalent values of the key `name`. The values are
+/// compared after they are parsed and clamped as a broker would do it.
 pub fn values_equal(name: &str, desired: &str, running: &str) -> bool {
     let effective = |text| {
         let mut config = broker_key(name)?.parse(text)?;

@@ -1,7 +1,7 @@
 //! The addresses that the clients of each listener use.
 //!
-//! Name servers and brokers advertise a listener's addresses to clients that connect through a port
-//! of that listener. All other clients get the brokers' internal addresses.
+//! A client that connects through a port of a listener gets that listener's addresses from the name
+//! servers and brokers. All other clients get the brokers' internal addresses.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use protocol::constants::external_address_key;
 use crate::api::{ListenerSpec, ListenerType};
 use crate::build::{BROKER_GRPC_PORT, BROKER_PORT, ClusterComponent, NAME_SERVER_PORT};
 use crate::names;
-use crate::plan::{ListenerAddresses, ObservedCluster, ObservedPod, desired_pods};
+use crate::plan::{DesiredPod, ListenerAddresses, ObservedCluster, ObservedPod, desired_pods};
 use crate::ports::{host_port, numbered_ports};
 use crate::validate::ValidatedClusterSpec;
 
@@ -45,18 +45,19 @@ struct AddressResolver<'a> {
 }
 
 impl AddressResolver<'_> {
-    /// Returns the listener's counterpart of the internal Service `name`.
+    /// Returns the Service through which this listener exposes the internal Service `name`.
     fn service(&self, name: &str) -> Option<&Service> {
         let name = names::listener_service(name, &self.listener.name);
         self.services.get(name.as_str()).copied()
     }
 
-    /// Returns the host at which clients reach, through this listener, the pods of the internal
-    /// Service `service_name`. Clients connect to that host on `port`. Returns `None` until
-    /// Kubernetes has set up the route to the pods.
+    /// Returns the host at which clients reach a server through this listener. Returns `None` until
+    /// Kubernetes has set up the route to the server.
     ///
-    /// A host from the spec takes precedence over the address that Kubernetes assigns. For node
-    /// ports and host ports, the assigned address is the IP of the node on which `pod` runs.
+    /// `service_name` names the server's internal Service, and `port` is the port to which the
+    /// clients connect. A host from the spec takes precedence over the address that Kubernetes
+    /// assigns. For node ports and host ports, the assigned address is the IP of the node on which
+    /// `pod` runs.
     fn host(
         &self,
         service_name: &str,
@@ -67,6 +68,8 @@ impl AddressResolver<'_> {
         let listener = self.listener;
         let configured_host = listener.host_of(service_name, is_name_server);
         let node_ip = || self.observed.pod(pod?)?.node_ip.clone();
+
+        // This is the listener's own Service, which exposes the internal Service.
         let service = self.service(service_name);
 
         match listener.r#type {
@@ -107,50 +110,14 @@ impl AddressResolver<'_> {
         let mut name_servers = Vec::new();
 
         for desired in desired_pods(cluster) {
-            let pod = &desired.pod;
-            let is_broker = desired.component == ClusterComponent::Broker;
-            let is_name_server = !is_broker;
-
-            // Find the internal Service of the pod, and the ports that clients use. The name
-            // servers share a Service that is named after their StatefulSet, and have no gRPC port.
-            // Each broker has a Service that is named after its pod.
-            let (service_name, port, grpc_port) = match listener.first_port {
-                first_port if is_name_server => {
-                    let port = first_port.unwrap_or(NAME_SERVER_PORT);
-                    let no_grpc_port = 0;
-                    (&desired.stateful_set, port, no_grpc_port)
-                }
-                None => (pod, BROKER_PORT, BROKER_GRPC_PORT),
-                Some(_) => match numbered_ports(listener, desired.group, desired.ordinal) {
-                    Some(ports) => (pod, ports.main, ports.grpc),
-                    // The listener's port range has no room for this broker, which happens only to
-                    // a broker that is being removed.
-                    None => continue,
-                },
-            };
-
-            let Some(host) = self.host(service_name, is_name_server, Some(pod), port) else {
-                let describe_missing =
-                    || format!("{pod} has no address of the listener {} yet", listener.name);
-                addresses.missing.get_or_insert_with(describe_missing);
-
-                // If the broker's Service exists but is not up to date, clients can still use the
-                // address that was published for the broker earlier. Marking the broker as pending
-                // keeps that address published.
-                if is_broker && self.service(service_name).is_some() {
-                    addresses.pending.insert(pod.clone());
-                }
+            if desired.component == ClusterComponent::Broker {
+                self.add_broker(&desired, &mut addresses);
                 continue;
-            };
-
-            let address = host_port(&host, port);
-            if is_broker {
-                addresses.brokers.insert(pod.clone(), address);
-                addresses
-                    .grpc
-                    .insert(pod.clone(), host_port(&host, grpc_port));
-            } else if !name_servers.contains(&address) {
-                name_servers.push(address);
+            }
+            match self.name_server_address(&desired) {
+                Some(address) if name_servers.contains(&address) => {}
+                Some(address) => name_servers.push(address),
+                None => self.note_missing(&desired.pod, &mut addresses),
             }
         }
 
@@ -162,6 +129,67 @@ impl AddressResolver<'_> {
         });
         addresses.name_servers = (!name_servers.is_empty()).then(|| name_servers.join(";"));
         addresses
+    }
+
+    /// The address of a name server. The name servers share a Service that is named after their
+    /// StatefulSet.
+    fn name_server_address(&self, desired: &DesiredPod) -> Option<String> {
+        let port = self.listener.first_port.unwrap_or(NAME_SERVER_PORT);
+        let is_name_server = true;
+        let host = self.host(
+            &desired.stateful_set,
+            is_name_server,
+            Some(&desired.pod),
+            port,
+        )?;
+        Some(host_port(&host, port))
+    }
+
+    /// Adds to `addresses` the remoting and gRPC addresses at which this listener exposes a broker,
+    /// or notes that they are missing.
+    fn add_broker(&self, desired: &DesiredPod, addresses: &mut ListenerAddresses) {
+        let pod = &desired.pod;
+
+        // Without `firstPort`, every broker has the standard ports. With it, each broker has its
+        // own ports in a range that begins there.
+        let (port, grpc_port) = if self.listener.first_port.is_none() {
+            (BROKER_PORT, BROKER_GRPC_PORT)
+        } else if let Some(ports) = numbered_ports(self.listener, desired.group, desired.ordinal) {
+            (ports.main, ports.grpc)
+        } else {
+            // The listener's port range has no room for this broker, which happens only to a
+            // broker that is being removed.
+            return;
+        };
+
+        // Each broker has a Service that is named after its pod.
+        let service_name = pod;
+        let is_name_server = false;
+        let Some(host) = self.host(service_name, is_name_server, Some(pod), port) else {
+            self.note_missing(pod, addresses);
+
+            // If the broker's Service exists, it is merely not up to date, so clients can still use
+            // the address that was published earlier. Marking the broker as pending keeps that
+            // address published.
+            if self.service(pod).is_some() {
+                addresses.pending.insert(pod.clone());
+            }
+            return;
+        };
+
+        addresses
+            .brokers
+            .insert(pod.clone(), host_port(&host, port));
+        addresses
+            .grpc
+            .insert(pod.clone(), host_port(&host, grpc_port));
+    }
+
+    /// Notes that `pod` has no address yet. Only the first such pod is reported.
+    fn note_missing(&self, pod: &str, addresses: &mut ListenerAddresses) {
+        let listener_name = &self.listener.name;
+        let describe = || format!("{pod} has no address of the listener {listener_name} yet");
+        addresses.missing.get_or_insert_with(describe);
     }
 }
 
@@ -190,8 +218,8 @@ pub fn address_mapping(observed: &ObservedCluster) -> BTreeMap<String, Option<St
     table
 }
 
-/// Returns the pod and the IP of each name server that has responded to the operator, and can
-/// therefore receive the address table.
+/// Returns the pod and the IP of each name server that has responded to the operator. These are the
+/// name servers to which the operator can send the address table.
 pub fn name_servers<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,

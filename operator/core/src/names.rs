@@ -12,7 +12,7 @@ pub(crate) const RESTORE_SECRET_VOLUME: &str = "rocketmq-restore-s3";
 pub(crate) const DRILL_VOLUME: &str = "rocketmq-drill";
 /// The volume with the certificates.
 pub(crate) const TLS_VOLUME: &str = "rocketmq-tls";
-/// The volume with a second CA, while a cluster switches from one CA to another.
+/// The volume with a second CA. It is used while a cluster switches from one CA to another.
 pub(crate) const EXTRA_CA_VOLUME: &str = "rocketmq-extra-ca";
 /// The names of all volumes with certificates.
 pub const TLS_VOLUMES: [&str; 2] = [TLS_VOLUME, EXTRA_CA_VOLUME];
@@ -130,8 +130,8 @@ pub fn admin_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-admin")
 }
 
-/// Name of the internal user, as which brokers, the console and the operator authenticate.
-/// `generation` is the generation of that user's password.
+/// Name of the internal user. Brokers, the console and the operator authenticate as this user.
+/// `generation` is the generation of the user's password.
 pub fn internal_username(generation: i32) -> String {
     const INTERNAL: &str = "rocketcluster";
     match generation {
@@ -140,7 +140,7 @@ pub fn internal_username(generation: i32) -> String {
     }
 }
 
-/// The suffix of the name of the Secret that holds the internal user's first password.
+/// The name suffix of the Secret that holds the internal user's first password.
 const INTERNAL: &str = "-rocketmq-internal";
 
 /// Name of the Secret with the credentials of the internal user. `generation` is the generation of
@@ -152,7 +152,7 @@ pub fn internal_secret(cluster: &str, generation: i32) -> String {
     }
 }
 
-/// Returns the password generation in a name that [`internal_secret`] has built.
+/// Extracts the password generation from a Secret name that was built by [`internal_secret`].
 pub(crate) fn internal_secret_number(internal_secret: &str) -> Option<i32> {
     match internal_secret.rsplit_once(INTERNAL)?.1 {
         "" => Some(1),
@@ -175,7 +175,8 @@ pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-rocketmq-ca")
 }
 
-/// Name of the listener's Service that selects the same pods as the internal `service`.
+/// Name of a Service that belongs to `listener`. That Service selects the same pods as the internal
+/// Service `service`.
 pub fn listener_service(service: &str, listener: &str) -> String {
     format!("{service}-{listener}")
 }

@@ -5,8 +5,8 @@
 //! change that is refused becomes a [`RejectedSpecChange`], whose message appears in a condition
 //! and an event. A plan contains a disruptive step only if the rules in `gate` allow it.
 //!
-//! Invariant: a plan restarts at most **one** pod of a group, and the next pods restart only when
-//! all pods are ready and registered again. In a cluster with four or more groups, brokers of
+//! Invariant: a plan restarts at most **one** pod of each broker group. Further pods restart only
+//! when all pods are ready and registered again. In a cluster with four or more groups, brokers of
 //! different groups can restart together.
 
 mod dynamic_config;
@@ -117,8 +117,8 @@ pub struct ReconcilePlan {
     /// The test pods that check new images or settings. Any test pod that is not listed here must
     /// be deleted.
     pub image_checks: Vec<Pod>,
-    /// Whether this plan changes the state that the operator persists: the records in `objects`
-    /// differ from the observed records.
+    /// Whether this plan changes the state that the operator persists. That is the case if the
+    /// records in `objects` differ from the observed records.
     pub changes_record: bool,
     /// The disruptive step to take now, if any.
     pub disruption: Option<DisruptivePlanStep>,
@@ -138,10 +138,12 @@ pub struct ReconcilePlan {
     pub scaling: ScalingPlan,
     /// Steps that take broker groups over from Apache RocketMQ.
     pub migration: migration::MigrationPlan,
-    /// The update that this version of the operator would roll out to the cluster. It is set if the
-    /// cluster is still waiting for its turn in the upgrade queue.
-    pub update: Option<PendingUpgrade>,
-    /// Whether it is the cluster's turn to receive the changes of this version of the operator.
+    /// The changes that this version of the operator would roll out to the cluster after an
+    /// operator upgrade. They are set only while the cluster is waiting for its turn in the upgrade
+    /// queue.
+    pub queued_update: Option<PendingUpgrade>,
+    /// Whether the cluster's turn in the upgrade queue has come, so that this version of the
+    /// operator may roll out its changes.
     pub may_apply_update: bool,
     /// Whether all changes are on hold, because the existing cluster cannot be turned into the
     /// requested one.
@@ -171,7 +173,7 @@ pub enum PlannedMembershipChange {
     Remove { id: String },
     /// The controller makes the member `id` the master. That member runs in `pod`.
     Promote { id: u64, pod: String },
-    /// The controller deletes its state of the group.
+    /// The controller deletes everything that it has stored about the broker group.
     Forget,
 }
 
@@ -299,31 +301,36 @@ fn is_surplus_member(cluster: &ValidatedClusterSpec, pod: &str) -> bool {
 
 /// Makes the plan for one reconcile from the requested spec and the observed state.
 ///
-/// The first steps turn a copy of the requested spec into the spec that can be applied now. Among
-/// them, the `recall` functions restore the progress of earlier reconciles, and the steps after
-/// them advance that progress. The remaining steps build the Kubernetes objects and compare them
-/// with the running pods.
+/// Planning has two phases:
+/// 1. Turn a copy of the requested spec into the spec that can be applied now. To do so, restore
+///    the progress of earlier reconciles, and then advance that progress.
+/// 2. Build the Kubernetes objects, and compare them with the running pods.
+///
+/// The *rollout guard* takes part in both phases. It notes which pod settings work, and rolls back
+/// the settings that fail.
 ///
 /// Each step reports the changes that it refuses, and what it is waiting for.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
     // Complete a copy of the spec with the progress that earlier reconciles have recorded.
     let mut cluster = cluster.clone();
+    // Changes that would stop the pod of a claim that is being deleted are postponed.
     let postponed_stop = terminating_claims::postpone_stops(&mut cluster, observed);
+    // A recreated cluster that has kept all its volumes must not be restored from a backup.
     cluster.broker.restored |= retention::resumes_all_groups(&cluster, observed);
-    let pools = pools::recall(&mut cluster, observed);
-    let mut rollout_guard = rollback::RolloutGuard::recall(&mut cluster, observed);
+    let pools = pools::restore_progress(&mut cluster, observed);
+    let mut rollout_guard = rollback::RolloutGuard::restore_progress(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
 
-    // Two refusals put the whole cluster on hold: that of a switch to or from dledger, and that of
-    // an abandoned migration. Every refusal that is added later blocks only the change that it
-    // refuses.
+    // A *refusal* is a change of the spec that the operator rejects. Two refusals put the whole
+    // cluster on hold: a switch to or from dledger, and the removal of an unfinished migration from
+    // the spec. Every refusal that is added later blocks only the change that it refuses.
     let mut refusals = Vec::from_iter(reject_dledger_switch(&cluster, observed));
-    refusals.extend(migration::recall(&mut cluster, observed));
+    refusals.extend(migration::restore_progress(&mut cluster, observed));
     let is_on_hold = !refusals.is_empty();
     let may_act = !cluster.paused && !is_on_hold;
     let may_scale = may_act && !cluster.hibernated;
 
-    refusals.extend(failover::recall(&mut cluster, observed));
+    refusals.extend(failover::restore_progress(&mut cluster, observed));
     refusals.extend(pools.refusal);
 
     // Decide which groups exist for now, and how many brokers each of them has.
@@ -337,7 +344,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     refusals.extend(resize.refusals);
     refusals.extend(reject_unknown_fence(&cluster));
 
-    // Test new images before they reach the servers.
+    // Test new images in an *image check* before they reach the servers. `image_plan.waiting` is
+    // set while such a check is pending.
     let image_plan = if may_act {
         image_check::decide(&cluster, observed, |image| rollout_guard.is_good(image))
     } else {
@@ -352,10 +360,12 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         failover::FailoverRolloutPlan::default()
     };
 
-    // `cluster` is final from here on, so the Kubernetes objects can be built. The StatefulSets
-    // keep their old pod templates while an operator update or an image check is pending.
+    // `cluster` is final from here on, so the Kubernetes objects can be built. An *operator update*
+    // is a change of the pod templates that comes from a new operator version, not from the spec.
+    // The StatefulSets keep their old templates while an operator update or an image check is
+    // pending.
     let (mut objects, waiting_update) = update::build_effective(&cluster, observed);
-    let update = waiting_update.or_else(|| rollout_guard.pending_update(&cluster));
+    let queued_operator_update = waiting_update.or_else(|| rollout_guard.pending_update(&cluster));
     image_plan.hold_templates(observed, &mut objects);
     update::pin_console(&cluster, &mut objects);
     refusals.extend(image_plan.refusal);
@@ -363,15 +373,10 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         hibernate::stop_all(&mut objects);
     }
 
-    // A pod that is down and is not expected back must not count against its PodDisruptionBudget. A
-    // pod is not expected back if the user has marked it as ignored, or if it is leaving its group.
-    let is_given_up = |name: &str| {
-        let is_surplus = is_surplus_member(&cluster, name);
-        observed
-            .pod(name)
-            .map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
-    };
-    objects.pod_disruption_budgets = disruption_budget::build(&cluster, is_given_up);
+    // A pod is *given up* if it is down and not expected back. Such a pod does not count against
+    // its PodDisruptionBudget.
+    objects.pod_disruption_budgets =
+        disruption_budget::build(&cluster, |name: &str| is_given_up(&cluster, observed, name));
 
     // For the groups that are being removed, record since when their masters have been absent.
     scaling::lost::record(&cluster, observed, &mut objects);
@@ -400,8 +405,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let rolling_restart = plan_rolling_restart(&cluster, &objects, observed);
     assert_one_restart_per_group(&rolling_restart.restarts);
 
-    // A config update that stops a broker from accepting messages is a fence. Hold a fence back if
-    // its broker cannot be spared yet.
+    // A *fence* is a config update that stops a broker from accepting messages. Hold a fence back
+    // if its broker cannot be spared yet.
     let fence_wait = dynamic_config::hold_fences(
         &cluster,
         observed,
@@ -409,9 +414,9 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         &mut config_updates,
     );
 
-    // The rollout guard notes which settings work, and rolls back those that fail. It is the last
-    // step that changes the operator's records about the StatefulSets, so the records are then
-    // written into the objects.
+    // The operator keeps a *record* of its progress for each StatefulSet. The rollout guard is the
+    // last step that changes these records, so they are written into the objects afterwards.
+    // `start_checks` are pods that test whether the cause of a rollback is gone.
     if may_scale {
         refusals.extend(rollout_guard.review(&cluster, observed, &objects, &rolling_restart));
     }
@@ -420,14 +425,17 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
 
     // Decide on requests to rebuild a broker with an empty volume. A rebuild waits until all other
     // changes have finished.
-    let ongoing_change = if resize.step.is_some() || !cluster.broker.staged.is_empty() {
+    let ongoing_change = if resize.step.is_some() || !cluster.broker.interim_group_sizes.is_empty()
+    {
         Some("the size of broker groups is changing")
     } else if failover_rollout.waiting.is_some() {
         Some("failover is being turned on or off")
     } else if !scaling.is_converged() {
         Some("broker groups are being added or removed")
+    } else if !volume_expansions.is_empty() {
+        Some("volumes are growing")
     } else {
-        (!volume_expansions.is_empty()).then_some("volumes are growing")
+        None
     };
     let rebuilds = if may_act {
         rebuild::decide(&cluster, observed, &rolling_restart, ongoing_change)
@@ -484,7 +492,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         refusals: [claim_refusals, refusals].concat(),
         scaling,
         migration,
-        update,
+        queued_update: queued_operator_update,
         may_apply_update: observed.may_apply_update,
         is_on_hold,
     };
@@ -494,6 +502,16 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         retention::assert_drained(&plan, observed);
     }
     plan
+}
+
+/// Whether the pod `name` is down and is not expected back. Such a pod must not count against its
+/// PodDisruptionBudget. A pod is not expected back if the user has marked it as ignored, or if it
+/// is leaving its group.
+fn is_given_up(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, name: &str) -> bool {
+    let is_surplus = is_surplus_member(cluster, name);
+    observed
+        .pod(name)
+        .map_or(is_surplus, |pod| !pod.ready && (pod.ignored || is_surplus))
 }
 
 /// Decides how many brokers each group should have at this stage, and stores these group sizes in
@@ -514,8 +532,9 @@ fn plan_group_sizes(
     }
 }
 
-/// Chooses the single disruptive step of a plan, or `None` if no step is due. The candidates are
-/// tried in order of priority.
+/// Chooses the plan's *disruptive* step, which is a step that affects the availability of a broker
+/// group. A plan has at most one such step, so the candidates are tried in order of priority.
+/// Returns `None` if no step is due.
 fn choose_disruption(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -543,7 +562,8 @@ fn choose_disruption(
 
     // Next comes the rolling restart. Its next pod may need a new volume instead of a plain
     // restart. If that pod is a master, it may first have to hand over its role in a switchover.
-    if let Some(step) = pools::replacement(cluster, observed, &rolling_restart.restarts) {
+    if let Some(step) = pools::plan_volume_replacement(cluster, observed, &rolling_restart.restarts)
+    {
         return Some(step);
     }
     if let Some(step) = failover::switchover_before(cluster, observed, &rolling_restart.restarts) {
@@ -591,16 +611,17 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
             continue;
         };
 
-        // A broker without a usable volume is not running, and may be rebuilt without further
-        // checks.
+        // A broker is not running if its volume is on an unavailable node (the pod is *stranded*),
+        // or if its claim is unbound. Such a broker may be *rebuilt*, that is, restarted with an
+        // empty volume, without further checks.
         let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
         if is_rebuild && has_no_volume {
             continue;
         }
 
-        // The broker loses its volume in a rebuild. It also loses the volume if the claim is being
-        // deleted and only this pod keeps the claim alive. In both cases, the broker's messages
-        // must also exist on all other brokers of the group, or on the old master of a migration.
+        // If the broker loses its volume, its messages must exist elsewhere: either on all other
+        // brokers of the group, or on the old master (the source) of a migration. The old master
+        // has them all if the broker holds only a partial copy of the old master's log.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group_number);
         let peers = Vec::from_iter(
             group
@@ -610,21 +631,24 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
         );
         let are_peers_in_sync =
             !peers.is_empty() && peers.iter().all(|broker| broker.in_sync == Some(true));
-        let old_master_has_all = observed.is_truncated_copy(&plan.cluster, name);
+        let old_master_has_all = observed.is_partial_copy_of_source(&plan.cluster, name);
         let has_copies_elsewhere = old_master_has_all || are_peers_in_sync;
-        let loses_volume = is_rebuild || observed.claim_holder(name).is_some();
+        let is_claim_deleted_with_pod = observed.holder_of_terminating_claim(name).is_some();
+        let loses_volume = is_rebuild || is_claim_deleted_with_pod;
         debug_assert!(
             has_copies_elsewhere || !loses_volume,
             "{name} loses a needed volume"
         );
 
-        // Unless the user forces the restart, a dledger group must keep its majority. A group that
-        // has already lost its majority must not lose another active voter.
+        // Unless the user forces the restart, a dledger group must keep a majority (`quorum`) of
+        // active voters. If the group already has fewer active voters than that, it must keep all
+        // of them.
         let is_forced = pod.restart == Some(PodRestartUrgency::Now);
         if !is_forced && let Some(raft) = &group.raft {
             let (remaining_voters, quorum) = raft.quorum_without(&names::member_id(ordinal));
-            let keeps_majority = remaining_voters >= quorum.min(raft.active.len());
-            debug_assert!(keeps_majority, "the majority needs {name}");
+            let active_voters = raft.active.len();
+            let keeps_enough_voters = remaining_voters >= quorum.min(active_voters);
+            debug_assert!(keeps_enough_voters, "the majority needs {name}");
         }
     }
 }
@@ -657,7 +681,7 @@ fn reject_dledger_switch(
 }
 
 /// Whether a StatefulSet runs brokers whose replication port is not named `desired_port`. Returns
-/// `None` if the StatefulSet lacks the labels or ports to tell.
+/// `None` if this cannot be determined, because the StatefulSet lacks labels or ports.
 fn has_other_replication_port(set: &StatefulSet, desired_port: &str) -> Option<bool> {
     let labels = set.metadata.labels.as_ref()?;
     let is_broker = labels.get(LABEL_COMPONENT)? == ClusterComponent::Broker.as_str();
@@ -687,8 +711,9 @@ fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecCh
     })
 }
 
-/// Kubernetes does not allow changing the claim templates of a StatefulSet. So for each StatefulSet
-/// in `objects` that already exists, this replaces the desired templates with the live ones.
+/// Keeps the live claim templates of the StatefulSets in `objects`, because Kubernetes does not
+/// allow changing the templates of an existing StatefulSet. The live templates replace the desired
+/// ones.
 ///
 /// Returns an expansion for each StatefulSet whose spec asks for larger volumes or another storage
 /// class, so that these changes can be made separately. If the spec asks for smaller volumes, a
@@ -731,37 +756,17 @@ fn keep_claim_templates(
         };
         let desired_claims = spec.volume_claim_templates.take().unwrap_or_default();
 
-        // A request is too small if it is below the size of the live template. Growth is measured
-        // against the smallest volume instead, because a volume can be smaller than its template.
-        if let (Some(desired_size), Some(template_size)) =
-            (claim_size(&desired_claims), claim_size(&live_claims))
-        {
-            let actual_size =
-                smaller_size(Some(template_size.clone()), smallest_claim_size).unwrap_or_default();
-            let shrinks = size_bytes(&desired_size) < size_bytes(&template_size);
-            let grows = !shrinks && size_bytes(&desired_size) > size_bytes(&actual_size);
-            let is_broker = name != names::name_server(&cluster.name);
-            let changes_class =
-                is_broker && claim_class(&desired_claims) != claim_class(&live_claims);
-
-            if changes_class || grows {
-                expansions.push(VolumeExpansion {
-                    uid: live_set.metadata.uid.clone().unwrap_or_default(),
-                    stateful_set: name,
-                    from: actual_size,
-                    to: desired_size,
-                    claims: desired_claims,
-                    changes_class,
-                    replaced: replaced_volumes.clone(),
-                });
-            } else if shrinks {
-                refusals.push(RejectedSpecChange {
-                    reason: RefusalReason::VolumeCannotShrink,
-                    message: format!(
-                        "the volumes of {name} have {template_size}, but the spec asks for {desired_size}: a volume cannot shrink; set storage.size to {template_size} or more"
-                    ),
-                });
-            }
+        let change = plan_volume_change(
+            cluster,
+            &name,
+            live_set,
+            desired_claims,
+            &live_claims,
+            smallest_claim_size,
+        );
+        match change {
+            Ok(expansion) => expansions.extend(expansion),
+            Err(refusal) => refusals.push(refusal),
         }
 
         // Always keep the live templates, but remove the status that Kubernetes has added to them.
@@ -771,6 +776,57 @@ fn keep_claim_templates(
         spec.volume_claim_templates = Some(live_claims);
     }
     expansions
+}
+
+/// Compares the desired claim templates of the StatefulSet `name` with its live ones. Returns an
+/// expansion if the volumes must grow, or if a broker's volumes must change their storage class. If
+/// neither applies, returns an error if the spec asks for smaller volumes, and otherwise `None`.
+///
+/// `smallest_claim_size` is the size of the StatefulSet's smallest existing volume.
+fn plan_volume_change(
+    cluster: &ValidatedClusterSpec,
+    name: &str,
+    live_set: &StatefulSet,
+    desired_claims: Vec<PersistentVolumeClaim>,
+    live_claims: &[PersistentVolumeClaim],
+    smallest_claim_size: Option<&String>,
+) -> Result<Option<VolumeExpansion>, RejectedSpecChange> {
+    let (Some(desired_size), Some(template_size)) =
+        (claim_size(&desired_claims), claim_size(live_claims))
+    else {
+        return Ok(None);
+    };
+
+    // The spec shrinks the volumes if it asks for less than the live template. But a volume can be
+    // smaller than its template. So the spec grows the volumes as soon as it asks for more than the
+    // smallest volume.
+    let smallest_size =
+        smaller_size(Some(template_size.clone()), smallest_claim_size).unwrap_or_default();
+    let shrinks = size_bytes(&desired_size) < size_bytes(&template_size);
+    let grows = !shrinks && size_bytes(&desired_size) > size_bytes(&smallest_size);
+    let is_broker = name != names::name_server(&cluster.name);
+    let changes_class = is_broker && claim_class(&desired_claims) != claim_class(live_claims);
+
+    if changes_class || grows {
+        return Ok(Some(VolumeExpansion {
+            uid: live_set.metadata.uid.clone().unwrap_or_default(),
+            stateful_set: name.to_owned(),
+            from: smallest_size,
+            to: desired_size,
+            claims: desired_claims,
+            changes_class,
+            replaced: cluster.broker.replaced_volumes.clone(),
+        }));
+    }
+    if shrinks {
+        return Err(RejectedSpecChange {
+            reason: RefusalReason::VolumeCannotShrink,
+            message: format!(
+                "the volumes of {name} have {template_size}, but the spec asks for {desired_size}: a volume cannot shrink; set storage.size to {template_size} or more"
+            ),
+        });
+    }
+    Ok(None)
 }
 
 /// Lowers the size in each claim template of a StatefulSet to `limit`, if there is a limit.
@@ -812,7 +868,7 @@ pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<String> {
     Some(requests.get("storage")?.0.clone())
 }
 
-/// The size of the largest volume of these StatefulSets.
+/// Returns the largest volume size in the claim templates of these StatefulSets.
 pub(crate) fn volume_size(
     observed: &ObservedCluster,
     stateful_sets: impl IntoIterator<Item = String>,
@@ -869,7 +925,7 @@ pub enum PodAvailability {
 }
 
 impl PodAvailability {
-    /// Describes a pod that has this availability for the reason `why`.
+    /// Builds an `UnhealthyPod` with this availability. `why` describes the pod's problem.
     fn because(self, why: String) -> UnhealthyPod {
         UnhealthyPod {
             availability: self,
@@ -956,8 +1012,9 @@ pub fn check_healthy(
     }
 }
 
-/// Returns the stale IP that a broker still registers, if the broker's Service was recreated with
-/// another IP. The IP becomes stale because a broker looks up its address only when it starts.
+/// Returns the stale IP under which a broker is still registered, if there is one. A broker looks
+/// up the IP of its Service only when it starts. So if the Service is recreated with another IP,
+/// the broker keeps registering the old one.
 fn stale_address<'a>(observed: &ObservedCluster, pod: &'a ObservedPod) -> Option<&'a String> {
     if !pod.ready {
         return None;
@@ -992,12 +1049,17 @@ fn check_in_sync(
     };
 
     // A broker has no role if its group has elected nobody, or if the broker does not report its
-    // role. The message calls the elected broker "master" with failover, and "leader" with dledger.
+    // role. The elected broker is called "master" with failover, and "leader" with dledger.
+    // `group.raft` is the state that a dledger leader reports.
     let Some(role) = broker.role else {
-        let why = match (&group.master, &group.failover) {
-            (None, Some(_)) => format!("{} has no master", group.name),
-            (None, None) if group.raft.is_none() => format!("{} has no leader", group.name),
-            _ => format!("{name} does not report its state in {}", group.name),
+        let lacks_master = group.master.is_none();
+        let has_leader_report = group.raft.is_some();
+        let why = if lacks_master && group.failover.is_some() {
+            format!("{} has no master", group.name)
+        } else if lacks_master && !has_leader_report {
+            format!("{} has no leader", group.name)
+        } else {
+            format!("{name} does not report its state in {}", group.name)
         };
         return Err(PodAvailability::Unknown.because(why));
     };

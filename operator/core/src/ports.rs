@@ -35,7 +35,7 @@ pub fn container_ports(position: i32) -> BrokerPorts {
 
 /// Returns the ports at which clients reach a broker through this listener. The port `firstPort`
 /// belongs to the name servers, and the brokers' ports follow it. A broker's ports depend only on
-/// its group and ordinal, so they stay the same when the cluster grows.
+/// the broker's group and ordinal, so the ports stay the same when the cluster grows.
 ///
 /// Returns `None` without `firstPort`, or if `portsPerGroup` has no room for this broker.
 pub fn numbered_ports(listener: &ListenerSpec, group: i32, ordinal: i32) -> Option<BrokerPorts> {

@@ -1,14 +1,15 @@
-//! What the operator records about each StatefulSet (`docs/adr/0020-records.md`). The live objects
-//! are no reliable source, because anybody may scale, edit or delete them.
+//! What the operator records about each StatefulSet (`docs/adr/0020-records.md`). The operator
+//! cannot rely on the live Kubernetes objects for these facts, because anybody may scale, edit or
+//! delete those objects.
 //!
 //! A record is stored as JSON in an annotation of its StatefulSet, so the record changes together
-//! with the pod template. The ConfigMap with the same name holds a copy of the record, which is
-//! used while the StatefulSet has none. ConfigMaps are applied first, so the copy is never older
-//! than the original.
+//! with the pod template. The ConfigMap with the same name holds a copy of the record. The copy is
+//! used whenever the StatefulSet has no record. The operator applies ConfigMaps before
+//! StatefulSets, so the copy is never older than the original.
 //!
-//! The StatefulSet and the ConfigMap are both deleted with the cluster. So the claims of a broker
-//! group also store a part of the record: the part that is needed to start the group again from its
-//! volumes.
+//! The StatefulSet and the ConfigMap are both deleted with the cluster. So the volume claims of a
+//! broker group also store a part of the record: the part that is needed to start the group again
+//! from its volumes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +26,8 @@ use crate::validate::{
     BrokerGroupCloseReason, BrokerPool, FailoverStage, MigrationStage, PoolPodSettings,
 };
 
-/// The annotation that holds a [`StatefulSetRecord`]. On a claim, it holds only a part of the
-/// record.
+/// The annotation that holds a [`StatefulSetRecord`]. On a PersistentVolumeClaim, the annotation
+/// holds only a part of the record.
 pub const ANNOTATION_RECORD: &str = "rocketcluster.io/record";
 
 /// The records of a cluster, by the name of their StatefulSet.
@@ -39,26 +40,28 @@ pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StatefulSetRecord {
-    /// The number of pods. Hibernation does not set it to 0.
+    /// The number of pods. While the cluster hibernates, this field keeps its value instead of
+    /// becoming 0.
     pub(crate) replicas: i32,
     pub(crate) applied: AppliedPodSettings,
-    /// While an operator update is pending: the fingerprint of the settings that the pods would get
-    /// from that update.
+    /// The fingerprint of the settings that a new operator version would give the pods. It is set
+    /// only while that update of the pods is pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pending_update: Option<String>,
-    /// The current pool of a broker group. A group keeps its pool even after the group is removed
-    /// from the spec.
+    /// The pool to which the broker group currently belongs. A group keeps its pool even after the
+    /// group is removed from the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pool: Option<BrokerPool>,
-    /// The config keys that were set in running brokers. They are recorded so that a key can be
-    /// reset to its default when it is removed from the spec.
+    /// The config keys that the operator has set in running brokers. The keys are recorded so that
+    /// the operator can reset a key to its default when the key is removed from the spec.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) dynamic_keys: BTreeSet<String>,
     /// Why the broker group accepts no new messages; `None` if it is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) close_reason: Option<BrokerGroupCloseReason>,
-    /// Whether the broker group is still waiting for its first start: it was created open for
-    /// messages and without existing volumes, and none of its pods has been ready yet.
+    /// Whether the broker group is still waiting for its first start. That is the case if the group
+    /// was created without existing volumes, has always been open for messages, and has never had a
+    /// ready pod.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) awaits_first_start: bool,
     /// The PersistentVolumes that hold the topics of the broker group.
@@ -71,14 +74,16 @@ pub struct StatefulSetRecord {
     /// Since when the group has had no master. Recorded only for a group that is to be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) master_absence: Option<MasterAbsence>,
-    /// Whether the group's entry in `lostBrokerGroups` is stale. It is stale if the group was
-    /// created, or had a working master, while the entry existed.
+    /// Whether this group is listed in the spec's `lostBrokerGroups` although that entry is stale.
+    /// The entry is stale if the group was created, or had a working master, while it was listed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) has_stale_lost_entry: bool,
-    /// The number of name servers that host the controller. Only in the name servers' record.
+    /// The number of name servers that host the controller. This field is set only in the record of
+    /// the name servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controllers: Option<i32>,
-    /// The rollout state of the whole cluster. Only in the name servers' record.
+    /// The rollout state of the whole cluster. This field is set only in the record of the name
+    /// servers.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) rollout: RolloutRecord,
 }
@@ -92,10 +97,12 @@ fn annotation(meta: &ObjectMeta) -> Option<&String> {
 }
 
 impl StatefulSetRecord {
-    /// Reads the records in these objects, and skips those that cannot be parsed.
+    /// Reads the records from the annotations of `objects`. Records that cannot be parsed are
+    /// skipped.
     ///
-    /// If several objects have the same name, the first record wins, so StatefulSets must come
-    /// before ConfigMaps. Later records only add their dynamic keys.
+    /// If several objects have the same name, the first object's record is used, so pass
+    /// StatefulSets before ConfigMaps. The records of later objects only add their dynamic keys to
+    /// that first record.
     pub fn read_all<'a>(objects: impl IntoIterator<Item = &'a ObjectMeta>) -> StatefulSetRecords {
         let mut records = StatefulSetRecords::new();
         let mut parsed_copies = BTreeSet::new();
@@ -123,7 +130,7 @@ impl StatefulSetRecord {
 
     /// Stores this record in the annotations of a StatefulSet and of its ConfigMap.
     pub(crate) fn write(&self, set: &mut StatefulSet, files: &mut ConfigMap) {
-        // The types in a record always serialize.
+        // Serializing a record cannot fail.
         let text = serde_json::to_string(self).unwrap_or_default();
         for meta in [&mut set.metadata, &mut files.metadata] {
             let annotations = meta.annotations.get_or_insert_default();
@@ -145,10 +152,12 @@ pub(crate) struct ClaimRecord {
     pub(crate) failover_stage: FailoverStage,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_closed: bool,
-    /// The group has lost all its volumes, and has yet to get the topics of the other groups.
+    /// Whether the group has lost all its volumes, and has not yet received a copy of the topics
+    /// from the other groups.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) lacks_metadata: bool,
-    /// The number of name servers that host the controller, copied from their record.
+    /// The number of name servers that host the controller. The number is copied from the record of
+    /// the name servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controllers: Option<i32>,
 }
@@ -180,13 +189,15 @@ pub(crate) struct AppliedPodSettings {
     /// The pod template, without the defaults that the API server adds. A new image is put into
     /// this template only after it has passed the image check.
     pub(crate) template: PodTemplateSpec,
-    /// The `rocketctl` image that belongs to this template, even if no container uses it.
+    /// The `rocketctl` image that belongs to the pod template. The image is recorded even if no
+    /// container uses it.
     pub(crate) tools_image: String,
     /// The hash of each configuration file, by ordinal. Dynamic keys are not hashed.
     pub(crate) config_hashes: Vec<String>,
 }
 
-/// The images that the pods were given for one spec, and the operator version that applied them.
+/// The images that were applied to the pods for one version of the spec, and the version of the
+/// operator that applied these images.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AppliedVersion {
@@ -202,14 +213,16 @@ pub(crate) struct AppliedVersion {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ComponentVersions {
     pub(crate) applied: AppliedVersion,
-    /// The last version that is known to work; `None` if a server has run with another image since.
+    /// The last version that is known to work. `None` if a server has run with a different image
+    /// since that version.
     pub(crate) last_good: Option<AppliedVersion>,
 }
 
 impl ComponentVersions {
-    /// Returns the version to start with. If `spec_hash` shows that the spec was reverted to that
-    /// of the last good version, this is the last good version. Otherwise it is the applied
-    /// version.
+    /// Returns the version that the plan starts from, which is normally the applied version.
+    ///
+    /// A user can undo a bad update by restoring the earlier spec. The current `spec_hash` then
+    /// matches the last good version, and that version is returned instead.
     pub(crate) fn for_spec(self, spec_hash: &str) -> AppliedVersion {
         let is_reverted = |good: &AppliedVersion| {
             good.spec_hash == spec_hash && self.applied.spec_hash != spec_hash
@@ -254,18 +267,16 @@ impl AppliedPodSettings {
     }
 
     /// Returns these pod settings with the images of `version`. Only the operator's own containers
-    /// are changed: the server container and the *tool containers*, which back up and restore.
+    /// are changed: the server container, and the *tool containers* for backup and restore.
     ///
-    /// If `version` has no tool containers, they are removed from the result. However, a pod with a
-    /// restore container keeps all its tool containers, because its broker must not start without
-    /// the restore.
+    /// The tool containers normally get the tools image of `version`. If `version` was built
+    /// without tool containers, they are removed instead. But if the pod has a restore container,
+    /// all tool containers stay, because the broker must not start without the restore.
     pub(crate) fn with_images_of(mut self, version: &AppliedVersion) -> Self {
         self.operator_version.clone_from(&version.operator_version);
 
-        // The spec hash names the spec that these settings match. If `version` has the same hash,
-        // its images can differ only because the operator was updated, so the hash stays valid.
-        // Otherwise the result mixes the settings of one spec with the images of another spec, and
-        // matches neither.
+        // `spec_hash` identifies the spec from which these settings were built. If `version` comes
+        // from another spec, the result mixes two specs and matches neither, so clear the hash.
         if self.spec_hash != version.spec_hash {
             self.spec_hash.clear();
         }
@@ -275,10 +286,11 @@ impl AppliedPodSettings {
             server.image.clone_from(&version.image);
         }
 
-        // Give the tool containers the tools image of `version`, or remove them.
-        let replaced_tools_image = self.tools_image.clone();
+        // Give the tool containers the tools image of `version`, or remove them. A tool container
+        // is recognized by its name and by the old tools image.
+        let old_tools_image = self.tools_image.clone();
         self.tools_image.clone_from(&version.tools_image);
-        let is_tool_container = |container: &Container| is_tool(container, &replaced_tools_image);
+        let is_tool_container = |container: &Container| is_tool(container, &old_tools_image);
         let has_restore_container = pod
             .init_containers
             .iter()
@@ -286,13 +298,17 @@ impl AppliedPodSettings {
             .any(|container| is_tool_container(container) && container.name == RESTORE);
         let keeps_tools = has_restore_container || version.has_tools;
 
-        for containers in std::iter::once(&mut pod.containers).chain(&mut pod.init_containers) {
-            containers.retain(|container| keeps_tools || !is_tool_container(container));
-            for container in containers
-                .iter_mut()
-                .filter(|container| is_tool_container(container))
-            {
-                container.image = Some(version.tools_image.clone());
+        let container_lists = std::iter::once(&mut pod.containers).chain(&mut pod.init_containers);
+        for containers in container_lists {
+            if keeps_tools {
+                for tool in containers
+                    .iter_mut()
+                    .filter(|container| is_tool_container(container))
+                {
+                    tool.image = Some(version.tools_image.clone());
+                }
+            } else {
+                containers.retain(|container| !is_tool_container(container));
             }
         }
 
@@ -307,7 +323,7 @@ pub(crate) fn is_tool(container: &Container, tools_image: &str) -> bool {
         && container.image.as_deref() == Some(tools_image)
 }
 
-/// The value of [`AppliedPodSettings::config_hashes`] for these files.
+/// Computes [`AppliedPodSettings::config_hashes`] for the config files `files`.
 pub(crate) fn config_hashes(files: Option<&BTreeMap<String, String>>) -> Vec<String> {
     let texts = files.into_iter().flat_map(BTreeMap::values);
     texts.map(|text| config_hash(text.as_bytes())).collect()
@@ -322,22 +338,26 @@ pub(crate) struct MasterAbsence {
     /// The uid of the StatefulSet. A StatefulSet that was restored from a backup has another uid,
     /// which invalidates this record.
     pub(crate) stateful_set_uid: String,
-    /// The cluster's generation. A pause changes the generation and so invalidates this record,
-    /// because the master may have been back unnoticed during the pause.
+    /// The `metadata.generation` of the RocketCluster. This record of an absence is valid only
+    /// while the generation stays the same.
+    ///
+    /// Pausing the cluster's reconciliation changes the generation. The record must then become
+    /// invalid, because the master may have returned during the pause without the operator
+    /// noticing.
     pub(crate) generation: Option<i64>,
 }
 
-/// What the next reconcile has to know about a change of the pods.
+/// What the next reconcile has to know about the rollout of new settings to the pods.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RolloutRecord {
     /// The rollouts of the name servers and of the brokers, in this order.
     pub(crate) components: [ComponentRolloutRecord; 2],
-    /// Groups that have passed a send check in this rolling restart, with the fingerprint of the
-    /// spec at that time.
+    /// The broker groups that have passed a send check in this rolling restart. Each group number
+    /// maps to the fingerprint that the spec had when the group passed.
     pub(crate) passed: BTreeMap<i32, String>,
-    /// The [`Rollback::scope`] of an earlier rollback that was lifted because its cause seemed to
-    /// be gone.
+    /// The [`Rollback::scope`] of a rollback that the operator has lifted in order to retry the
+    /// spec. The operator retries a spec only once, when the cause of the failure seems to be gone.
     pub(crate) retried_scope: Option<String>,
 }
 
@@ -346,14 +366,14 @@ pub(crate) struct RolloutRecord {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ComponentRolloutRecord {
     pub(crate) last_good: Option<RevertibleSettings>,
-    /// The last version that is known to work. It is kept when a crash puts [`Self::last_good`] in
-    /// doubt.
+    /// The last version that is known to work. A server crash can clear [`Self::last_good`], but
+    /// does not clear this field.
     pub(crate) last_good_version: Option<AppliedVersion>,
-    /// A server has run with another image since the last good version, and may have written data
-    /// that the old image cannot read.
+    /// Whether a server has run with a different image since the last good version. Such a server
+    /// may have written data that the last good image cannot read.
     pub(crate) has_run_other_image: bool,
-    /// A failing pod that may still recover, and since when it has been failing, in seconds since
-    /// 1970.
+    /// A failing pod that may still recover, and the time at which the pod began to fail, in
+    /// seconds since 1970.
     pub(crate) suspect: Option<(String, i64)>,
     pub(crate) rollback: Option<Rollback>,
 }
@@ -362,7 +382,8 @@ pub(crate) struct ComponentRolloutRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Rollback {
-    /// A fingerprint of the RocketCluster and its generation, to which this rollback applies.
+    /// A fingerprint of the RocketCluster and its generation. The rollback applies only while this
+    /// fingerprint stays the same.
     pub(crate) scope: String,
     /// A fingerprint of the servers' images. As long as `scope` stays the same, only another
     /// version of the operator can change the images.
@@ -370,8 +391,8 @@ pub(crate) struct Rollback {
     /// The uid of the pod that failed.
     pub(crate) uid: Option<String>,
     pub(crate) why: String,
-    /// Whether the failure has a cause outside the server. In that case the server was never
-    /// started, for example for lack of a Secret, of quota or of a node.
+    /// Whether the pod's failure has a cause outside the server, such as a missing Secret, an
+    /// exhausted quota or the lack of a node. In that case the server was never started.
     pub(crate) has_external_cause: bool,
 }
 
@@ -389,19 +410,20 @@ pub(crate) struct RevertibleSettings {
     pub(crate) pod: PodOverrides,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pools: Vec<RevertiblePool>,
-    /// Fingerprints of the settings that are never rolled back. The key is the name that status
-    /// messages use for the setting.
+    /// Fingerprints of the settings that are never rolled back. Each map key is the name that
+    /// status messages use for the setting.
     pub(crate) irreversible: BTreeMap<String, String>,
 }
 
-/// A pool as a rollback restores it: its settings, and the broker groups that belong to it.
+/// The state of a broker pool that a rollback restores: the pool's settings, and the broker groups
+/// that belong to the pool.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RevertiblePool {
     pub(crate) name: String,
     pub(crate) groups: BTreeSet<i32>,
     pub(crate) settings: PoolPodSettings,
-    /// The pool's storage class. A rollback does not revert it. It is recorded because `settings`
-    /// are known to work only with volumes of this class.
+    /// The pool's storage class. A rollback does not revert the class. The class is recorded
+    /// because `settings` are known to work only with volumes of this class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) storage_class_name: Option<String>,
 }

@@ -29,12 +29,12 @@ pub const CA_CERTIFICATE: &str = "ca.crt";
 /// A key in the servers' TLS Secret. Its value lists the listener hosts that the certificate
 /// covers, one per line.
 const LISTENER_HOSTS: &str = "listener-hosts";
-/// A key in the brokers' Secret. Like the other keys of that Secret, it is named after the
-/// `broker.conf` key whose value it holds.
+/// The key in the brokers' Secret that holds the initial user. Like the other keys of that Secret,
+/// it has the same name as the corresponding key in `broker.conf`.
 pub const INITIAL_USER: &str = "initAuthenticationUser";
 pub const BROKERS_USER: &str = "innerClientAuthenticationCredentials";
-/// The key in the brokers' Secret that holds the controller's account. It is the only account that
-/// the name servers get.
+/// The key in the brokers' Secret that holds the controller's account. The name servers get this
+/// account and no other.
 pub const CONTROLLER_USER: &str = "controllerCredentials";
 /// The key that marks a Secret as a service binding (servicebinding.io).
 pub const BINDING_TYPE: &str = "type";
@@ -59,8 +59,9 @@ pub fn user(name: &str, random: [u8; RANDOM_BYTES]) -> SecretData {
         .into()
 }
 
-/// The entries of a user's Secret that say where the cluster is. The keys `type`, `provider`,
-/// `host` and `port` come from the Service Binding Specification for Kubernetes 1.1.
+/// Returns the entries of a user's Secret that tell an application how to reach the cluster. The
+/// keys `type`, `provider`, `host` and `port` come from the Service Binding Specification for
+/// Kubernetes 1.1.
 pub fn binding(status: Option<&RocketClusterStatus>) -> SecretData {
     let name_server = status.and_then(|status| Some(&*status.name_servers.as_ref()?.address));
     let grpc = status.and_then(|status| Some(&*status.grpc.as_ref()?.address));
@@ -162,8 +163,9 @@ pub fn check_user_named(username: &str, data: &SecretData) -> Result<(), Invalid
 
 /// Checks that a Secret has a certificate, a key and a CA that servers can use.
 pub fn check_certificate(data: &SecretData) -> Result<(), InvalidSecret> {
-    // A PEM header is damaged if anything but `-----` follows its label. Reject it here, because
-    // the TLS library's error would quote the whole line, which may contain the key.
+    // A PEM header is damaged if anything but `-----` follows its label. Reject such a header
+    // before the TLS library sees it. The library's error would quote the whole line, which may
+    // contain the private key.
     let is_damaged = |line: &str| {
         let label = line.strip_prefix("-----BEGIN ");
         label.is_some_and(|label| {
@@ -294,8 +296,8 @@ pub fn covers_listeners(cluster: &ValidatedClusterSpec, secret: &SecretData) -> 
         .all(|host| issued.lines().any(|line| line == host))
 }
 
-/// Issues a new client certificate for a user. The certificate is not valid for a server, so its
-/// holder can neither replicate from a broker nor change a name server's data.
+/// Issues a new client certificate for a user. The certificate cannot be used as a server's
+/// certificate, so its holder can neither replicate from a broker nor change a name server's data.
 pub fn issue_client_certificate(
     cluster: &str,
     user: &str,

@@ -2,9 +2,10 @@
 //!
 //! The operator must distinguish two kinds of change. A change of the spec is applied at once. A
 //! change that comes with a new operator version waits until it is the cluster's turn to be
-//! updated. So a fingerprint must be the same in all operator versions: it covers only what the
-//! user wrote, without defaults. A field that a later version adds is not covered until somebody
-//! uses the field.
+//! updated. The operator recognizes a change of the spec by a changed fingerprint. So a spec must
+//! have the same fingerprint in all operator versions. The fingerprint therefore covers only what
+//! the user wrote, without defaults. A field that a later version adds is not covered until
+//! somebody uses the field.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +37,11 @@ pub struct SpecHash {
 }
 
 impl SpecHash {
-    /// Computes the fingerprints of a spec.
+    /// Computes three fingerprints of a spec:
+    /// - `name_server` covers the settings of the name servers' pods.
+    /// - `broker` covers the settings of the brokers' pods.
+    /// - `overrides` covers the fields with which a user can override the operator's defaults for
+    ///   pods.
     ///
     /// The destructuring patterns below deliberately have no `..`. A new field of the spec then
     /// causes a compile error until it is either hashed, or ignored with `_` because it changes no
@@ -248,9 +253,9 @@ mod tests {
         assert!(all.name_server != plain.name_server && all.broker != plain.broker);
     }
 
-    /// The fingerprints in this test are stored in every installation. If one of them changes, a
-    /// new operator version mistakes that for a spec change, and restarts all pods without waiting
-    /// for their cluster's turn.
+    /// Every installation stores fingerprints like those in this test. If a new operator version
+    /// computed different values, it would assume that the spec has changed. It would then restart
+    /// all pods without waiting for their cluster's turn to be updated.
     #[test]
     fn a_fingerprint_is_the_same_in_all_versions() {
         let of = hash_of(

@@ -1,8 +1,10 @@
-//! What the user sees: conditions with a reason and a message, totals, and rows (`docs/status.md`).
+//! Builds the status that the user sees. The status consists of conditions, totals and rows. Each
+//! condition has a reason and a message (`docs/status.md`).
 //!
-//! `Available` says whether clients can send and consume, `Ready` whether the cluster matches its
-//! spec, `Progressing` whether the operator is changing it, and `Degraded` whether the user should
-//! look at it. Exactly one of `Ready`, `Reconciling` and `Stalled` is true.
+//! `Available` says whether clients can send and consume. `Ready` says whether the cluster matches
+//! its spec. `Progressing` says whether the operator is changing the cluster. `Degraded` says
+//! whether the cluster needs the user's attention. Exactly one of `Ready`, `Reconciling` and
+//! `Stalled` is true.
 //!
 //! A condition keeps its transition time as long as its `status` field stays the same. No field or
 //! message contains a number that changes with traffic. So the status of an unchanged cluster does
@@ -78,22 +80,22 @@ pub const HIBERNATED: &str = "Hibernated";
 
 /// The maximum length of a message. The API server accepts 32768 characters.
 const MAX_MESSAGE_CHARS: usize = 2_000;
-/// A wait that lasts this long makes the cluster `Degraded`.
+/// If the operator has been waiting for something for this long, the cluster becomes `Degraded`.
 pub const LONG_WAIT_SECONDS: i64 = 300;
 /// The limit that is used instead of [`LONG_WAIT_SECONDS`] if Kubernetes reports why it cannot
 /// create a pod. Such a problem rarely resolves itself, but a missing service account or volume may
 /// still be created a moment later.
 const REFUSED_WAIT_SECONDS: i64 = 30;
-/// The limit that is used instead of [`LONG_WAIT_SECONDS`] if Kubernetes reports why an existing
-/// pod does not start, or that the pod's node is lost. The limit leaves time for a volume to be
-/// detached from the node on which the pod ran before.
+/// The limit that is used instead of [`LONG_WAIT_SECONDS`] in two cases: Kubernetes reports why an
+/// existing pod does not start, or it reports that the pod's node is lost. The limit leaves time
+/// for a volume to be detached from the node on which the pod ran before.
 const NOT_STARTED_WAIT_SECONDS: i64 = 60;
 /// How long a member of a dledger group must be missing before the status warns that the group
 /// cannot lose another member. The delay avoids a false warning at the end of a planned restart,
 /// when the leader may not have heard from all members yet.
 const MISSING_WAIT_SECONDS: i64 = 60;
-/// How long a problem with a Secret or an object may last before the cluster is `Stalled`. It
-/// applies to a missing or unusable Secret, and to an invalid object.
+/// The grace period before the cluster becomes `Stalled` because of a missing or unusable Secret,
+/// or because the API server rejects an object as invalid.
 const STALLED_GRACE_SECONDS: i64 = 120;
 /// Reason of a condition: the spec of the cluster is refused as a whole.
 pub const INVALID_SPEC: &str = "InvalidSpec";
@@ -137,7 +139,8 @@ impl ConditionUpdate {
     }
 }
 
-/// The condition `Reconciling` that accompanies a false `Ready`; `None` if `ready` is true.
+/// Returns the `Reconciling` condition that is reported while `Ready` is false. Returns `None` if
+/// `ready` is true.
 pub(crate) fn reconciling(ready: &ConditionUpdate) -> Option<ConditionUpdate> {
     (!ready.status).then(|| ConditionUpdate::new(RECONCILING, true, &ready.reason, &ready.message))
 }
@@ -148,11 +151,15 @@ pub(crate) fn count(number: usize) -> i32 {
 }
 
 /// The condition of this type in a status.
-fn find<'a>(status: Option<&'a RocketClusterStatus>, kind: &str) -> Option<&'a Condition> {
+fn find_condition<'a>(
+    status: Option<&'a RocketClusterStatus>,
+    kind: &str,
+) -> Option<&'a Condition> {
     status?.conditions.iter().find(|c| c.type_ == kind)
 }
 
-/// Removes the lag in bytes from a broker's reason for not being ready.
+/// Takes a broker's explanation of why it is not ready, and removes the number of bytes by which
+/// the broker lags.
 pub fn without_lag(reason: String) -> String {
     match reason.split_once(" bytes behind") {
         Some((before, after)) => {
@@ -172,7 +179,7 @@ pub fn status(
     now: &Time,
 ) -> RocketClusterStatus {
     let cluster = &plan.cluster;
-    let desired = desired_pods(cluster);
+    let all_pods = desired_pods(cluster);
     let groups: Vec<ObservedBrokerGroup> = cluster
         .broker
         .groups
@@ -181,20 +188,22 @@ pub fn status(
         .collect();
 
     // Each unhealthy pod, with the reason why it is unhealthy.
-    let unhealthy: Vec<(&DesiredPod, String)> = desired
+    let unhealthy: Vec<(&DesiredPod, String)> = all_pods
         .iter()
         .filter_map(|pod| Some((pod, check_pod_health(observed, pod, &groups).err()?.why)))
         .collect();
 
-    // Compute the condition `Progressing`. Then compute the readiness verdict, which consists of
-    // the condition `Ready` and, if needed, either `Reconciling` or `Stalled`.
-    let mut waiting = waits(plan, observed, &unhealthy, previous, now);
+    // List what the cluster waits for, and compute the condition `Progressing`.
+    let mut waiting = wait_rows(plan, observed, &unhealthy, previous, now);
     let in_rolling_restart = is_rolling(plan, previous);
     let scale_in = scale_in::scale_in_status(plan, previous, now);
     let progressing = progressing_condition(plan, scale_in.as_ref(), in_rolling_restart);
+
+    // Compute the readiness verdict. It consists of the condition `Ready` and, if needed, either
+    // `Reconciling` or `Stalled`.
     let scale_in_problem = scale_in::degraded_reason(plan, scale_in.as_ref(), now);
-    let console_wait = console::wait(cluster, observed, previous, now);
-    let verdict = readiness::ReadinessInput {
+    let console_wait = console::wait_row(cluster, observed, previous, now);
+    let readiness_verdict = readiness::ReadinessInput {
         plan,
         observed,
         groups: &groups,
@@ -213,12 +222,13 @@ pub fn status(
     // Compute the condition `Degraded`. During a rolling restart, each group is expected to lack
     // one member for a while, so the groups' quorums are not checked then.
     let groups_to_check: &[ObservedBrokerGroup] = if in_rolling_restart { &[] } else { &groups };
-    let mut degraded = degraded_condition(plan, observed, &desired, groups_to_check, &waiting, now);
+    let mut degraded =
+        degraded_condition(plan, observed, &all_pods, groups_to_check, &waiting, now);
     let restore_drill = backups::restore_drill(cluster, observed, previous);
     let cluster_problems = [
         scale_in_problem,
-        backups::overdue(observed),
-        backups::failed_drill(restore_drill.as_ref()),
+        backups::overdue_problem(observed),
+        backups::failed_drill_problem(restore_drill.as_ref()),
     ];
     let group_problems = groups
         .iter()
@@ -232,46 +242,39 @@ pub fn status(
 
     // Build the rows of `status.brokers`. They show which brokers are ready, and so whether a
     // restore from a backup has finished.
-    let all_broker_rows = broker_rows(plan, observed, &desired, &groups, &unhealthy);
-    let restored = backups::has_started_from_backup(cluster, &all_broker_rows, previous);
-    let restored_at = backups::restored_at(cluster, observed, restored, previous, now);
+    let all_broker_rows = broker_rows(plan, observed, &all_pods, &groups, &unhealthy);
+    let is_restored = backups::has_started_from_backup(cluster, &all_broker_rows, previous);
+    let restored_at = backups::restored_at(cluster, observed, is_restored, previous, now);
 
     // The remaining conditions.
-    let available = availability::available_condition(plan, observed, &desired, &groups);
+    let available = availability::available_condition(plan, observed, &all_pods, &groups);
     let update_pending_condition = update_pending(plan, previous);
     let mut condition_updates = vec![
-        verdict.ready,
+        readiness_verdict.ready,
         available,
         progressing,
         degraded,
         update_pending_condition,
     ];
-    condition_updates.extend(verdict.stalled_or_reconciling);
+    condition_updates.extend(readiness_verdict.stalled_or_reconciling);
     condition_updates.extend(security_warning(cluster, restored_at.as_ref(), now));
 
-    // Compute the totals. `brokerVolumeSize` covers only the StatefulSets that use the cluster-wide
-    // volume size, and not those whose broker pool sets its own size.
+    // Compute the totals.
     let generation = cluster.generation;
     let count_brokers = |predicate: fn(&&BrokerStatus) -> bool| {
         count(all_broker_rows.iter().filter(predicate).count())
     };
     let is_replicated = groups.iter().any(|group| group.brokers.len() > 1);
-    let stateful_sets_with_shared_size = cluster
-        .broker
-        .groups
-        .iter()
-        .filter(|(_, pool)| pool.size.is_none())
-        .map(|(group, _)| names::broker_group(&cluster.name, *group));
     let mut status = RocketClusterStatus {
         observed_generation: generation,
-        applied_spec_hash: verdict.applied_spec_hash,
+        applied_spec_hash: readiness_verdict.applied_spec_hash,
         operator_version: Some(cluster.operator_version.clone()),
         version: settings_version(plan),
         conditions: conditions(condition_updates, generation, previous, now),
         name_servers: Some(name_servers_status(cluster, observed)),
         grpc: Some(grpc_status(cluster)),
         listeners: listener_statuses(observed),
-        restored,
+        restored: is_restored,
         restored_at,
         restore_drill,
         console: console::console_status(cluster, observed),
@@ -279,7 +282,7 @@ pub fn status(
         scale_in,
         migration: plan.migration.rows.clone(),
         overrides: overrides(cluster, observed),
-        broker_volume_size: volume_size(observed, stateful_sets_with_shared_size),
+        broker_volume_size: volume_size(observed, sets_with_cluster_wide_volume_size(cluster)),
         name_server_volume_size: volume_size(observed, [names::name_server(&cluster.name)]),
         broker_groups: groups
             .iter()
@@ -295,13 +298,27 @@ pub fn status(
         brokers: all_broker_rows,
     };
 
-    // The survival conditions are derived from all broker rows. So compute them before the list of
-    // rows is truncated to its maximum length.
+    // The survival conditions say whether the cluster survives the loss of a node or of a zone.
+    // They are derived from all broker rows, so compute them before the list of rows is truncated
+    // to its maximum length.
     let survival_conditions = survival::conditions(cluster, &status, previous, now);
     status.conditions.extend(survival_conditions);
     bounds::truncate_brokers(&mut status);
     bounds::truncate_migration(&mut status.migration);
     status
+}
+
+/// Returns the names of the brokers' StatefulSets, except for those whose pool sets its own volume
+/// size.
+fn sets_with_cluster_wide_volume_size(
+    cluster: &ValidatedClusterSpec,
+) -> impl Iterator<Item = String> {
+    cluster
+        .broker
+        .groups
+        .iter()
+        .filter(|(_, pool)| pool.size.is_none())
+        .map(|(group, _)| names::broker_group(&cluster.name, *group))
 }
 
 /// The rows of `status.brokers`, sorted by group and ordinal.
@@ -370,9 +387,9 @@ fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
     selector
 }
 
-/// Returns the value of `status.groups`, which is the size of the pool that `spec.broker.groups`
-/// scales. The pool's groups are counted up to the last one that has been opened. If the spec omits
-/// `spec.broker.groups`, the operator keeps at least this many groups.
+/// Returns the value of `status.groups`: the number of broker groups in the pool that is sized by
+/// `spec.broker.groups`. The pool's groups are counted up to the last one that has been opened. If
+/// the spec omits `spec.broker.groups`, the operator keeps at least this many groups.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let broker = &cluster.broker;
     let desired = broker.scaled_groups.as_ref()?;
@@ -575,7 +592,8 @@ fn overrides(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Vec<
 const ROLLING: &str = "Rolling";
 
 /// Whether a rolling restart is in progress. While the last pod restarts, no pod is outdated any
-/// more. In that phase, the answer is taken from the previous status.
+/// more, so the plan does not show the rolling restart. In that phase, the answer is taken from the
+/// previous status.
 fn is_rolling(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> bool {
     !plan.outdated.is_empty() || (!plan.waiting.is_empty() && reports_rolling(previous))
 }
@@ -592,13 +610,16 @@ fn elapsed_seconds(wait: &ClusterWaitStatus, now: &Time) -> i64 {
     now.0.as_second() - wait.since.0.as_second()
 }
 
-/// Builds the condition `UpdatePending`. After an operator upgrade, the condition is true until the
-/// pods have the settings of the new operator version.
+/// Builds the condition `UpdatePending`.
+///
+/// A new operator version may give the pods other settings. Clusters receive this *update* one
+/// after another. The condition is true while this cluster waits for its turn, and then until its
+/// pods have the new settings.
 fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) -> ConditionUpdate {
     let version = &plan.cluster.operator_version;
 
-    // The update of the pods has not begun, because something holds it back.
-    if let Some(update) = &plan.update {
+    // The update of the pods has not begun.
+    if let Some(update) = &plan.queued_update {
         let old_version = update.from.as_deref().unwrap_or("an earlier version");
         let (reason, why) = match &update.blocker {
             _ if plan.cluster.paused => (PAUSED, "spec.paused is true"),
@@ -611,19 +632,22 @@ fn update_pending(plan: &ReconcilePlan, previous: Option<&RocketClusterStatus>) 
         return ConditionUpdate::new(UPDATE_PENDING, true, reason, message);
     }
 
-    // The update has begun, in this reconcile or an earlier one. It lasts until the cluster has
-    // converged.
+    // The update is not queued, so it is either in progress or over. It begins when the cluster's
+    // turn comes (`may_apply_update`), in this reconcile or an earlier one. It lasts until the
+    // cluster has converged.
     let mut previous_conditions = previous.iter().flat_map(|status| &status.conditions);
     let was_updating =
         previous_conditions.any(|c| c.type_ == UPDATE_PENDING && c.reason == UPDATING);
-    // Clusters are updated one after another. An update that was rolled back counts as unfinished,
-    // so that the next cluster does not receive the same update.
+
+    // An update that was rolled back counts as unfinished, so that the next cluster keeps waiting
+    // and does not receive the same update.
     let is_rolled_back = plan
         .refusals
         .iter()
         .any(|refusal| refusal.reason == RefusalReason::RolledBack);
     let is_done = plan.is_converged() && !is_rolled_back;
-    if (plan.may_apply_update || was_updating) && !is_done {
+    let has_begun = plan.may_apply_update || was_updating;
+    if has_begun && !is_done {
         return updating(version);
     }
 
@@ -638,7 +662,8 @@ fn updating(version: &str) -> ConditionUpdate {
 
 /// Whether a status reports that the update to this operator version has begun.
 pub fn is_updating_to(status: Option<&RocketClusterStatus>, version: &str) -> bool {
-    find(status, UPDATE_PENDING).is_some_and(|pending| pending.message == updating(version).message)
+    find_condition(status, UPDATE_PENDING)
+        .is_some_and(|pending| pending.message == updating(version).message)
 }
 
 /// Returns the last known status, changed to report that the update to this operator version begins
@@ -686,8 +711,8 @@ pub fn refused(
     with_unknown_availability(status, generation, previous, now)
 }
 
-/// Sets `Available` to `Unknown`: the operator has not queried the servers, which may well be
-/// serving clients.
+/// Sets `Available` to `Unknown`. This is for cases in which the operator has not queried the
+/// servers, so it cannot tell whether they are serving clients.
 fn with_unknown_availability(
     mut status: RocketClusterStatus,
     generation: Option<i64>,
@@ -708,7 +733,8 @@ fn unknown_availability(generation: Option<i64>, before: &[Condition], now: &Tim
 /// Reason of a condition: the operator cannot parse the object.
 pub const NOT_READABLE: &str = "NotReadable";
 
-/// The conditions of an object of any kind that the operator cannot parse.
+/// Returns the conditions to report when the operator cannot parse an object. The object can be of
+/// any kind.
 ///
 /// The result is a copy of `before` in which `Ready` is false and `Stalled` is true. For a cluster,
 /// `Degraded` also becomes true, and `Available` becomes `Unknown`.
@@ -751,9 +777,9 @@ pub struct ReconcileFailure<'a> {
 /// Builds the status after a failed reconcile step. The conditions `Ready` and `Degraded` name the
 /// failure, and either `Stalled` or `Reconciling` is true.
 ///
-/// `current` is the result of [`status`], if the reconcile got that far, and the new status is
-/// based on it. Without `current`, the new status is based on `previous`, with `Available` set to
-/// `Unknown`.
+/// `current` is the status that this reconcile has computed with [`status`], if the reconcile got
+/// that far. The new status is based on `current`. Without `current`, it is based on the `previous`
+/// status, with `Available` set to `Unknown`.
 pub fn failed(
     operator_version: &str,
     current: Option<RocketClusterStatus>,
@@ -768,22 +794,24 @@ pub fn failed(
         needs_user_action,
     } = *failure;
 
-    let current_stalled_condition = find(current.as_ref(), STALLED)
+    let current_stalled_condition = find_condition(current.as_ref(), STALLED)
         .map(|stalled| ConditionUpdate::new(STALLED, true, &stalled.reason, &stalled.message));
     let mut status = current.unwrap_or_else(|| {
         let last = previous.cloned().unwrap_or_default();
         with_unknown_availability(last, generation, previous, now)
     });
 
-    // The cluster is stalled if only the user can fix the failure. A grace period first gives other
-    // controllers the chance to fix it. The cluster also stays stalled if `current` says so. In all
-    // other cases a retry may succeed, so the cluster is still reconciling.
+    // The cluster is stalled if only the user can fix the failure. During a grace period this is
+    // not reported yet, because another controller, such as cert-manager, may still fix it.
     let is_stalled_by_failure = needs_user_action && !is_in_grace_period(reason, previous, now);
     let stalled_or_reconciling = if is_stalled_by_failure {
         ConditionUpdate::new(STALLED, true, reason, message)
+    } else if let Some(stalled) = current_stalled_condition {
+        // The cluster is stalled regardless of this failure.
+        stalled
     } else {
-        current_stalled_condition
-            .unwrap_or_else(|| ConditionUpdate::new(RECONCILING, true, reason, message))
+        // A retry may succeed.
+        ConditionUpdate::new(RECONCILING, true, reason, message)
     };
     status
         .conditions
@@ -802,24 +830,30 @@ pub fn failed(
     // previous hash.
     status.applied_spec_hash = previous.and_then(|last| last.applied_spec_hash.clone());
 
-    // Clusters take turns at an operator upgrade, and the reason `WaitsForTurn` holds this
-    // cluster's place in the queue. Replace that reason, so that other clusters do not wait for
-    // this failing cluster.
+    // Clusters take turns at an operator upgrade. Other clusters must not wait for this failing
+    // one.
+    give_up_place_in_upgrade_queue(&mut status);
+
+    status.operator_version = Some(operator_version.to_owned());
+    status
+}
+
+/// Removes this cluster from the queue of clusters that wait for an operator upgrade, so that other
+/// clusters do not wait for it. A cluster holds its place in that queue through the condition
+/// reason `WaitsForTurn`, so this function replaces that reason.
+fn give_up_place_in_upgrade_queue(status: &mut RocketClusterStatus) {
     for condition in &mut status.conditions {
         if condition.reason == WAITS_FOR_TURN {
             condition.reason = "NotReady".to_owned();
         }
     }
-
-    status.operator_version = Some(operator_version.to_owned());
-    status
 }
 
 /// Whether it is too early to report `Stalled`, because another controller may still solve the
 /// problem. For example, cert-manager may deliver a Secret, or Kubernetes may finish deleting an
 /// object with immutable fields.
 fn is_in_grace_period(reason: &str, previous: Option<&RocketClusterStatus>, now: &Time) -> bool {
-    let degraded = find(previous, DEGRADED).filter(|c| c.status == "True");
+    let degraded = find_condition(previous, DEGRADED).filter(|c| c.status == "True");
     let since = degraded.map_or(now, |c| &c.last_transition_time);
     [RefusalReason::SecretNotUsable.as_str(), OBJECT_INVALID].contains(&reason)
         && now.0.as_second() - since.0.as_second() < STALLED_GRACE_SECONDS
@@ -860,7 +894,8 @@ fn conditions(
 }
 
 /// Turns an update into the condition that is stored. `before` holds the conditions of the previous
-/// status. If the condition's `status` field is the same there, the old transition time is kept.
+/// status. If the condition's `status` field has not changed since then, the old transition time is
+/// kept.
 pub(crate) fn condition(
     update: ConditionUpdate,
     generation: Option<i64>,
@@ -916,10 +951,10 @@ fn check_pod_health(
     check_healthy(observed, desired, group)
 }
 
-/// Returns the rows of `status.waiting`. There is one row for each unhealthy pod. The plan's next
-/// step gets a row too, if it waits for something other than those pods. The caller may add one
-/// more row for the console.
-fn waits(
+/// Returns the rows of `status.waiting`. There is one row for each unhealthy pod. If the plan's
+/// next step waits for something other than those pods, that step gets a row too. The caller may
+/// add one more row for the console.
+fn wait_rows(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
     unhealthy: &[(&DesiredPod, String)],
@@ -928,7 +963,7 @@ fn waits(
 ) -> Vec<ClusterWaitStatus> {
     let mut rows: Vec<ClusterWaitStatus> = unhealthy
         .iter()
-        .map(|(desired, why)| wait(desired.pod.clone(), why, previous, now))
+        .map(|(desired, why)| wait_row(desired.pod.clone(), why, previous, now))
         .collect();
     bounds::truncate_pod_waits(&mut rows, observed);
 
@@ -941,7 +976,7 @@ fn waits(
         // A wait is identified by its subject, and here the message serves as the subject. A
         // changed message means progress, so it starts a new wait.
         let subject = message.chars().take(MAX_MESSAGE_CHARS).collect();
-        rows.push(wait(subject, message, previous, now));
+        rows.push(wait_row(subject, message, previous, now));
     }
 
     rows
@@ -949,7 +984,7 @@ fn waits(
 
 /// Builds a row of `status.waiting`. If the previous status has a row with the same subject, that
 /// row's start time is kept.
-fn wait(
+fn wait_row(
     subject: String,
     message: &str,
     previous: Option<&RocketClusterStatus>,
@@ -967,8 +1002,8 @@ fn wait(
 }
 
 /// Builds the condition `Degraded`. Its possible causes are, in this order: refused spec changes,
-/// unreachable volumes, failing pods, waits that take too long, and quorums at risk. The message
-/// lists all causes that apply, and the first of them determines the condition's reason.
+/// unreachable volumes, failing pods, waits that take too long, and quorums at risk. The first
+/// cause that applies determines the condition's reason. The message lists all causes that apply.
 ///
 /// Only the quorums of `groups_to_check` are checked.
 fn degraded_condition(
@@ -1018,8 +1053,9 @@ fn degraded_condition(
         }
     }
 
-    // Dledger groups that cannot lose another member. If the first refused change was refused for
-    // `QuorumAtRisk`, its message already explains that risk, so skip this check.
+    // Dledger groups that cannot lose another member. Skip this check if the reason is already
+    // `QuorumAtRisk`. That reason then comes from a refused change, whose message explains the
+    // risk.
     let is_quorum_reported = reason == Some(RefusalReason::QuorumAtRisk.as_str());
     let has_been_missing_for_long = |pod: &str| {
         waiting
@@ -1045,10 +1081,12 @@ fn degraded_condition(
     }
 }
 
-/// Says why a pod fails, with its Kubernetes event and a remedy if there are any.
+/// Describes why a pod fails. The text includes the pod's Kubernetes event and a remedy, if they
+/// exist.
 fn pod_failure_message(observed: &ObservedCluster, pod: &ObservedPod) -> String {
     let trouble = pod.failure_reason.as_deref().unwrap_or_default();
-    // All stranded pods share one remedy, which is reported separately.
+    // A stranded pod cannot be scheduled on the node that has its volume. The remedy is the same
+    // for all stranded pods, so it is reported separately.
     if pod.is_stranded() {
         return format!("{}: {trouble}", pod.name);
     }
@@ -1059,8 +1097,8 @@ fn pod_failure_message(observed: &ObservedCluster, pod: &ObservedPod) -> String 
     })
 }
 
-/// Returns the reason and the message for the condition `Degraded`, if the cluster has been in
-/// `wait` for too long. `wait.for` names what the cluster waits for, usually a pod.
+/// Decides whether `wait` has lasted too long. If so, returns the reason and the message for the
+/// condition `Degraded`. `wait.for` names what the cluster waits for, usually a pod.
 fn overdue_wait(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -1070,8 +1108,8 @@ fn overdue_wait(
 ) -> Option<(&'static str, String)> {
     let waited_seconds = elapsed_seconds(wait, now);
 
-    // A shorter deadline than `LONG_WAIT_SECONDS` applies if a Kubernetes event explains the wait.
-    // The event says why the pod is not created, or why the existing pod does not start.
+    // Any wait is overdue after `LONG_WAIT_SECONDS`. A shorter deadline applies if a Kubernetes
+    // event says why the pod is not created, or why the existing pod does not start.
     let is_explained_by_event = observed.events.contains_key(&wait.r#for);
     let (reason, short_deadline_seconds) = match observed.pod(&wait.r#for) {
         None => ("FailedCreate", REFUSED_WAIT_SECONDS),

@@ -1,8 +1,8 @@
 //! Predicts what the loss of a node or a zone does to a cluster (`docs/node-loss.md`).
 //!
-//! The prediction needs only the spec and the status. So the operator's conditions and
-//! `kubectl rocket what-if` agree, and the plugin needs no permission to read Nodes. Pods that are
-//! not ready now are treated as lost, too.
+//! The prediction needs only the spec and the status of the RocketCluster. So the operator's
+//! conditions and the plugin command `kubectl rocket what-if` give the same answer, and the plugin
+//! needs no permission to read Nodes. Pods that are currently not ready also count as lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -69,7 +69,7 @@ pub enum MessagesAtRisk {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerGroupPrediction {
-    /// `brokerName`.
+    /// The name of the broker group (`brokerName`).
     pub name: String,
     /// The group answers sends with `SEND_OK`.
     pub takes_sends: bool,
@@ -103,8 +103,8 @@ pub struct AffectedTopics {
 }
 
 impl LossPrediction {
-    /// Returns the topics that the predicted loss affects. `topics` has the topics of each broker
-    /// group, by the group's `brokerName`.
+    /// Returns the topics that suffer from the predicted loss of brokers. `topics` has the topics
+    /// of each broker group, by the group's `brokerName`.
     pub fn affected_topics(
         &self,
         topics: &BTreeMap<String, BTreeMap<String, TopicSummary>>,
@@ -127,8 +127,9 @@ impl LossPrediction {
                     continue;
                 }
 
-                // The topic loses its write queues in this group. Record it provisionally, because the
-                // outcome also depends on the other groups.
+                // The topic loses its write queues in this group. So the topic is a candidate for
+                // `stopped` and, if it is ordered, for `partly_stopped`. The candidates are
+                // filtered below, when all groups have been seen.
                 affected.stopped.insert(name.clone());
                 if topic.ordered {
                     affected.partly_stopped.insert(name.clone());
@@ -136,8 +137,9 @@ impl LossPrediction {
             }
         }
 
-        // A topic is stopped only if no group accepts its messages. An ordered topic is only partly
-        // stopped if some group still accepts its messages.
+        // A topic is *stopped* if no group accepts its messages any more. An ordered topic is
+        // *partly stopped* if another group still does, because the keys that map to the lost
+        // queues cannot be sent there.
         affected
             .stopped
             .retain(|name| !still_writable.contains(name));
@@ -205,68 +207,126 @@ fn predict_group(
         .filter(|broker| broker.ready)
         .partition(|broker| lost.contains(&broker.placement));
 
-    let is_master = |broker: &&BrokerStatus| broker.role == Some(BrokerStatusRole::Master);
-    let is_unfenced = |broker: &&BrokerStatus| !cluster.broker.fenced.contains(&broker.pod);
-    let is_sync = cluster.mode == ClusterMode::MasterSlaveSync;
-
-    // `guaranteed_copies` is the number of brokers that are sure to have an acknowledged message.
-    let (takes_sends, is_readable, guaranteed_copies) = match cluster.failover.stage(group) {
-        // A dledger group needs a majority of its members for both sends and reads.
-        _ if cluster.mode == ClusterMode::DLedger => {
-            let majority = brokers.len() / 2 + 1;
-            let has_leader = survivors.len() >= majority;
-            let takes_sends = has_leader && survivors.iter().any(is_unfenced);
-            (takes_sends, has_leader, majority)
-        }
-        // With failover, the controller elects a survivor.
-        FailoverStage::On(durability) => {
-            // Without the controller, no master is elected, and a lost slave is never removed from
-            // the in-sync set. Without the controller, sends are therefore acknowledged only if the
-            // group has lost no broker at all.
-            let keeps_master = survivors.iter().any(is_master);
-            let can_acknowledge = has_controller || (keeps_master && lost_brokers.is_empty());
-            let needs_slave = is_sync && durability == DataDurability::Required;
-            let min_brokers = if needs_slave { 2 } else { 1 };
-            let has_enough_brokers = survivors.len() >= min_brokers;
-
-            let takes_sends =
-                can_acknowledge && has_enough_brokers && survivors.iter().any(is_unfenced);
-            let has_master = keeps_master || (has_controller && !survivors.is_empty());
-            let guaranteed_copies = if is_sync {
-                lost_brokers.len() + survivors.len()
-            } else {
-                1
-            };
-            (takes_sends, has_master, guaranteed_copies)
-        }
-        // With fixed roles, sends need the master, but a slave may serve reads.
-        FailoverStage::Off | FailoverStage::Leaving => {
-            let guaranteed_copies = if is_sync { required_copies(cluster) } else { 1 };
-            let master = survivors.iter().copied().find(is_master);
-            let slaves_serve_reads = !is_set(cluster, "slaveReadEnable", "false");
-            let takes_sends =
-                master.as_ref().is_some_and(is_unfenced) && survivors.len() >= guaranteed_copies;
-            let is_readable = master.is_some() || (slaves_serve_reads && !survivors.is_empty());
-            (takes_sends, is_readable, guaranteed_copies)
-        }
+    let loss = GroupLoss {
+        cluster,
+        lost_brokers,
+        survivors,
     };
-
-    // The newest messages are at risk if all their guaranteed copies, including the master's, may
-    // be on lost brokers.
-    let at_risk = if survivors.is_empty() && !lost_brokers.is_empty() {
-        MessagesAtRisk::All
-    } else if lost_brokers.iter().any(is_master) && lost_brokers.len() >= guaranteed_copies {
-        MessagesAtRisk::Newest
+    let remaining = if cluster.mode == ClusterMode::DLedger {
+        loss.with_dledger(brokers.len())
     } else {
-        MessagesAtRisk::Nothing
+        match cluster.failover.stage(group) {
+            FailoverStage::On(durability) => loss.with_failover(durability, has_controller),
+            FailoverStage::Off | FailoverStage::Leaving => loss.with_fixed_roles(),
+        }
     };
 
+    // A group that the operator has closed takes no sends, whatever survives.
     Some(BrokerGroupPrediction {
         name: first_broker.name.clone(),
-        takes_sends: takes_sends && !cluster.broker.closed.contains_key(&group),
-        is_readable,
-        at_risk,
+        takes_sends: remaining.takes_sends && !cluster.broker.closed.contains_key(&group),
+        is_readable: remaining.is_readable,
+        at_risk: loss.messages_at_risk(remaining.guaranteed_copies),
     })
+}
+
+/// The ready brokers of one group, split into those that are lost with a node or zone and those
+/// that survive.
+struct GroupLoss<'a> {
+    cluster: &'a ValidatedClusterSpec,
+    lost_brokers: Vec<&'a BrokerStatus>,
+    survivors: Vec<&'a BrokerStatus>,
+}
+
+/// What a broker group can still do after a loss.
+struct RemainingService {
+    takes_sends: bool,
+    is_readable: bool,
+    /// The number of brokers that are sure to have an acknowledged message.
+    guaranteed_copies: usize,
+}
+
+impl GroupLoss<'_> {
+    /// A dledger group needs a majority of its members for both sends and reads.
+    fn with_dledger(&self, member_count: usize) -> RemainingService {
+        let majority = member_count / 2 + 1;
+        let has_leader = self.survivors.len() >= majority;
+        RemainingService {
+            takes_sends: has_leader && self.has_unfenced_survivor(),
+            is_readable: has_leader,
+            guaranteed_copies: majority,
+        }
+    }
+
+    /// Predicts the remaining service of a group with failover. If the master is lost, the
+    /// controller elects a surviving broker.
+    fn with_failover(&self, durability: DataDurability, has_controller: bool) -> RemainingService {
+        // Without the controller, no master is elected, and a lost slave is never removed from the
+        // in-sync set. Sends are then acknowledged only if the group has lost no broker at all.
+        let keeps_master = master_among(&self.survivors).is_some();
+        let can_acknowledge = has_controller || (keeps_master && self.lost_brokers.is_empty());
+
+        let needs_slave = self.is_sync() && durability == DataDurability::Required;
+        let min_brokers = if needs_slave { 2 } else { 1 };
+        let has_enough_brokers = self.survivors.len() >= min_brokers;
+
+        let ready_count = self.lost_brokers.len() + self.survivors.len();
+        RemainingService {
+            takes_sends: can_acknowledge && has_enough_brokers && self.has_unfenced_survivor(),
+            is_readable: keeps_master || (has_controller && !self.survivors.is_empty()),
+            guaranteed_copies: if self.is_sync() { ready_count } else { 1 },
+        }
+    }
+
+    /// With fixed roles, sends need the master, but a slave may serve reads.
+    fn with_fixed_roles(&self) -> RemainingService {
+        let guaranteed_copies = if self.is_sync() {
+            required_copies(self.cluster)
+        } else {
+            1
+        };
+        let master = master_among(&self.survivors);
+        let slaves_serve_reads = !is_set(self.cluster, "slaveReadEnable", "false");
+        RemainingService {
+            takes_sends: master.is_some_and(|master| self.is_unfenced(master))
+                && self.survivors.len() >= guaranteed_copies,
+            is_readable: master.is_some() || (slaves_serve_reads && !self.survivors.is_empty()),
+            guaranteed_copies,
+        }
+    }
+
+    /// Returns which acknowledged messages the loss puts at risk. Each message is sure to be on
+    /// `guaranteed_copies` brokers, including the master. So the newest messages are at risk if at
+    /// least that many brokers are lost, and the master is among them.
+    fn messages_at_risk(&self, guaranteed_copies: usize) -> MessagesAtRisk {
+        let loses_master = master_among(&self.lost_brokers).is_some();
+        if self.survivors.is_empty() && !self.lost_brokers.is_empty() {
+            MessagesAtRisk::All
+        } else if loses_master && self.lost_brokers.len() >= guaranteed_copies {
+            MessagesAtRisk::Newest
+        } else {
+            MessagesAtRisk::Nothing
+        }
+    }
+
+    fn is_sync(&self) -> bool {
+        self.cluster.mode == ClusterMode::MasterSlaveSync
+    }
+
+    fn is_unfenced(&self, broker: &BrokerStatus) -> bool {
+        !self.cluster.broker.fenced.contains(&broker.pod)
+    }
+
+    fn has_unfenced_survivor(&self) -> bool {
+        self.survivors.iter().any(|broker| self.is_unfenced(broker))
+    }
+}
+
+fn master_among<'a>(brokers: &[&'a BrokerStatus]) -> Option<&'a BrokerStatus> {
+    brokers
+        .iter()
+        .copied()
+        .find(|broker| broker.role == Some(BrokerStatusRole::Master))
 }
 
 /// Whether the spec sets this broker key to this value.
@@ -275,7 +335,8 @@ fn is_set(cluster: &ValidatedClusterSpec, key: &str, value: &str) -> bool {
     given.is_some_and(|given| given.trim().eq_ignore_ascii_case(value))
 }
 
-/// The number of copies that a synchronous master with a fixed role needs to acknowledge a message.
+/// The number of brokers that must have a message before a synchronous master with a fixed role
+/// acknowledges it.
 fn required_copies(cluster: &ValidatedClusterSpec) -> usize {
     let number = |key: &str| cluster.broker.config.get(key)?.trim().parse().ok();
     let adapts = is_set(cluster, "enableAutoInSyncReplicas", "true");

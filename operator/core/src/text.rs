@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-/// The maximum number of pods that a message lists by name. For the remaining pods, it gives only
-/// their number.
+/// The maximum number of pods that a message lists by name. If there are more pods, the message
+/// only says how many were left out.
 pub(crate) const MAX_LISTED_PODS: usize = 5;
 
 /// Joins the first [`MAX_LISTED_PODS`] sentences, and appends how many sentences were left out.

@@ -7,8 +7,8 @@
 //!
 //! There are no finalizers, so deleting an object never waits for the operator. Instead, the
 //! operator keeps *notes*: a list of the topics, groups and users that must be deleted together
-//! with their objects. When a noted name no longer has an object, the operator deletes it from the
-//! brokers.
+//! with their objects. When the object of a noted topic, group or user is gone, the operator
+//! deletes that topic, group or user from the brokers.
 
 pub mod accounts;
 mod patch;
@@ -28,7 +28,7 @@ use self::accounts::UserSecretOptions;
 pub use self::patch::{BrokerMetadataEntry, UserAccount};
 use self::patch::{ConsumerGroupPatch, DELETE, MetadataPatch, TopicPatch, UserPatch};
 pub use self::placement::place_ordered_topics;
-use self::placement::{awaits_all_groups, template};
+use self::placement::{awaits_all_groups, existing_ordered_topic};
 use crate::api::{
     CleanupPolicy, ClusterReference, DurationSpec, MessageType, MetadataResourceStatus,
     OrderPlacement, PasswordSecretReference, RocketConsumerGroup, RocketTopic, RocketUser,
@@ -94,11 +94,11 @@ pub struct DesiredMetadata {
     /// `metadata.name`.
     pub object: String,
     pub namespace: String,
-    /// Whether the object belongs to a tenant, which means that its RocketCluster is in another
-    /// namespace.
+    /// Whether the object belongs to a tenant. That is the case if the object and its RocketCluster
+    /// are in different namespaces.
     pub is_tenant: bool,
-    /// Whether the object's namespace claims the RocketMQ name for the first time in this
-    /// reconcile. See [`tenants`].
+    /// Whether the object belongs to a tenant that had no claim on this RocketMQ name before the
+    /// current reconcile. See [`tenants`].
     has_new_claim: bool,
     /// Whether this is a placeholder for an object that cannot be parsed. See [`placeholder`].
     pub is_placeholder: bool,
@@ -387,9 +387,9 @@ fn permissions(spec: &RocketUserSpec) -> Vec<PolicyEntryInfo> {
 /// Builds a placeholder for an object that cannot be parsed. Also returns the reference to the
 /// object's cluster.
 ///
-/// The placeholder owns the object's RocketMQ name and preserves what is recorded about that name,
-/// but it changes nothing in the brokers. Returns `None` if not even the cluster reference and the
-/// name can be parsed.
+/// The placeholder takes the object's place as the owner of the RocketMQ name. So whatever the
+/// operator has recorded about that name is preserved. The placeholder changes nothing in the
+/// brokers. Returns `None` if not even the cluster reference and the name can be parsed.
 pub fn placeholder<K: MetadataCustomResource + DeserializeOwned>(
     metadata: &ObjectMeta,
     spec: &Value,
@@ -419,7 +419,8 @@ pub fn initial_user(secret: &str, name: &str, password: &str) -> DesiredMetadata
         has_new_claim: false,
         is_placeholder: false,
         uid: None,
-        // Without a creation time, the initial user ranks before all objects, and so owns its name.
+        // The initial user has no creation time. So it counts as older than all objects, and always
+        // owns its user name.
         created: None,
         generation: None,
         name: name.to_owned(),
@@ -444,8 +445,8 @@ impl DesiredMetadata {
         (self.namespace.clone(), self.object.clone())
     }
 
-    /// Orders objects that have the same name in RocketMQ. The one with the lowest rank owns the
-    /// name.
+    /// Returns a sort key for objects that have the same name in RocketMQ. The object with the
+    /// lowest key owns the name.
     fn rank(&self) -> (bool, Option<&Time>, &str) {
         (self.is_tenant, self.created.as_ref(), &self.object)
     }
@@ -463,16 +464,16 @@ impl DesiredMetadata {
 pub struct BrokerGroupMetadata {
     /// The broker name.
     pub name: String,
-    /// The master's entries for the names that have an object or are noted for deletion. The error
-    /// says why the entries cannot be read.
+    /// The entries that the group's master has, or the reason why they cannot be read. The table
+    /// contains only names that have a Kubernetes object or are noted for deletion.
     pub table: Result<BrokerMetadataTable, String>,
-    /// For each topic that [`shrinking`] returns, the number of queues in use. The count includes
-    /// all queues up to the last queue that has messages.
+    /// The number of queues in use, for each topic that [`shrinking`] returns. A queue counts as in
+    /// use if it has messages, or if a queue with a higher id has messages.
     pub queues_in_use: BTreeMap<String, i32>,
     /// The group is being removed, so nothing new is created on it.
     pub is_leaving: bool,
-    /// Whether this group was taken from a cluster status that lags behind the cluster's spec. If
-    /// so, broker groups may be about to be added or removed.
+    /// Whether the information about this group comes from a cluster status that does not reflect
+    /// the cluster's current spec yet. If so, broker groups may be about to be added or removed.
     pub is_outdated: bool,
     /// The ordered topics that belong on this group; see [`place_ordered_topics`].
     pub placed_topics: BTreeSet<String>,
@@ -493,7 +494,7 @@ impl BrokerGroupMetadata {
         }
     }
 
-    fn row(&self, name: &str) -> Option<&BrokerMetadataEntry> {
+    fn entry(&self, name: &str) -> Option<&BrokerMetadataEntry> {
         self.table.as_ref().ok()?.get(name)
     }
 }
@@ -502,9 +503,9 @@ impl BrokerGroupMetadata {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MetadataReconcilePlan {
     /// The names of the topics, consumer groups or users that must be deleted from the brokers once
-    /// their Kubernetes objects are deleted. The caller must store these notes before it changes
+    /// their Kubernetes objects are deleted. The caller must store these names before it changes
     /// any broker.
-    pub notes: BTreeSet<String>,
+    pub noted_names: BTreeSet<String>,
     pub changes: Vec<PlannedMetadataChange>,
     pub deletions: Vec<PlannedMetadataDeletion>,
 }
@@ -535,29 +536,32 @@ pub struct PlannedMetadataDeletion {
 /// `declarations`. Each declaration is a Kubernetes object that stands for one name in RocketMQ: a
 /// topic, a consumer group or a user.
 ///
-/// A name that must be deleted from the brokers together with its object is *noted*, so that the
-/// name is still known once the object is gone. `noted` has the names that the previous plan has
-/// noted. The caller replaces them with the `notes` of the returned plan.
+/// Some entries must be deleted from the brokers when their object is deleted. The plan *notes* the
+/// name of such an entry, so that the name is still known once the object is gone. `noted_names`
+/// has the names that the previous plan has noted. The caller passes the noted names of the
+/// returned plan to the next call.
 pub fn plan(
     kind: MetadataResourceKind,
     declarations: &[DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
-    noted: &BTreeSet<String>,
+    noted_names: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
     // Several objects may declare the same name. Only one of them, the owner, counts.
     let mut owners = owners(declarations);
 
-    // Ignore a user object that has never had an account and cannot get one now. If such an object
-    // owned its name, it would keep the account of a deleted object alive. And deleting the object
-    // would delete an account that belongs to somebody else.
+    // Ignore a user object that has never had an account and cannot get one now. If the brokers
+    // have an account with that name, the account is not this object's, so owning it would do harm:
+    // - If the account belongs to somebody else, deleting this object would delete that account.
+    // - If the account is left from a deleted object, this object would prevent its deletion.
     owners.retain(|_, owner| !owner.lacks_account());
 
-    // Create or update the entry of each owner. Note its name if the entry is to be deleted with
-    // the object. Skip placeholders, which stand in for objects that cannot be read.
+    // A *placeholder* stands in for an object that exists but cannot be parsed. For each owner that
+    // is not a placeholder, create or update the entry. Also note the name, if the entry is to be
+    // deleted with the object.
     let mut plan = MetadataReconcilePlan::default();
     for (name, owner) in owners.iter().filter(|(_, owner)| !owner.is_placeholder) {
         if owner.when_deleted == VolumeRetentionPolicy::Delete {
-            plan.notes.insert((*name).to_owned());
+            plan.noted_names.insert((*name).to_owned());
         }
         let changes = brokers
             .iter()
@@ -566,29 +570,32 @@ pub fn plan(
     }
 
     // Delete each noted name that no longer has an object.
-    for name in noted {
-        // A placeholder still protects its name from deletion. The placeholder of a user also
-        // protects the user's numbered accounts (`name@2` and so on). The loop above has skipped
-        // placeholders, so renew their notes here.
+    for name in noted_names {
+        // The object behind a placeholder still exists, so do not delete its entries. For a user,
+        // these include the numbered accounts (`name@2` and so on), whose `base_name` is the user's
+        // name. Renew the note here, because the loop above has skipped placeholders.
         let (base_name, _) = accounts::split(name);
-        let owner = owners.get(base_name);
-        if let Some(owner) = owner.filter(|owner| owner.is_placeholder) {
-            if owner.when_deleted == VolumeRetentionPolicy::Delete {
-                plan.notes.insert(name.clone());
+        let placeholder = owners.get(base_name).filter(|owner| owner.is_placeholder);
+        if let Some(placeholder) = placeholder {
+            if placeholder.when_deleted == VolumeRetentionPolicy::Delete {
+                plan.noted_names.insert(name.clone());
             }
             continue;
         }
 
-        if owners.contains_key(name.as_str()) {
+        let has_object = owners.contains_key(name.as_str());
+        if has_object {
             continue;
         }
 
         // The name stays noted until the caller has deleted it from all groups.
-        let holders = brokers.iter().filter(|broker| broker.row(name).is_some());
-        plan.notes.insert(name.clone());
+        let groups_with_entry = brokers.iter().filter(|broker| broker.entry(name).is_some());
+        plan.noted_names.insert(name.clone());
         plan.deletions.push(PlannedMetadataDeletion {
             name: name.clone(),
-            brokers: holders.map(|broker| broker.name.clone()).collect(),
+            brokers: groups_with_entry
+                .map(|broker| broker.name.clone())
+                .collect(),
             all_groups_answered: brokers.iter().all(|broker| broker.table.is_ok()),
         });
     }
@@ -607,6 +614,8 @@ fn plan_change(
 ) -> Option<PlannedMetadataChange> {
     let name = &declaration.name;
     let current_entry = broker.table.as_ref().ok()?.get(name);
+
+    // A broker cannot change the cleanup policy of an existing topic.
     if declaration
         .patch
         .conflicting_cleanup_policy(current_entry)
@@ -615,28 +624,16 @@ fn plan_change(
         return None;
     }
 
-    // If the broker group has no entry with this name yet, check whether the entry may be created
-    // now.
-    if current_entry.is_none() {
-        // A broker group that is being removed gets no new entries, with two exceptions. It gets
-        // the ordered topics that are placed on it. It also gets users, because consumers read from
-        // the group until it is gone.
-        let is_kept_off_leaving_group = broker.is_leaving
-            && kind != MetadataResourceKind::User
-            && !broker.placed_topics.contains(name);
-        let is_excluded = is_kept_off_leaving_group || broker.excluded_topics.contains(name);
-        if is_excluded
-            || awaits_all_groups(declaration, all_brokers)
-            || declaration.lacks_password()
-        {
-            return None;
-        }
+    if current_entry.is_none() && !may_create_entry(kind, declaration, broker, all_brokers) {
+        return None;
     }
 
-    // Apply the declared fields to the current entry. If the broker group lacks an ordered topic
-    // that another broker group has, start from the other group's entry instead.
+    // Apply the declared fields to the current entry. If this broker group lacks an ordered topic
+    // that another group has, start from the other group's entry, because that entry may have
+    // settings that the declaration omits. `queues_in_use` keeps the patch from removing queues
+    // that still have messages.
     let queues_in_use = broker.queues_in_use.get(name).copied();
-    let base_entry = current_entry.or_else(|| template(all_brokers, name));
+    let base_entry = current_entry.or_else(|| existing_ordered_topic(all_brokers, name));
     let desired_entry = declaration.patch.apply(name, base_entry, queues_in_use);
     if current_entry == Some(&desired_entry) {
         return None;
@@ -648,6 +645,29 @@ fn plan_change(
         before: current_entry.cloned(),
         after: desired_entry,
     })
+}
+
+/// Whether the entry for `declaration` may be created on the broker group `broker` now.
+fn may_create_entry(
+    kind: MetadataResourceKind,
+    declaration: &DesiredMetadata,
+    broker: &BrokerGroupMetadata,
+    all_brokers: &[BrokerGroupMetadata],
+) -> bool {
+    let name = &declaration.name;
+
+    // A broker group that is being removed gets no new entries, with two exceptions. The first is
+    // an ordered topic that is placed on this group. The second is a user, because consumers must
+    // be able to read from the group until the group is gone.
+    let is_needed_while_leaving =
+        kind == MetadataResourceKind::User || broker.placed_topics.contains(name);
+    if broker.is_leaving && !is_needed_while_leaving {
+        return false;
+    }
+    if broker.excluded_topics.contains(name) {
+        return false;
+    }
+    !awaits_all_groups(declaration, all_brokers) && !declaration.lacks_password()
 }
 
 /// Returns the object that owns each RocketMQ name. An object in the cluster's own namespace wins
@@ -664,9 +684,9 @@ pub fn owners(declarations: &[DesiredMetadata]) -> BTreeMap<&str, &DesiredMetada
     owners
 }
 
-/// The topics that have more read queues than their objects specify, and no surplus write queues.
-/// Before the surplus read queues are removed, the caller has to find out which of them still have
-/// messages.
+/// Returns the topics whose read queues must be reduced. Such a topic has more read queues than its
+/// object specifies, and its write queues have already been reduced. Before the surplus read queues
+/// are removed, the caller has to find out which of them still have messages.
 pub fn shrinking(declarations: &[DesiredMetadata], table: &BrokerMetadataTable) -> Vec<String> {
     let shrinks = |(name, owner): (&str, &DesiredMetadata)| {
         let desired_queues = owner.patch.queues()?;
@@ -690,8 +710,8 @@ pub struct MetadataChangeFailure {
     pub why: String,
 }
 
-/// The changes that were not made. The key is the broker name and the name of the topic, consumer
-/// group or user.
+/// The changes that were not made. The key is a pair: the broker name, and the name of the topic,
+/// consumer group or user.
 pub type MetadataChangeFailures = BTreeMap<(String, String), MetadataChangeFailure>;
 
 /// Why the topics, consumer groups and users of a cluster cannot be reconciled now.
@@ -729,8 +749,9 @@ pub fn blocked_status(
     let groups = last.and_then(|last| last.ready_broker_groups.zip(last.total_broker_groups));
     let mut status = status_with(declaration, vec![ready, progress], groups, now);
 
-    // `whenDeleted: Delete` takes effect only after a plan has noted the name for deletion. No plan
-    // runs while the cluster is blocked, so keep reporting the previous value.
+    // `whenDeleted: Delete` takes effect only after a plan has added the name to the list of names
+    // to delete. No plan runs while the cluster is blocked. So the status keeps its previous value
+    // of `whenDeleted`.
     if status.when_deleted == Some(VolumeRetentionPolicy::Delete) {
         status.when_deleted = last.and_then(|last| last.when_deleted);
     }
@@ -769,14 +790,19 @@ pub fn status(
     reconciled(findings.conditions(kind, declaration), Some(groups))
 }
 
-/// The status of an object whose name in RocketMQ belongs to another object, `owner`.
+/// Returns the status of `declaration` when another object, `owner`, declares the same name in
+/// RocketMQ and takes precedence.
 fn name_conflict_status(
     kind: MetadataResourceKind,
     declaration: &DesiredMetadata,
     owner: &DesiredMetadata,
     now: &Time,
 ) -> MetadataResourceStatus {
-    let owner_and_remedy = if owner.is_tenant == declaration.is_tenant {
+    // A *tenant's* object is one outside the RocketCluster's namespace. An object inside that
+    // namespace wins over a tenant's object. Between two objects of the same sort, the older one
+    // wins.
+    let is_decided_by_age = owner.is_tenant == declaration.is_tenant;
+    let owner_and_remedy = if is_decided_by_age {
         let resource = kind.resource();
         let object = &owner.object;
         format!("{resource} {object}, which is older: delete one of the two")
@@ -792,8 +818,8 @@ fn name_conflict_status(
     let ready = ConditionUpdate::new(READY, false, "NotTheOldest", &message);
     let stalled = ConditionUpdate::new(STALLED, true, "NotTheOldest", &message);
 
-    // The RocketMQ user now has the password of the owning object, so this object no longer has
-    // valid credentials.
+    // If the objects declare a user, that user now has the password of `owner`. So `declaration` no
+    // longer has valid credentials.
     MetadataResourceStatus {
         credentials: None,
         binding: None,
@@ -832,9 +858,11 @@ impl GroupFindings {
         findings
     }
 
-    /// Compares the broker group `broker` with the declared topic, consumer group or user, and adds
-    /// at most one finding to `self`. A broker group that matches the declaration yields no
-    /// finding.
+    /// Compares the broker group `broker` with the declared topic, consumer group or user. Adds at
+    /// most one *finding* to `self`, and none if they match. A finding is a reason to wait, a
+    /// refusal, or a remark, and later appears in the status of the Kubernetes object.
+    ///
+    /// `failures` has the changes that were attempted and have failed.
     ///
     /// `is_creation_held` says that `declaration` is an ordered topic that may not be created on
     /// any broker group yet; see [`awaits_all_groups`].
@@ -888,16 +916,16 @@ impl GroupFindings {
             return;
         }
 
-        // The broker group has the declared entry. One finding is still possible: if the number of
-        // a topic's queues was reduced, the topic keeps its surplus read queues as long as they
-        // have messages.
+        // The broker group has the declared entry. One finding is still possible: the declaration
+        // may have reduced the number of a topic's queues. The topic then keeps its surplus read
+        // queues as long as these queues have messages.
         let queues_in_use = broker.queues_in_use.get(name).copied();
-        let desired_entry = declaration.patch.apply(name, current_entry, queues_in_use);
-        let read_queues = desired_entry
+        let planned_entry = declaration.patch.apply(name, current_entry, queues_in_use);
+        let read_queues = planned_entry
             .as_topic()
             .map_or(0, |topic| topic.read_queue_nums);
-        let desired_queues = declaration.patch.queues().unwrap_or(read_queues);
-        if read_queues > desired_queues {
+        let declared_queues = declaration.patch.queues().unwrap_or(read_queues);
+        if read_queues > declared_queues {
             self.surplus_queues.push(format!(
                 "consumers still read {read_queues} queues of {group}, until the messages in them have expired"
             ));
@@ -969,8 +997,8 @@ impl GroupFindings {
     }
 }
 
-/// Builds an object's status with the given conditions. The credentials and the binding are copied
-/// from the previous status.
+/// Builds an object's status with the given conditions. The fields `credentials` and `binding` are
+/// copied from the previous status.
 fn status_with(
     declaration: &DesiredMetadata,
     updates: Vec<ConditionUpdate>,

@@ -10,8 +10,8 @@ use k8s_openapi::jiff::{Timestamp, ToSpan};
 
 use crate::api::{ClusterUpdatesSpec, DayOfWeek, MaintenanceWindow, RocketCluster, UpdatePolicy};
 
-/// The condition type that says that a cluster's pods still have the settings of another operator
-/// version.
+/// The type of the status condition `UpdatePending`. The condition is true while a cluster's pods
+/// still have the settings that another operator version generated.
 pub const UPDATE_PENDING: &str = "UpdatePending";
 
 /// The annotation that starts a cluster's pending update immediately. Its value must be the
@@ -166,9 +166,9 @@ impl UpgradeQueueEntry {
     }
 }
 
-/// Returns a blocker if the given cluster has to wait for another cluster. The blocker names the
-/// cluster that is being updated. If no update is running, it names the first of the clusters that
-/// are ahead in the queue.
+/// Returns a blocker if the given cluster has to wait for another cluster. If another cluster is
+/// being updated, the blocker names that cluster. Otherwise the blocker names the first cluster
+/// that is ahead in the queue.
 pub fn queue_blocker(
     namespace: &str,
     name: &str,
@@ -315,8 +315,8 @@ mod tests {
         ];
         assert_eq!(says("a", &all).unwrap(), "shop/b is being updated");
 
-        // A cluster that is blocked by something other than the queue, here by a manual policy,
-        // does not hold up the clusters behind it.
+        // The cluster `a` waits because of its manual update policy, not because of the queue. Such
+        // a cluster does not hold up the clusters behind it.
         let all = [
             queue_entry("a", Some("Manual"), "2"),
             queue_entry("b", waits, "2"),

@@ -44,7 +44,8 @@ pub struct OperatorDefaults {
     /// Images are `<repository>/mqnamesrv:<tag>`, `<repository>/mqbroker:<tag>` and
     /// `<repository>/rocketctl:<tag>`.
     pub repository: String,
-    /// This is also the version of the operator, because all images of a release have the same tag.
+    /// The tag of the default images. It is also the version of the operator, because all images of
+    /// a release have the same tag.
     pub tag: String,
     pub pull_policy: PullPolicy,
     /// The default image pull secrets. They are used for pods whose spec names no pull secrets.
@@ -113,7 +114,8 @@ pub struct ValidatedClusterSpec {
 /// What the plan has found out about the change that is being rolled out to the pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutFindings {
-    /// What the check of a new image waits for; `None` if no check is pending.
+    /// A description of what the pending check of a new image is waiting for. `None` if no image
+    /// check is pending.
     pub image_check: Option<String>,
     /// The broker groups that passed a send check earlier in this rolling restart but fail it now,
     /// by group number.
@@ -123,8 +125,8 @@ pub struct RolloutFindings {
     /// Whether a rollback is in effect: pods get the last settings that worked, instead of the
     /// settings in the spec.
     pub is_rolled_back: bool,
-    /// Whether the settings that failed differ from the last good settings in more than their
-    /// images. If so, updating the operator does not fix the failure.
+    /// After a rollback: whether the failed pod settings differ from the last good settings in
+    /// anything besides their images. If so, updating the operator does not fix the failure.
     pub has_bad_settings: bool,
 }
 
@@ -158,13 +160,13 @@ pub struct ValidatedNameServerSpec {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedBrokerSpec {
-    /// The groups by their numbers, each with its pool. [`crate::plan`] adds the groups that still
-    /// exist although the spec no longer has them.
+    /// The pool of each broker group, keyed by group number. [`crate::plan`] adds the groups that
+    /// still exist although the spec no longer has them.
     pub groups: BTreeMap<i32, Arc<BrokerPool>>,
     /// The numbers of the groups that the spec has.
     pub desired_groups: BTreeSet<i32>,
-    /// The numbers of the groups whose count is set by `spec.broker.groups`. `None` if every pool
-    /// sets its own number of groups.
+    /// The group numbers of the pool whose size is set by `spec.broker.groups`. `None` if every
+    /// pool sets its own number of groups.
     pub scaled_groups: Option<std::ops::Range<i32>>,
     /// The pools of the spec, including those without groups.
     pub pools: Vec<Arc<BrokerPool>>,
@@ -176,7 +178,7 @@ pub struct ValidatedBrokerSpec {
     pub replicas_per_group: i32,
     /// The current size of each group that has not reached [`Self::replicas_per_group`] yet. Only
     /// [`crate::plan`] sets this.
-    pub staged: BTreeMap<i32, i32>,
+    pub interim_group_sizes: BTreeMap<i32, i32>,
     /// Groups that accept no new messages, with the reason. Only [`crate::plan`] sets this.
     pub closed: BTreeMap<i32, BrokerGroupCloseReason>,
     /// The groups that have lost all their volumes, and so lack topics that the other groups have.
@@ -198,7 +200,8 @@ pub struct ValidatedBrokerSpec {
     /// The image that makes and restores backups.
     pub tools_image: String,
     pub config: BTreeMap<String, String>,
-    /// `shutdownDrainMs`; it determines the grace period of the pods.
+    /// The value of `shutdownDrainMs`. The termination grace period of the broker pods is derived
+    /// from it.
     pub shutdown_drain_ms: u32,
     pub storage: StorageSpec,
     pub backup: Option<BackupSpec>,
@@ -230,8 +233,8 @@ pub struct ValidatedConsoleSpec {
 pub enum BrokerGroupCloseReason {
     /// The group has never accepted messages, and does not have all topics and consumer groups yet.
     New,
-    /// The group starts accepting messages once it has all topics and consumer groups. Its volumes
-    /// may hold unread messages.
+    /// The group is joining the cluster, and starts accepting messages once it has all topics and
+    /// consumer groups. Unlike a `New` group, it may have unread messages on its volumes.
     Joining,
     /// The group will be removed.
     Leaving,
@@ -248,7 +251,7 @@ impl ValidatedBrokerSpec {
 
     /// The number of brokers that a group should have now.
     pub fn replicas(&self, group: i32) -> i32 {
-        self.staged
+        self.interim_group_sizes
             .get(&group)
             .copied()
             .unwrap_or(self.replicas_per_group)
@@ -287,13 +290,14 @@ impl fmt::Display for InvalidSpec {
 
 impl std::error::Error for InvalidSpec {}
 
-/// The broker key that names the dledger member that should be the leader if possible.
+/// The broker config key that names the preferred leader of a dledger group.
 pub(crate) const PREFERRED_LEADER: &str = "preferredLeaderId";
 /// `shutdownDrainMs` if the spec does not set it.
 const DEFAULT_SHUTDOWN_DRAIN_MS: u32 = 2_000;
 /// The largest `shutdownDrainMs` that the broker accepts.
 const MAX_SHUTDOWN_DRAIN_MS: u32 = 600_000;
-/// The longest value in `config`. All files of a group share a ConfigMap, which may have 1 MiB.
+/// The maximum length of a value in `config`. The limit is needed because all config files of a
+/// group share one ConfigMap, which can hold at most 1 MiB.
 const MAX_VALUE_BYTES: usize = 4_096;
 /// Longest key in `config`.
 const MAX_KEY_BYTES: usize = 128;
@@ -374,16 +378,16 @@ pub fn validate(
     let spec = &cluster.spec;
     let mode = spec.mode;
 
-    // `name` is the name of the Kubernetes resource. `cluster_name` is the name of the cluster in
-    // RocketMQ.
+    // `name` is the name of the Kubernetes resource.
     let name = cluster.metadata.name.clone().unwrap_or_default();
     check_name(&name, &mut problems);
 
+    // `cluster_name` is the name of the cluster in RocketMQ.
     let cluster_name = spec.cluster_name.clone().unwrap_or_else(|| name.clone());
     check_rocketmq_name("spec.clusterName", &cluster_name, &mut problems);
 
-    // Check the numbers of name servers and brokers. With failover, the name servers also act as
-    // the controller, and their number defaults to the first of `CONTROLLER_COUNTS`.
+    // Check the number of name servers. With failover, the name servers also act as the controller,
+    // so their number defaults to the first of `CONTROLLER_COUNTS`.
     let name_server_count = match (spec.name_server.replicas, &spec.broker.failover) {
         (Some(replicas), _) => replicas,
         (None, Some(_)) => failover::CONTROLLER_COUNTS[0],
@@ -396,6 +400,8 @@ pub fn validate(
         MAX_NAME_SERVERS,
     );
 
+    // Check the broker groups. `groups` maps each group number to the group's pool. `scaled_groups`
+    // are the groups whose count is set by `spec.broker.groups`.
     let pools::PoolLayout {
         pools,
         groups,
@@ -432,7 +438,7 @@ pub fn validate(
     memory::check(&spec.broker, &broker_config, &mut problems);
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
 
-    // Check pods, networking, and access control.
+    // Check the rest: pods, update windows, networking, tenants, labels, fencing and security.
     check_workloads(spec, &mut problems);
     check_windows(&spec.updates, &mut problems);
     let last_group = desired_groups.last().copied().unwrap_or(0);
@@ -450,7 +456,8 @@ pub fn validate(
 
     problems.into_result()?;
 
-    // The spec is valid. Fill in the defaults.
+    // The spec is valid. Fill in the defaults. The fields that start empty, such as `closed` and
+    // `rollout`, are set later by the plan.
     let image = spec.image.clone().unwrap_or_default();
     let repository = image
         .repository
@@ -492,7 +499,7 @@ pub fn validate(
             pools,
             replaced_volumes: BTreeSet::new(),
             replicas_per_group,
-            staged: BTreeMap::new(),
+            interim_group_sizes: BTreeMap::new(),
             closed: BTreeMap::new(),
             emptied: BTreeSet::new(),
             scale_in: spec.broker.scale_in.clone(),
@@ -654,8 +661,9 @@ fn check_workloads(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks that an egress policy has a rule for backups. The address of the object store is in a
-/// Secret, so only the user can write that rule.
+/// If the spec has an egress policy and uses backups, checks that the policy has a rule for
+/// reaching the object store. Only the user can write that rule, because the address of the object
+/// store is in a Secret.
 fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     let egress = spec
         .network_policy
@@ -670,9 +678,10 @@ fn check_egress(spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks that each name in `spec.broker.fenced` has the form of a broker pod's name. Whether the
-/// pod exists is left to the plan, because a pod that the spec no longer has may be fenced while it
-/// is being removed.
+/// Checks that each name in `spec.broker.fenced` has the form of a broker pod's name.
+///
+/// Only the plan checks whether the pod exists. The spec alone cannot tell, because a user may
+/// fence a pod that is being removed and is no longer in the spec.
 fn check_fenced(name: &str, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     for pod in &spec.broker.fenced {
         let prefix = format!("{name}-broker-");
@@ -796,8 +805,8 @@ fn check_name(name: &str, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// Checks a cluster name or broker name against upstream's rule for topic names, which applies
-/// because each of them is also the name of a topic.
+/// Checks a cluster name or broker name against upstream's rule for topic names. The rule applies
+/// because brokers create a topic named after each cluster and each broker group.
 fn check_rocketmq_name(path: &str, name: &str, problems: &mut SpecFieldErrors) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '_' | '-');
     if name.is_empty() || name.len() > 127 || !name.chars().all(allowed) {
@@ -838,7 +847,8 @@ fn check_property_key(key: &str, owned: &[(&str, &str)]) -> Result<(), String> {
         return Err("is not a valid property name".to_owned());
     }
 
-    // Letter case is ignored, so that a key with wrong case gets the same explanation.
+    // Ignore letter case, so that a reserved key is rejected with the same error even if it is
+    // written in the wrong case.
     match owned
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(key))
@@ -936,8 +946,8 @@ fn check_size(path: &str, size: &str, problems: &mut SpecFieldErrors) {
     }
 }
 
-/// The spec field `field` adds a container to the brokers' pods. Rejects any of the user's
-/// containers that has the same name.
+/// Rejects any user-defined container that is called `name`. The name is reserved for the container
+/// that the spec field `field` adds to the brokers' pods.
 fn check_container_name(
     name: &str,
     field: &str,
@@ -957,8 +967,8 @@ fn additional_containers(pod: &PodOverrides) -> impl Iterator<Item = (&'static s
     sidecars.chain(pod.init_containers.iter().map(|c| ("initContainers", c)))
 }
 
-/// The spec field `field` adds volumes to the brokers' pods. Rejects any of the user's volumes that
-/// has the same name as one of them.
+/// Rejects any user-defined volume that has a reserved name. The names are reserved for the volumes
+/// that the spec field `field` adds to the brokers' pods.
 fn check_volume_names(
     names: [&str; 2],
     field: &str,
@@ -972,6 +982,8 @@ fn check_volume_names(
     }
 }
 
+/// Checks the brokers' backup settings: the durations, the container and volume names that backups
+/// reserve, and `restoreWhenEmpty`.
 fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut SpecFieldErrors) {
     for (field, value) in [
         ("every", Some(backup.every)),
@@ -990,8 +1002,9 @@ fn check_backup(backup: &BackupSpec, spec: &RocketClusterSpec, problems: &mut Sp
     let volumes = [names::BACKUP_SECRET_VOLUME, names::DRILL_VOLUME];
     check_volume_names(volumes, "broker.backup", pod, problems);
 
-    // `own_backups` is the restore that `restoreWhenEmpty` implies. A cluster can have only one
-    // restore.
+    // If `restoreWhenEmpty` is set, `own_backups` returns a restore from the cluster's own backups.
+    // `spec.restore()` returns the restore in `spec.bootstrap.restore`. A cluster can have only one
+    // of the two.
     match (backup.own_backups(), spec.restore()) {
         (Some(_), Some(_)) => problems.add(
             "spec.broker.backup.restoreWhenEmpty",
@@ -1084,7 +1097,7 @@ fn check_tls(resource_name: &str, spec: &RocketClusterSpec, problems: &mut SpecF
         problems.add("spec.security.tls.secretRef", sentence);
     }
 
-    let console_pod = spec.console.as_ref().map(|console_pod| &console_pod.pod);
+    let console_pod = spec.console.as_ref().map(|console| &console.pod);
     for (path, pod) in [
         ("spec.broker.pod", Some(&spec.broker.pod)),
         ("spec.nameServer.pod", Some(&spec.name_server.pod)),
@@ -1200,7 +1213,7 @@ fn check_console_ingress(ingress: &ConsoleIngressSpec, problems: &mut SpecFieldE
     let secret_name = ingress
         .tls_secret_ref
         .as_ref()
-        .map(|secret_name| &*secret_name.name);
+        .map(|secret_ref| &*secret_ref.name);
     for (field, name) in [
         ("className", ingress.class_name.as_deref()),
         ("tlsSecretRef.name", secret_name),

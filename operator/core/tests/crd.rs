@@ -36,7 +36,8 @@ fn every_string_and_list_of_ours_is_bounded() {
         }
 
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            // Embedded Kubernetes types have no bounds, and none of our rules inspects them.
+            // The fields with embedded Kubernetes types are exempt from the check for size bounds.
+            // They need no bounds, because none of our validation rules inspects them.
             let embedded = [
                 "affinity",
                 "tolerations",
@@ -95,9 +96,10 @@ fn no_field_is_nullable() {
     }
 }
 
-/// Some objects in the spec turn a feature on just by being present. These objects must be atomic,
-/// because server-side apply turns a non-atomic object into `null` when it loses its last field.
-/// All other objects must not be atomic, because an atomic object can have only one field manager.
+/// Some objects in the spec turn a feature on just by being present. The schema must mark these
+/// objects as atomic. Otherwise, server-side apply would turn such an object into `null` when its
+/// last field is removed. No other object may be atomic, because an atomic object can have only one
+/// field manager.
 #[test]
 fn exactly_the_objects_that_turn_a_feature_on_are_atomic() {
     fn walk(pointer: &str, schema: &Value, spec: &Value, atomic: &mut Vec<String>) {

@@ -105,8 +105,8 @@ pub async fn report(agent: &str) -> Option<BackupAgentReport> {
 
 /// Asks the sidecar at `host:port` whether its broker's log contains any data.
 ///
-/// The request names `pod`, and only that pod's sidecar accepts it. So if another pod has inherited
-/// the address, its answer cannot be mistaken for that of `pod`.
+/// The request names `pod`, and only that pod's sidecar accepts the request. So if another pod now
+/// has the address, the other pod's answer cannot be mistaken for the answer of `pod`.
 pub async fn has_data(agent: &str, namespace: &str, pod: &str) -> Result<bool, BackupAgentError> {
     let url = format!("http://{agent}/stores/{namespace}/{pod}");
     Ok(serde_json::from_slice(&http::get(&url, TIMEOUT).await?)?)

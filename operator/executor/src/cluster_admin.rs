@@ -1,6 +1,7 @@
-//! Requests to name servers and brokers. The operator reads the configuration that each server runs
-//! with, whether every name server lists each broker, and how far brokers are behind. The operator
-//! also sets config keys in running brokers, and changes the members of dledger groups.
+//! Requests from the operator to name servers and brokers. The operator reads the running
+//! configuration of each server, checks that every name server lists each broker, and reads the
+//! replication lag of the brokers. The operator also sets config keys in running brokers, and
+//! changes the members of dledger groups.
 //!
 //! Requests go to the IPs of the pods, so they work without DNS and Services.
 
@@ -38,8 +39,8 @@ use crate::readers;
 pub struct InspectServersRequest {
     pub name_servers: Vec<NameServerToInspect>,
     pub brokers: Vec<BrokerToInspect>,
-    /// Whether to read each master's *inventory* (its topics and consumer groups), and the order
-    /// topics of the name servers.
+    /// Whether to read each master's *inventory* (its topics and consumer groups). If set, the list
+    /// of ordered topics is also read from the name servers.
     pub inventory: bool,
     /// Whether the inventories also include the masters' users.
     pub users: bool,
@@ -370,8 +371,9 @@ impl ClusterAdmin for RemotingClusterAdmin {
             PlannedMembershipChange::Remove { id } => {
                 self.admin.dledger_remove_member(server_address, id).await
             }
-            // `Promote` and `Forget` are decided by the failover controller. For these two changes,
-            // `server_address` is the address of a name server, through which the controller is reached.
+            // The changes above go to the dledger leader at `server_address`. `Promote` and
+            // `Forget` go to the failover controller instead. For these two changes,
+            // `server_address` is a name server through which the controller is reached.
             PlannedMembershipChange::Promote { id, .. } => {
                 let accept_loss = false;
                 let controller = self.admin_via(server_address);
@@ -461,8 +463,8 @@ impl RemotingClusterAdmin {
             report.inventory = add_users(inventory, &self.admin, address).await;
         }
 
-        // Read the readers of each topic before counting the unread messages, so that the count
-        // covers every reader in the inventory.
+        // Fetch the consumer groups that read each topic before counting the unread messages. The
+        // count then covers every group that the inventory lists as a reader.
         if request.readers
             && let Some(inventory) = report.inventory.take()
         {
@@ -498,14 +500,14 @@ impl RemotingClusterAdmin {
         Some((report, table))
     }
 
-    /// Returns a client that sends requests to `name_server`, or to the controller's leader by way
-    /// of `name_server`.
+    /// Returns an admin client for the name server `name_server`. The client also uses that name
+    /// server to reach the controller's leader.
     fn admin_via(&self, name_server: &str) -> AdminClient {
         AdminClient::new(self.admin.client().clone(), name_server).with_timeout(TIMEOUT)
     }
 
-    /// Reads the basic report of a broker. `registration_tables` are the name servers' tables of registered
-    /// brokers.
+    /// Reads the basic report of a broker. `registration_tables` has one table of registered
+    /// brokers from each name server.
     ///
     /// Returns `None` if the broker does not respond or does not report the start of its log, or if
     /// another broker responds at its address.
@@ -527,19 +529,13 @@ impl RemotingClusterAdmin {
             .await
             .unwrap_or(ReplicationStatus::Unknown);
         let backups = match &target.agent {
-            Some(agent) => backup_agent::report(agent).await,
+            Some(backup_sidecar_address) => backup_agent::report(backup_sidecar_address).await,
             None => None,
         };
 
         // The broker counts as registered only if every name server lists it with the expected
-        // broker id. A broker with a fixed role is expected to have the id in its running config.
-        // (The spec may already have another id for the broker's next start.) In a group with
-        // elections, the id changes with the role, so any id is accepted.
-        let has_elections = has_failover || is_on(&config.values, "enableDLegerCommitLog");
-        let fixed_id: Option<i64> = match config.values.get("brokerId") {
-            Some(id) if !has_elections => id.parse().ok(),
-            _ => None,
-        };
+        // broker id. A broker in a group with elections has no fixed id, so any id will do.
+        let fixed_id = fixed_broker_id(&config.values);
         let is_expected_id = |id: &Option<i64>| match fixed_id {
             Some(fixed_id) => *id == Some(fixed_id),
             None => id.is_some(),
@@ -548,13 +544,12 @@ impl RemotingClusterAdmin {
             .iter()
             .map(|table| registered_broker_id(table, target))
             .collect();
+        let is_registered = !registered_ids.is_empty() && registered_ids.iter().all(is_expected_id);
 
-        // Of the config, the report keeps only the role and the keys that can change without a
-        // restart.
         Some(ObservedServerStatus {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
             version: runtime.version_desc,
-            registered: !registered_ids.is_empty() && registered_ids.iter().all(is_expected_id),
+            registered: is_registered,
             group_ips: registration_tables
                 .iter()
                 .filter_map(|table| table.broker_addr_table.get(&target.broker_name))
@@ -563,10 +558,12 @@ impl RemotingClusterAdmin {
                 .collect(),
             broker_id: registered_ids.first().copied().flatten(),
             not_ready: runtime.not_ready_reason.map(without_lag),
+            // `brokerIP2` is the address at which the other brokers of the group reach this one.
             uses_pod_ip: config
                 .values
                 .get("brokerIP2")
                 .is_some_and(|ip| ip == ip_of(&target.address)),
+            // Keep only the role and the config keys that can change without a restart.
             values: config
                 .values
                 .into_iter()
@@ -625,6 +622,18 @@ fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerToInspect) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)
+}
+
+/// Returns the broker id from the `config` that a broker is running with. This id may differ from
+/// the id in the spec, which applies only from the broker's next start. Returns `None` in a group
+/// with elections, where the id changes with the role.
+fn fixed_broker_id(config: &BTreeMap<String, String>) -> Option<i64> {
+    let has_elections =
+        is_on(config, ENABLE_CONTROLLER_MODE) || is_on(config, "enableDLegerCommitLog");
+    if has_elections {
+        return None;
+    }
+    config.get("brokerId")?.parse().ok()
 }
 
 /// The broker id under which a name server lists the broker's address.

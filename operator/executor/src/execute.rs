@@ -58,20 +58,18 @@ pub async fn execute(
         }
     }
 
-    // Prepare for added or removed broker groups, and publish the listeners' external addresses. A
-    // step without a problem yields `None`, which adds no wait to the report.
-    let scaling_problem = executor.scale().await.err();
-    let address_problem = executor.publish_external_addresses().await;
-    report
-        .waiting
-        .add(WaitReason::MetadataCopyFailed, scaling_problem);
-    report
-        .waiting
-        .add(WaitReason::ExternalAddress, address_problem);
+    if let Err(why) = executor.prepare_scaling().await {
+        report
+            .waiting
+            .add(WaitReason::MetadataCopyFailed, Some(why));
+    }
+    if let Some(why) = executor.publish_external_addresses().await {
+        report.waiting.add(WaitReason::ExternalAddress, Some(why));
+    }
 
     // Set config keys in this cluster's brokers. During a migration, also set keys in the source
     // brokers, which are the Apache masters that this cluster takes over from.
-    executor.configure(&mut report).await;
+    executor.configure_brokers(&mut report).await;
     executor.configure_sources(&mut report).await;
     report
 }
@@ -132,7 +130,7 @@ impl ReconcilePlanExecutor<'_> {
     ///
     /// Pods without an IP address are skipped. The first failure skips all remaining steps, and is
     /// returned as a message for the cluster's status.
-    async fn scale(&self) -> Result<(), String> {
+    async fn prepare_scaling(&self) -> Result<(), String> {
         let scaling = &self.plan.scaling;
         let namespace = &self.plan.cluster.namespace;
 
@@ -174,10 +172,11 @@ impl ReconcilePlanExecutor<'_> {
             })
     }
 
-    /// Publishes the listeners' external addresses to the name servers. If Kubernetes has not
-    /// assigned an address yet, returns a message about the first such address. Otherwise, if a
-    /// name server has not accepted the addresses, returns a message about the first such name
-    /// server.
+    /// Publishes the listeners' external addresses to the name servers. Returns a message that
+    /// describes the first problem, or `None` if there is no problem.
+    ///
+    /// There are two kinds of problems, in this order of precedence: Kubernetes has not assigned an
+    /// address yet, or a name server has not accepted the addresses.
     async fn publish_external_addresses(&self) -> Option<String> {
         if self.plan.cluster.listeners.is_empty() {
             return None;
@@ -223,7 +222,7 @@ impl ReconcilePlanExecutor<'_> {
 
     /// Sets config keys in running brokers, and adds an event or a refusal to `report` for each
     /// broker. If one broker refuses its keys, the others are still updated.
-    async fn configure(&self, report: &mut PlanExecutionReport) {
+    async fn configure_brokers(&self, report: &mut PlanExecutionReport) {
         let namespace = &self.plan.cluster.namespace;
         for BrokerConfigUpdate { pod, changes } in &self.plan.config_updates {
             let Some(broker) = self.address(pod) else {

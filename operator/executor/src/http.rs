@@ -12,7 +12,8 @@ use hyper_util::rt::TokioExecutor;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// Why a request got no `200 OK`. The text is meant to follow the server's name in a sentence.
+/// Why a request did not get a `200 OK` response. Each error text completes a sentence that begins
+/// with the server's name, such as "… does not answer".
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     #[error("does not answer")]

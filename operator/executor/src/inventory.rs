@@ -13,12 +13,15 @@ const MAX_CACHE_ENTRIES: usize = 1_000;
 /// The last inventory read from each broker, with the versions of its tables, so that unchanged
 /// tables are not read again.
 #[derive(Default)]
-pub(super) struct MetadataInventoryCache(
-    Mutex<HashMap<String, (MetadataVersions, Arc<BrokerMetadataInventory>)>>,
-);
+pub(super) struct MetadataInventoryCache(Mutex<HashMap<String, CachedInventory>>);
 
-/// The versions of a broker's topic table and of its consumer group table.
-type MetadataVersions = (DataVersion, DataVersion);
+/// An inventory, and the versions of the broker's tables from which it was built.
+#[derive(Clone, Default)]
+struct CachedInventory {
+    topics_version: DataVersion,
+    groups_version: DataVersion,
+    inventory: Arc<BrokerMetadataInventory>,
+}
 
 impl MetadataInventoryCache {
     /// Returns the current inventory of a broker, which lists its topics and consumer groups.
@@ -30,26 +33,30 @@ impl MetadataInventoryCache {
         broker: &str,
     ) -> Option<Arc<BrokerMetadataInventory>> {
         let cached = self.0.lock().ok()?.get(broker).cloned();
-        let cached_versions = cached.as_ref().map(|(versions, _)| *versions);
-        let (topics_version, groups_version) = cached_versions.unzip();
+        let topics_version = cached.as_ref().map(|cached| cached.topics_version);
+        let groups_version = cached.as_ref().map(|cached| cached.groups_version);
 
         // Each of these requests returns `None` if the table still has the cached version.
-        let changed_topics = admin.user_topics(broker, topics_version).await.ok()?;
+        let changed_topics = admin
+            .changed_user_topics(broker, topics_version)
+            .await
+            .ok()?;
         let changed_groups = admin
             .changed_subscription_groups(broker, groups_version)
             .await
             .ok()?;
-
-        let mut inventory = match (&cached, &changed_topics, &changed_groups) {
-            (Some((_, previous)), None, None) => return Some(Arc::clone(previous)),
-            (Some((_, previous)), ..) => BrokerMetadataInventory::clone(previous),
-            (None, ..) => BrokerMetadataInventory::default(),
-        };
+        if changed_topics.is_none()
+            && changed_groups.is_none()
+            && let Some(cached) = cached
+        {
+            return Some(cached.inventory);
+        }
 
         // Replace the parts of the inventory whose tables have changed.
-        let (mut new_topics_version, mut new_groups_version) = cached_versions.unwrap_or_default();
+        let mut updated = cached.unwrap_or_default();
+        let inventory = Arc::make_mut(&mut updated.inventory);
         if let Some(table) = changed_topics {
-            new_topics_version = table.data_version;
+            updated.topics_version = table.data_version;
             inventory.topics = table
                 .topic_config_table
                 .into_iter()
@@ -57,17 +64,16 @@ impl MetadataInventoryCache {
                 .collect();
         }
         if let Some(table) = changed_groups {
-            new_groups_version = table.data_version;
+            updated.groups_version = table.data_version;
             inventory.consumer_groups = table.subscription_group_table.into_keys().collect();
         }
 
-        let versions = (new_topics_version, new_groups_version);
-        let inventory = Arc::new(inventory);
+        let inventory = Arc::clone(&updated.inventory);
         let mut entries = self.0.lock().ok()?;
         if entries.len() >= MAX_CACHE_ENTRIES {
             entries.clear();
         }
-        entries.insert(broker.to_owned(), (versions, Arc::clone(&inventory)));
+        entries.insert(broker.to_owned(), updated);
         Some(inventory)
     }
 }

@@ -24,11 +24,11 @@ use serde::de::DeserializeOwned;
 
 use crate::error::AdminRequestError;
 
-/// The maximum number of topics or consumer groups in one request. A broker can create this many
-/// long before the request times out.
+/// The maximum number of topics or consumer groups in one request. The limit is low enough that a
+/// broker creates all of them well before the request times out.
 const BATCH_SIZE: usize = 1_000;
-/// The maximum number of names that are read individually, with one concurrent request for each
-/// name. If more names are needed, the whole table is read instead.
+/// The maximum number of topics, consumer groups or users that are read by name, with one
+/// concurrent request for each. If more are needed, the broker's whole table is read instead.
 const MAX_SINGLE_READS: usize = 64;
 
 /// A client for the topics, consumer groups and users of a cluster. Tests substitute their own
@@ -108,9 +108,9 @@ pub async fn versions(
     table_versions.map(MetadataTableVersions)
 }
 
-/// Reads the metadata rows with `names` from the master of the broker group `group`. If a topic in
-/// `declared` asks for fewer queues than the master has, also reads how many of its queues are
-/// still in use.
+/// Reads the metadata rows with `names` from the master of the broker group `group`. `declared` is
+/// the metadata that the user wants. If a declared topic has fewer queues than the master's row,
+/// the function also reads how many queues of that topic are still in use.
 ///
 /// `master` is the address of the master, or the reason why the group has no master.
 pub async fn read_group(
@@ -193,22 +193,31 @@ async fn apply_to_broker(
                 let (first, second) = batch.split_at(batch.len() / 2);
                 batches.extend([second, first]);
             }
+            Err(failure) if failure.refused => {
+                // The batch has only one change, which is the offending one.
+                record_failure(&mut failures, batch, &failure);
+            }
             Err(failure) => {
-                // A refused batch has only one change here, which is the offending one. Any other
-                // failure is fatal.
-                for change in batch {
-                    failures.insert(
-                        (change.broker.clone(), change.name.clone()),
-                        failure.clone(),
-                    );
-                }
-                if !failure.refused {
-                    fatal_failure = Some(failure);
-                }
+                record_failure(&mut failures, batch, &failure);
+                fatal_failure = Some(failure);
             }
         }
     }
     failures
+}
+
+/// Records that every change in `batch` has failed with `failure`.
+fn record_failure(
+    failures: &mut MetadataChangeFailures,
+    batch: &[PlannedMetadataChange],
+    failure: &MetadataChangeFailure,
+) {
+    for change in batch {
+        failures.insert(
+            (change.broker.clone(), change.name.clone()),
+            failure.clone(),
+        );
+    }
 }
 
 /// Applies the changes of a plan to all available masters concurrently, and returns the changes
@@ -454,8 +463,8 @@ impl MetadataAdmin for RemotingMetadataAdmin {
     ) -> Result<(), MetadataChangeFailure> {
         let result = self.write(broker, changes).await;
 
-        // A failure is `refused` only if the broker objects to the changes themselves, so that a
-        // retry cannot succeed.
+        // Mark a failure as `refused` only if the broker objects to the changes themselves. A retry
+        // of such changes cannot succeed.
         result.map_err(|error| match error {
             AdminError::Refused { code, remark, .. } => MetadataChangeFailure {
                 refused: match code {

@@ -1,4 +1,4 @@
-//! Inspects the Apache RocketMQ masters from which a cluster takes over.
+//! Inspects the Apache RocketMQ masters that a cluster replaces in a migration.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub struct SourceToInspect {
     pub name_servers: String,
     pub cluster_name: String,
     pub broker_name: String,
-    /// The `ip:port` of the broker that is to take over. It is set only while that broker is a
-    /// slave.
+    /// The `ip:port` of the broker that will replace the old master. It is set only while that
+    /// broker is still a slave.
     pub successor: Option<String>,
 }
 
@@ -40,8 +40,8 @@ pub(crate) async fn inspect(
         .await
         .map_err(|e| format!("the old name servers do not answer the operator: {e}"))?;
 
-    // The old master is registered with `MASTER_ID` until it hands the group over to one of our
-    // brokers, and with `RETIRED_ID` afterwards.
+    // In a *takeover*, one of our brokers becomes the group's master. The old master is registered
+    // with `MASTER_ID` before the takeover, and with `RETIRED_ID` afterwards. So try both ids.
     let group = cluster_info.broker_addr_table.get(broker_name);
     let candidates = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
 
@@ -58,9 +58,8 @@ pub(crate) async fn inspect(
             .await
             .map_err(describe_failure)?;
 
-        // Skip a candidate that is one of our own brokers: only those report
-        // `rocket_cluster_version`. This happens after the handover, when our broker has
-        // `MASTER_ID`.
+        // After the takeover, the candidate with `MASTER_ID` is one of our own brokers, so skip it.
+        // Only our brokers report `rocket_cluster_version`.
         if runtime.rocket_cluster_version.is_some() {
             continue;
         }
@@ -73,14 +72,13 @@ pub(crate) async fn inspect(
             ));
         }
 
-        // Of the config, the report keeps only the keys that the operator changes during a
-        // takeover.
+        // Keep only the config keys that the operator changes during a takeover.
         config.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
         let (start, end) = runtime
             .commit_log_min_offset
             .zip(runtime.commit_log_max_offset)
             .ok_or_else(|| format!("{address} does not report the range of its log"))?;
-        let mut source = ObservedSourceBroker {
+        let mut old_master = ObservedSourceBroker {
             // An empty log reports -1.
             start: start.max(0),
             end,
@@ -89,20 +87,21 @@ pub(crate) async fn inspect(
             metadata: None,
         };
 
-        // In a takeover, the old master is first closed (it refuses messages), and then retired (it
-        // gives up `MASTER_ID`). Between these two steps, check that the broker that succeeds it
-        // has copied all topics and consumer offsets.
+        // In a takeover, the old master is first *closed* (it refuses messages), and then *retired*
+        // (it gives up `MASTER_ID`). Between these two steps, check that our broker, the successor,
+        // has copied all topics and consumer offsets. `old_master.metadata` holds the result, and
+        // stays `None` at any other time.
         if let Some(successor) = &target.successor
-            && source.is_closed()
-            && !source.is_retired()
+            && old_master.is_closed()
+            && !old_master.is_retired()
         {
-            source.metadata = Some(match missing_metadata(admin, address, successor).await {
+            old_master.metadata = Some(match missing_metadata(admin, address, successor).await {
                 Ok(None) => Ok(()),
                 Ok(Some(item)) => Err(format!("has not copied {item}")),
                 Err(error) => Err(format!("cannot be compared with the old master: {error}")),
             });
         }
-        return Ok(source);
+        return Ok(old_master);
     }
 
     Err(format!(
@@ -135,7 +134,7 @@ async fn missing_metadata(
 ) -> Result<Option<String>, String> {
     let known_version = None;
     let source_topics = admin
-        .user_topics(source, known_version)
+        .changed_user_topics(source, known_version)
         .await
         .map_err(|e| e.to_string())?
         .unwrap_or_default()

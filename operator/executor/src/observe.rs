@@ -30,8 +30,9 @@ pub async fn observe(
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
-    // If the spec removes or hibernates servers, the plan may keep them running for now. Postpone
-    // these stops in a copy of the spec too, so that those servers are still queried.
+    // Some servers have to keep running for now, although the spec removes or hibernates them.
+    // `postpone_stops` puts these servers back into a copy of the spec, so that they are still
+    // queried.
     let mut cluster = cluster.clone();
     postpone_stops(&mut cluster, observed);
 
@@ -45,30 +46,33 @@ pub async fn observe(
         ..InspectServersRequest::default()
     };
 
-    let mut full_cluster = with_existing_brokers(&cluster, observed);
-    // Restore each group's migration stage. `recall` may refuse the spec, but the plan reports that
-    // refusal, so it is ignored here.
-    let _ = migration::recall(&mut full_cluster, observed);
+    // Also query the *surplus* servers, which still exist although the spec no longer has them.
+    let mut cluster_with_surplus = with_existing_brokers(&cluster, observed);
+
+    // Store each group's migration stage in `cluster_with_surplus`. `restore_progress` fails if the
+    // spec is not acceptable for the migration. Ignore that error, because the planner makes the
+    // same check and reports it.
+    let _ = migration::restore_progress(&mut cluster_with_surplus, observed);
 
     // Inspect the Apache masters before this cluster's brokers. In the opposite order, an Apache
     // master's log could grow in between, and a broker that has caught up would seem to lag.
-    observe_sources(servers, &full_cluster, observed).await;
+    observe_sources(servers, &cluster_with_surplus, observed).await;
 
-    add_targets(&mut request, &cluster, &full_cluster, observed);
+    add_running_servers(&mut request, &cluster, &cluster_with_surplus, observed);
     let mut reports = servers.inspect(request).await;
     for pod in &mut observed.pods {
         pod.server = reports.remove(&pod.name);
     }
 
-    check_sends(servers, &cluster, observed).await;
+    send_test_messages(servers, &cluster, observed).await;
 }
 
-/// Adds every running name server and broker to `request`. `full_cluster` is the result of
+/// Adds every running name server and broker to `request`. `cluster_with_surplus` is the result of
 /// [`with_existing_brokers`]: it also has the servers that the spec no longer contains.
-fn add_targets(
+fn add_running_servers(
     request: &mut InspectServersRequest,
     cluster: &ValidatedClusterSpec,
-    full_cluster: &ValidatedClusterSpec,
+    cluster_with_surplus: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) {
     let replication_query = match cluster.mode {
@@ -78,7 +82,7 @@ fn add_targets(
         _ => ReplicationQuery::Slaves,
     };
 
-    for desired_pod in desired_pods(full_cluster) {
+    for desired_pod in desired_pods(cluster_with_surplus) {
         // Only a pod that has an IP and is not terminating can be queried.
         let pod = observed
             .pod(&desired_pod.pod)
@@ -119,7 +123,7 @@ fn add_targets(
 
 /// During a rolling restart, the plan needs to know whether certain masters accept messages. Sends
 /// a test message through each of these masters, and adds the outcome to that master's report.
-async fn check_sends(
+async fn send_test_messages(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
@@ -160,8 +164,8 @@ async fn observe_sources(
         return;
     };
 
-    // The successor of an Apache master is the first broker of our corresponding group, but only
-    // while that broker replicates from the Apache master.
+    // Each Apache master is replaced by the first broker of our corresponding group. That broker
+    // counts as the master's successor only while it replicates from that master.
     let successor = |group: i32| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
@@ -179,15 +183,18 @@ async fn observe_sources(
     observed.sources = groups.into_iter().zip(reports).collect();
 }
 
-/// Returns a copy of `cluster` with all groups, brokers and controller members that still exist
-/// although the spec no longer contains them. The plan may still need the reports of these servers.
+/// Returns a copy of `cluster`, extended by the groups, brokers and name servers that still exist
+/// although the spec no longer contains them. The operator may still need the reports of these
+/// servers for its plan.
 pub fn with_existing_brokers(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> ValidatedClusterSpec {
     let mut full_cluster = cluster.clone();
 
-    // Every member of the controller runs in a name server, so keep one name server per member.
+    // The controller, which elects the masters, has one member in each name server. If it is
+    // recorded with more members than the spec has name servers, the extra name servers still
+    // exist.
     if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
         full_cluster.name_server.replicas = full_cluster.name_server.replicas.max(controllers);
     }
@@ -200,8 +207,8 @@ pub fn with_existing_brokers(
         full_cluster.broker.add_group(group);
     }
 
-    // A group may have more pods than the spec asks for. Record its actual size in `staged`, which
-    // overrides `replicas_per_group` for that group.
+    // A group may have more pods than the spec asks for. Record its actual size in
+    // `interim_group_sizes`, which overrides `replicas_per_group` for that group.
     for group in full_cluster.broker.group_numbers() {
         let highest_ordinal = (0..operator_core::api::MAX_REPLICAS_PER_GROUP)
             .filter(|ordinal| {
@@ -211,7 +218,10 @@ pub fn with_existing_brokers(
             .max();
         let actual_size = highest_ordinal.map_or(0, |ordinal| ordinal + 1);
         if actual_size > full_cluster.broker.replicas_per_group {
-            full_cluster.broker.staged.insert(group, actual_size);
+            full_cluster
+                .broker
+                .interim_group_sizes
+                .insert(group, actual_size);
         }
     }
     full_cluster

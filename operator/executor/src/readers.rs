@@ -59,8 +59,8 @@ pub(crate) async fn add_to(
     Ok(inventory)
 }
 
-/// Registers consumer groups as readers of topics. For each group, and each queue of the group's
-/// topics, it commits the offset of the oldest message.
+/// Registers consumer groups as readers of topics. For each group, commits the offset of the oldest
+/// message in every queue of the group's topics.
 pub(crate) async fn register(
     admin: &AdminClient,
     broker: &str,

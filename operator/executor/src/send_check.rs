@@ -7,7 +7,8 @@ use protocol::body::MessageQueue;
 
 use crate::error::AdminRequestError;
 
-/// A system topic that every broker has, that clients may send to, and that nobody has to consume.
+/// The topic of the test message. Every broker has this system topic, clients may send to it, and
+/// nobody has to consume it.
 const TOPIC: &str = "BenchmarkTest";
 const PRODUCER_GROUP: &str = "SELF_TEST_P_GROUP";
 /// How many times to try reading the message. With failover, an asynchronous master makes a message

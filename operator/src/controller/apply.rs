@@ -12,15 +12,17 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::{NamespaceResourceScope, Status};
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
-use operator_core::api::{RocketCluster, SecurityEnforcementMode};
+use operator_core::api::{RocketCluster, SecurityEnforcementMode, TlsSpec};
 use operator_core::build::{DesiredKubeObjects, LABEL_LISTENER, LABEL_LISTENER_TYPE};
 use operator_core::names;
-use operator_core::plan::{ObservedCluster, PodRestart, RefusalReason, RejectedSpecChange};
+use operator_core::plan::{
+    ObservedCluster, ObservedPod, PodRestart, RefusalReason, RejectedSpecChange,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -30,12 +32,12 @@ use super::snapshot::{ClusterSnapshot, OwnedKubeObjects};
 use crate::controller::context::{FIELD_MANAGER, KubeObjectKey, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict, is_invalid, is_not_found};
 
-/// Applies all objects except the console's Deployment and Ingress.
+/// Applies all of `objects` except the console's Deployment and Ingress.
+///
+/// An object is *optional* if the servers can run without it, and *required* otherwise. If
+/// Kubernetes refuses a required object, this function fails.
 ///
 /// Returns the names of the StatefulSets that changed, and the refusals of optional objects.
-///
-/// An object is *optional* if the servers can run without it. If Kubernetes refuses a required
-/// object, this function fails.
 pub(super) async fn apply(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -61,6 +63,9 @@ pub(super) async fn apply(
     };
     let (mut optional_services, required_services): (Vec<_>, Vec<_>) =
         objects.services.iter().cloned().partition(is_optional);
+
+    // Hold back the Service of a listener that would be exposed before the spec's NetworkPolicies,
+    // TLS and authentication are in place.
     let are_policies_applied = policy_refusals.is_empty();
     withhold_unprotected_listeners(
         &mut optional_services,
@@ -105,10 +110,10 @@ pub(super) async fn apply(
     Ok((changed_sets, refusals))
 }
 
-/// Removes from `services` each Service that would expose a listener too early. A listener must not
-/// be opened, or change its type, until the cluster has the NetworkPolicies, TLS and authentication
-/// that the spec demands. A later reconcile applies the withheld Services. `has_policies` says
-/// whether all NetworkPolicies were applied.
+/// Removes from `services` each Service that would expose a listener too early. Until the cluster
+/// has the NetworkPolicies, TLS and authentication that the spec demands, the operator must not
+/// open a listener or change a listener's type. A later reconcile applies the withheld Services.
+/// `has_policies` says whether all NetworkPolicies were applied.
 fn withhold_unprotected_listeners(
     services: &mut Vec<Service>,
     cluster: &RocketCluster,
@@ -122,8 +127,8 @@ fn withhold_unprotected_listeners(
         };
 
         let is_unchanged = open_listeners.contains(&(name, service_type));
-        // Every Service type also has a cluster IP, so changing an open listener to ClusterIP only
-        // restricts access.
+        // A Service of any type also has a cluster IP. Changing an open listener to the type
+        // ClusterIP therefore exposes nothing new, and only restricts access.
         let only_restricts = service_type == "ClusterIP"
             && open_listeners
                 .iter()
@@ -169,34 +174,47 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
     let tls_mode = listener_tls
         .map(|tls| tls.mode)
         .or(security.tls.as_ref().map(|tls| tls.mode));
-    let needs_tls = tls_mode == Some(enforcing);
+    let listener_needs_tls = tls_mode == Some(enforcing);
 
     observed.pods.iter().filter(|pod| !pod.ignored).any(|pod| {
-        // If the spec has cluster-wide TLS settings, the pod must have TLS. If these settings are
-        // enforcing, the pod must also be as strict as they are.
-        let lacks_tls = security.tls.as_ref().is_some_and(|tls| {
-            let skips_client_certificates =
-                tls.require_client_certificates && !pod.requires_client_certificates;
-            let is_less_strict = |pod_mode| pod_mode != enforcing || skips_client_certificates;
-            match &pod.tls {
-                None => true,
-                Some(pod_tls) => tls.mode == enforcing && is_less_strict(pod_tls.mode),
-            }
-        });
-
-        // Check whether the pod accepts plaintext on this listener. A listener without a TLS
-        // setting of its own follows the pod's TLS mode.
-        let accepts_plaintext = pod.listener(listener).is_some_and(|pod_listener| {
-            let pod_enforces_tls = pod.tls.as_ref().is_some_and(|tls| tls.mode == enforcing);
-            !pod_listener.requires_tls.unwrap_or(pod_enforces_tls)
-        });
+        let lacks_tls = security
+            .tls
+            .as_ref()
+            .is_some_and(|tls| lacks_cluster_tls(pod, tls));
+        let lacks_listener_tls = listener_needs_tls && accepts_plaintext(pod, listener);
 
         // Only brokers authenticate clients.
         let is_broker = names::group_of(&pod.name).is_some();
         let lacks_authentication = needs_authentication && is_broker && !pod.enforces_users;
 
-        lacks_tls || (needs_tls && accepts_plaintext) || lacks_authentication
+        lacks_tls || lacks_listener_tls || lacks_authentication
     })
+}
+
+/// Whether `pod` does not meet the cluster-wide TLS settings in `required` yet. A pod without TLS
+/// never meets them. If the settings are enforcing, the pod must also enforce TLS, and must demand
+/// client certificates if the settings do.
+fn lacks_cluster_tls(pod: &ObservedPod, required: &TlsSpec) -> bool {
+    let Some(pod_tls) = &pod.tls else {
+        return true;
+    };
+    let enforcing = SecurityEnforcementMode::Enforcing;
+    let skips_client_certificates =
+        required.require_client_certificates && !pod.requires_client_certificates;
+    required.mode == enforcing && (pod_tls.mode != enforcing || skips_client_certificates)
+}
+
+/// Whether `pod` accepts plaintext on `listener`. A listener without a TLS setting of its own
+/// follows the pod's TLS mode.
+fn accepts_plaintext(pod: &ObservedPod, listener: &str) -> bool {
+    let Some(pod_listener) = pod.listener(listener) else {
+        return false;
+    };
+    let pod_enforces_tls = pod
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.mode == SecurityEnforcementMode::Enforcing);
+    !pod_listener.requires_tls.unwrap_or(pod_enforces_tls)
 }
 
 /// Applies objects that the servers can run without, and returns a refusal for each object that
@@ -295,13 +313,13 @@ where
     let api = api::<K>(context, cluster);
     let name = object.name_any();
     let serialized = object.text();
-    let cache_key = key::<K>(cluster, &name);
+    let cache_key = object_key::<K>(cluster, &name);
     let live = live_objects.get(&name);
-    let live_version = live.and_then(version);
+    let live_fingerprint = live.and_then(change_fingerprint);
 
     if context
         .applied
-        .is_current(&cache_key, &serialized, live_version.as_deref())
+        .is_current(&cache_key, &serialized, live_fingerprint.as_deref())
     {
         return Ok(None);
     }
@@ -309,23 +327,18 @@ where
     // `live_objects` has only the objects that this cluster owns. An object of this name may still
     // exist and belong to somebody else, and must not be taken over.
     if live.is_none() {
-        refuse_foreign(&api, cluster, &name).await?;
+        check_not_foreign(&api, cluster, &name).await?;
     }
 
     let apply_params = PatchParams::apply(FIELD_MANAGER).force();
     let mut applied = match api.patch(&name, &apply_params, &Patch::Apply(object)).await {
         // A manual change can make the apply invalid, because server-side apply merges lists by
         // key. For example, if a user has changed the number of a port, the merged list has two
-        // ports with the same name. So overwrite the spec's lists with a merge patch, and apply
-        // again.
+        // ports with the same name.
         Err(error) if is_invalid(&error) && live.is_some() => {
             tracing::info!(namespace = cluster.namespace(), kind = K::NAME, name, %error, "replacing manual changes");
-            let spec = serde_json::to_value(object).unwrap_or_default()["spec"].take();
-            let patch = serde_json::json!({"spec": spec});
-            // If the merge patch fails, the apply below fails as well and reports the error.
-            let _ = api
-                .patch(&name, &PatchParams::default(), &Patch::Merge(patch))
-                .await;
+            // If this fails, the apply below fails as well and reports the error.
+            let _ = overwrite_spec(&api, &name, object).await;
             api.patch(&name, &apply_params, &Patch::Apply(object)).await
         }
         other => other,
@@ -341,8 +354,8 @@ where
             .during(|| format!("revert manual changes to {} {name}", K::NAME))?;
     }
 
-    let new_version = version(applied.meta());
-    let has_changed = new_version != live_version;
+    let new_fingerprint = change_fingerprint(applied.meta());
+    let has_changed = new_fingerprint != live_fingerprint;
     if has_changed {
         tracing::info!(
             namespace = cluster.namespace(),
@@ -351,16 +364,31 @@ where
             "applied an object"
         );
     }
-    context.applied.insert(cache_key, &serialized, new_version);
+    context
+        .applied
+        .insert(cache_key, &serialized, new_fingerprint);
     Ok(has_changed.then_some(name))
 }
 
-/// Returns a version string that changes whenever an object's spec, labels, annotations or owners
+/// Overwrites the live spec with that of `object`. Unlike server-side apply, this replaces lists
+/// instead of merging them.
+async fn overwrite_spec<K: ManagedResource>(
+    api: &Api<K>,
+    name: &str,
+    object: &K,
+) -> Result<K, kube::Error> {
+    let spec = serde_json::to_value(object).unwrap_or_default()["spec"].take();
+    let patch = json!({"spec": spec});
+    api.patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await
+}
+
+/// Returns a string that changes whenever an object's spec, labels, annotations or owners
 /// change, but not when its status does.
 ///
 /// For kinds without a `generation`, the resource version is returned. That is good enough, because
 /// objects of these kinds either have no status, or their status seldom changes.
-fn version(meta: &ObjectMeta) -> Option<String> {
+fn change_fingerprint(meta: &ObjectMeta) -> Option<String> {
     let Some(generation) = meta.generation else {
         return meta.resource_version.clone();
     };
@@ -385,7 +413,7 @@ fn version(meta: &ObjectMeta) -> Option<String> {
 
 /// Fails if an object with this name exists and does not belong to `cluster`. Without this check, a
 /// forced server-side apply would take over the foreign object.
-async fn refuse_foreign<K: ManagedResource>(
+async fn check_not_foreign<K: ManagedResource>(
     api: &Api<K>,
     cluster: &RocketCluster,
     name: &str,
@@ -626,7 +654,7 @@ async fn prune_kind<K: ManagedResource>(
                     "deleted: it is no longer needed"
                 );
                 context.metrics.record_prune();
-                context.applied.invalidate(&key::<K>(cluster, name));
+                context.applied.invalidate(&object_key::<K>(cluster, name));
                 let note = format!("deleted {} {name}: it is no longer needed", K::NAME);
                 let cluster_ref = reference(cluster);
                 context
@@ -663,9 +691,10 @@ trait ManagedResource:
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Returns a merge patch that removes foreign entries from the live object, or `None` if there
-    /// are none. Foreign entries are list or map entries that somebody other than the operator has
-    /// added. Server-side apply keeps such entries, even if they are harmful.
+    /// Returns a merge patch that removes foreign entries from the live object, or `None` if the
+    /// object has no such entries. A foreign entry is a list or map entry that somebody other than
+    /// the operator has added. The patch is needed because server-side apply keeps foreign entries,
+    /// even if they are harmful.
     fn foreign_fields_patch(&self, _live: &Self) -> Option<Value> {
         None
     }
@@ -756,19 +785,20 @@ fn template_foreign_fields_patch(
     live: &PodTemplateSpec,
     meta: &ObjectMeta,
 ) -> Option<Value> {
-    // `managedFields` has one entry for each field manager. An entry holds a tree of the fields
-    // that its manager has set. Only the subtree for the pod template matters here.
-    let template_trees = meta.managed_fields.iter().flatten().filter_map(|entry| {
-        let fields = entry.fields_v1.as_ref()?;
-        let tree = fields.0.get("f:spec")?.get("f:template")?;
-        let is_ours = entry.manager.as_deref() == Some(FIELD_MANAGER);
-        Some((is_ours, tree))
-    });
-    let our_trees: Vec<&Value> = template_trees
-        .clone()
-        .filter_map(|(is_ours, tree)| is_ours.then_some(tree))
+    // `managedFields` has an entry for each field manager, with the tree of the fields that this
+    // manager has set. A field is foreign if it is only in the trees of other managers.
+    let (our_entries, other_entries): (Vec<_>, Vec<_>) = meta
+        .managed_fields
+        .iter()
+        .flatten()
+        .partition(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER));
+    let our_trees: Vec<&Value> = our_entries
+        .into_iter()
+        .filter_map(managed_template_fields)
         .collect();
-    let mut other_trees = template_trees.filter_map(|(is_ours, tree)| (!is_ours).then_some(tree));
+    let mut other_trees = other_entries
+        .into_iter()
+        .filter_map(managed_template_fields);
     if !other_trees.any(|tree| has_foreign_fields(tree, &our_trees)) {
         return None;
     }
@@ -786,6 +816,12 @@ fn template_foreign_fields_patch(
         "metadata": {"resourceVersion": meta.resource_version},
         "spec": {"template": merge_patch(&live_json, &desired_json)},
     }))
+}
+
+/// Returns the pod template's part of a `managedFields` entry. It is a tree of the fields that the
+/// entry's field manager has set.
+fn managed_template_fields(entry: &ManagedFieldsEntry) -> Option<&Value> {
+    entry.fields_v1.as_ref()?.0.get("f:spec")?.get("f:template")
 }
 
 /// The annotation that `kubectl rollout restart` sets in the pod template. The operator keeps the
@@ -847,7 +883,7 @@ fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
     )
 }
 
-fn key<K: ManagedResource>(cluster: &RocketCluster, name: &str) -> KubeObjectKey {
+fn object_key<K: ManagedResource>(cluster: &RocketCluster, name: &str) -> KubeObjectKey {
     (
         cluster.namespace().unwrap_or_default(),
         K::NAME,

@@ -29,15 +29,16 @@ pub const FIELD_MANAGER: &str = "rocketcluster-operator";
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest pause after repeated failures.
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// How long the cached list of all clusters is reused by clusters that are waiting for their turn
-/// to be updated.
+/// How long the list of all clusters is cached. The reconciles of clusters that are waiting for
+/// their turn to be updated use the cached list.
 const FLEET_CACHE_TTL: Duration = Duration::from_secs(5);
-/// Default for the maximum number of clusters that use the API server at the same time.
+/// The default limit on how many clusters' reconciles may use the API server at the same time.
 const CONCURRENCY: usize = 8;
 /// Maximum length of an event's note.
 const MAX_NOTE_CHARS: usize = 1_000;
 
-/// State that all reconciles share. Decisions do not depend on it, so it may be lost at any time.
+/// State that all reconciles share. The operator's decisions do not depend on this state, so losing
+/// it at any time is harmless.
 pub struct ReconcileContext {
     pub client: Client,
     pub defaults: OperatorDefaults,
@@ -45,11 +46,13 @@ pub struct ReconcileContext {
     pub metrics: Arc<OperatorMetrics>,
     /// The namespaces whose RocketClusters are reconciled. An empty list means all of them.
     pub(crate) namespaces: Vec<String>,
-    /// The upgrade queue: the last list of all clusters, and the time at which they were listed. A
-    /// cluster's reconcile takes the lock before it checks the queue, and holds it until the
-    /// cluster's status announces the update.
+    /// The upgrade queue. It holds the most recent list of all clusters, and the time at which that
+    /// list was read. The reconcile of a cluster takes this lock before it checks whether it is the
+    /// cluster's turn to be updated. The reconcile holds the lock until the cluster's status
+    /// announces the update.
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
-    /// How long waiting clusters reuse the list in [`Self::fleet`].
+    /// How long the list in [`Self::fleet`] is reused for clusters that are waiting for their turn
+    /// to be updated.
     pub(crate) fleet_cache_ttl: Duration,
     pub(crate) applied: ServerSideApplyCache,
     /// The cached Kubernetes objects of each cluster.
@@ -61,8 +64,9 @@ pub struct ReconcileContext {
     pub(crate) passwords: UserSecretCache,
     pub(crate) elections: ElectionWatcher,
     pub(crate) zones: NodeZoneCache,
-    /// Limits how many clusters use the API server at the same time. A cluster that is only waiting
-    /// for its servers holds no permit, so it does not delay the others.
+    /// Limits how many clusters' reconciles use the API server at the same time. A reconcile holds
+    /// no permit while it only waits for the cluster's own servers, so it does not delay other
+    /// reconciles.
     api_permits: Semaphore,
     reporter: Reporter,
     /// The number of consecutive failed reconciles of each object, by namespace and name.
@@ -108,7 +112,7 @@ impl ReconcileContext {
         }
     }
 
-    /// Sets how many clusters use the API server at the same time.
+    /// Sets how many clusters' reconciles may use the API server at the same time.
     #[must_use]
     pub fn with_concurrency(self, concurrency: u16) -> Self {
         Self {
@@ -117,7 +121,7 @@ impl ReconcileContext {
         }
     }
 
-    /// Waits until the API server may be used for one more cluster.
+    /// Waits for a permit that allows the reconcile of one cluster to use the API server.
     pub(crate) async fn acquire_permit(&self) -> Option<SemaphorePermit<'_>> {
         // This cannot fail, because the semaphore is never closed.
         self.api_permits.acquire().await.ok()
@@ -140,9 +144,9 @@ impl ReconcileContext {
             secondary: None,
         };
 
-        // Each event needs a new recorder. A shared recorder would combine events with the same
-        // reason, and would keep only the note of the first one. Combining is not needed, because
-        // callers report only changes, so no event repeats.
+        // Use a new recorder for each event. A shared recorder would combine events with the same
+        // reason, and would keep only the note of the first event. There are no repeated events to
+        // combine anyway, because callers publish an event only when something has changed.
         let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
         if let Err(error) = recorder.publish(&event, about).await {
             tracing::debug!(%error, reason, "event not written");
@@ -171,8 +175,8 @@ impl ReconcileContext {
     }
 }
 
-/// Remembers each object as it was last applied, and the resulting version, so that reconciling an
-/// unchanged cluster writes nothing.
+/// Remembers what was last applied for each Kubernetes object, and the object's resulting resource
+/// version. With this cache, reconciling an unchanged cluster needs no writes.
 #[derive(Default)]
 pub(crate) struct ServerSideApplyCache(Mutex<HashMap<KubeObjectKey, LastAppliedKubeObject>>);
 

@@ -1,5 +1,5 @@
-//! Detects elections between two reconciles, and immediately *lends* the former master's Service to
-//! the new master, so that the Service selects the new master's pod
+//! Detects elections that happen between two reconciles. After an election, the former master's
+//! Service is immediately *lent* to the new master: it is changed to select the new master's pod
 //! ([`operator_core::plan::lending`]). The change to the Service triggers a reconcile, which
 //! decides whether the Service stays lent.
 
@@ -23,9 +23,10 @@ use tokio::task::JoinHandle;
 use super::RESYNC_INTERVAL;
 use super::snapshot::ClusterSnapshot;
 
-/// How often each slave is asked whether it has been elected. The Service should be redirected
-/// before clients reconnect: a client whose send has timed out reconnects after 3 s, and an
-/// election after a silent failure takes more than 2 s.
+/// How often each slave is asked whether it has been elected. The interval is short, so that the
+/// former master's Service points to the new master before clients reconnect. There is little time
+/// for that: a client whose send has timed out reconnects after 3 s, and an election after a silent
+/// failure already takes more than 2 s.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A watch ends after this time unless a reconcile replaces it first. The limit matters when the
 /// cluster was deleted or is invalid, because no reconcile replaces the watch then.
@@ -53,7 +54,12 @@ impl ElectionWatcher {
     }
 
     /// Replaces the watch of a cluster.
-    pub(super) fn renew(&self, client: &Client, plan: &ReconcilePlan, snapshot: &ClusterSnapshot) {
+    pub(super) fn replace_watch(
+        &self,
+        client: &Client,
+        plan: &ReconcilePlan,
+        snapshot: &ClusterSnapshot,
+    ) {
         let Ok(mut tasks) = self.0.lock() else { return };
         let Some(tasks) = tasks.as_mut() else { return };
 
@@ -82,8 +88,8 @@ impl ElectionWatcher {
 /// Waits until one of the group's candidates is elected, and then points the Services at the new
 /// master.
 async fn watch(api: &Api<Service>, servers: &dyn ClusterAdmin, group: &ElectionWatch) {
-    // Poll each candidate independently, so that one on a failed node, whose requests time out,
-    // does not delay the others.
+    // Poll each candidate independently. Requests to a candidate on a failed node time out, and
+    // they must not delay the polls of the other candidates.
     let polls = group.candidates.iter().map(|candidate| {
         let address = host_port(&candidate.ip, BROKER_PORT);
         async move {

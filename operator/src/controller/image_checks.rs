@@ -20,10 +20,11 @@ pub(super) fn is_image_check(pod: &Pod) -> bool {
         .is_some_and(|component| component == IMAGE_CHECK)
 }
 
-/// Returns the state of an image check. Its outcome is `None` while the check is still running.
+/// Returns the state of an *image check*, which is a pod that tests an image or settings before a
+/// rollout. The `outcome` in the result is `None` while the check is still running.
 ///
-/// Only the containers that the operator has defined are considered. A service mesh may inject a
-/// sidecar, which never terminates.
+/// Only the containers that the operator has defined are considered, because a service mesh may
+/// inject a sidecar that never terminates.
 pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     let statuses = pod
         .status
@@ -74,7 +75,8 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     }
 }
 
-/// Creates the image check pods that the plan lists, and deletes all other image check pods.
+/// An *image check* is a pod that tests an image or settings before they are rolled out to the
+/// servers. This function creates the image checks that the plan lists, and deletes all others.
 ///
 /// If Kubernetes permanently refuses to create a pod, stops and returns that refusal. Returns
 /// `None` if no pod was refused.
@@ -102,9 +104,9 @@ pub(super) async fn reconcile(
         };
         match creation_result.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
-                // If the rollout is checking a new image, the refused pod is that image check.
-                // Otherwise it is a start check, which tests whether rolled-back settings can be
-                // applied again.
+                // The refusal depends on the pod's purpose. If `rollout.image_check` is set, the
+                // pod tests a new image. Otherwise the pod is a *start check*, which tests whether
+                // settings that were rolled back can be applied again.
                 let build_refusal = match plan.cluster.rollout.image_check {
                     Some(_) => image_check_failed,
                     None => start_check_refused,

@@ -29,8 +29,9 @@ use crate::error::{Error, KubeResultExt};
 
 /// The ConfigMap key that holds the UID of the RocketCluster to which the recorded notes belong.
 const CLUSTER_UID: &str = "clusterUid";
-/// The ConfigMap key that records which broker groups each ordered topic is placed on. Each line
-/// has a set of broker groups, followed by their topics: `broker-0,broker-1 topic topic`.
+/// The ConfigMap key that records the broker groups on which each ordered topic is placed. Each
+/// line has a set of broker groups, followed by the topics that are placed on this set:
+/// `broker-0,broker-1 topic topic`.
 pub(super) const PLACEMENTS: &str = "orderedTopics";
 /// The two ConfigMap keys for each kind of resource: first the key for its notes, then the key for
 /// its claims. Each note is a line with just a name. Each claim is a line `name namespace queues`.
@@ -47,9 +48,10 @@ const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
 /// What the operator has recorded about one kind of resource: topics, consumer groups or users.
 #[derive(Default)]
 pub(super) struct RecordedNames {
-    /// The names of the topics, consumer groups or users that the operator deletes from the brokers
-    /// once the Kubernetes objects that declare them are gone.
-    pub(super) notes: BTreeSet<String>,
+    /// The names of the topics, consumer groups or users that have a deletion note. When the
+    /// Kubernetes object that declares such a name is gone, the operator deletes the topic, group
+    /// or user from the brokers.
+    pub(super) noted_names: BTreeSet<String>,
     /// The broker groups on which each ordered topic is placed. This is empty for consumer groups
     /// and users.
     pub(super) placements: TopicPlacements,
@@ -69,20 +71,20 @@ impl RecordedNames {
             ..Self::default()
         };
         for name in scope {
-            taken.notes.extend(self.notes.take(name));
+            taken.noted_names.extend(self.noted_names.take(name));
             taken.placements.extend(self.placements.remove_entry(name));
         }
         taken
     }
 
     pub(super) fn extend(&mut self, other: Self) {
-        self.notes.extend(other.notes);
+        self.noted_names.extend(other.noted_names);
         self.placements.extend(other.placements);
         self.claims.extend(other.claims);
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.notes
+        self.noted_names
             .iter()
             .chain(self.placements.keys())
             .chain(self.claims.keys())
@@ -91,7 +93,7 @@ impl RecordedNames {
     /// Removes a topic, consumer group or user from the record, after it has been deleted from all
     /// brokers.
     pub(super) fn remove(&mut self, name: &str) {
-        self.notes.remove(name);
+        self.noted_names.remove(name);
         self.placements.remove(name);
     }
 }
@@ -102,7 +104,7 @@ impl RecordedNames {
 pub(super) struct MetadataRecord {
     /// The ConfigMap's data as it was last read or written.
     written: BTreeMap<String, String>,
-    /// The volume claims that own the ConfigMap. See [`Self::follow_volumes`].
+    /// The volume claims that own the ConfigMap. See [`Self::make_volumes_owners`].
     volume_owners: Vec<OwnerReference>,
     topics: RecordedNames,
     groups: RecordedNames,
@@ -110,8 +112,11 @@ pub(super) struct MetadataRecord {
 }
 
 impl MetadataRecord {
-    /// Reads the metadata record of a cluster from its ConfigMap. Returns an empty record if there
-    /// is no ConfigMap. Fails if the ConfigMap lacks this cluster's label.
+    /// Reads a cluster's *metadata record*: the ConfigMap in which the operator records the
+    /// cluster's topics, consumer groups and users.
+    ///
+    /// Returns an empty record if there is no ConfigMap. Fails if the ConfigMap lacks this
+    /// cluster's label.
     pub(super) async fn read(
         context: &ReconcileContext,
         cluster: &RocketCluster,
@@ -141,19 +146,23 @@ impl MetadataRecord {
                 .flat_map(|text| text.lines())
         };
 
-        // A note is a name that must be deleted from the brokers once its Kubernetes object is
-        // missing. Ignore the notes if they were recorded for an earlier cluster with the same
-        // name: after a restore, an object may be missing only because it has not been restored
-        // yet.
+        // The record has two lists for each kind of resource:
+        // - `claims` says which tenant uses which name.
+        // - `noted_names` lists the resources that the operator deletes from the brokers once their
+        //   Kubernetes objects are missing.
         //
-        // The cluster's UID is read from the ConfigMap's data, because restore tools rewrite owner
-        // references.
+        // After a restore, an object may be missing only because it has not been restored yet. So
+        // ignore the `noted_names` of an earlier cluster with the same name. Such a cluster has
+        // another UID. The UID is read from the ConfigMap's data, because restore tools rewrite
+        // owner references.
         let is_same_cluster = stored_data.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
         let mut record = Self::default();
-        for (kind, notes_key, claims_key) in KEYS {
+        for (kind, noted_names_key, claims_key) in KEYS {
             let names = record.names_mut(kind);
             if is_same_cluster {
-                names.notes.extend(lines(notes_key).map(str::to_owned));
+                names
+                    .noted_names
+                    .extend(lines(noted_names_key).map(str::to_owned));
             }
             names
                 .claims
@@ -176,13 +185,14 @@ impl MetadataRecord {
         }
     }
 
-    /// Serializes the record. Keys with empty lists are included: if a restore tool owns a key,
-    /// omitting it from a server-side apply would leave its old value in place.
+    /// Serializes the record. A key is included even if its list is empty. A restore tool may have
+    /// become an owner of the key, and omitting the key from a server-side apply would then leave
+    /// its old value in place.
     fn data(&mut self) -> BTreeMap<String, String> {
         let mut data = BTreeMap::new();
         for (kind, notes_key, claims_key) in KEYS {
             let names = self.names_mut(kind);
-            data.insert(notes_key.to_owned(), join(&names.notes, "\n"));
+            data.insert(notes_key.to_owned(), join(&names.noted_names, "\n"));
             let lines = names
                 .claims
                 .iter()
@@ -202,12 +212,12 @@ impl MetadataRecord {
     }
 
     /// Makes one volume claim of each broker group an owner of the record's ConfigMap. If the
-    /// cluster is deleted, the recorded topic placements are then kept as long as the volumes with
-    /// the messages.
+    /// cluster is deleted, the ConfigMap then lives as long as those claims do. So the recorded
+    /// topic placements are kept as long as the messages.
     ///
-    /// Once the ConfigMap has such owners, only a full pass lists the volume claims again to find
-    /// out whether any were replaced.
-    pub(super) async fn follow_volumes(
+    /// Once the ConfigMap has such owners, the volume claims are listed again only in a full pass,
+    /// to detect claims that were replaced.
+    pub(super) async fn make_volumes_owners(
         &mut self,
         context: &ReconcileContext,
         cluster: &RocketCluster,
@@ -229,8 +239,8 @@ impl MetadataRecord {
         Ok(())
     }
 
-    /// Writes the ConfigMap if the record has changed. No ConfigMap is created for a record that
-    /// has always been empty.
+    /// Writes this record of the cluster's topics, consumer groups and users to its ConfigMap, if
+    /// the record has changed. No ConfigMap is created for a record that has always been empty.
     pub(super) async fn write(
         &mut self,
         context: &ReconcileContext,
@@ -243,9 +253,12 @@ impl MetadataRecord {
             return Ok(());
         }
 
-        // The cluster always owns the ConfigMap. While the record has placements of ordered topics,
-        // the volume claims own the ConfigMap too, so that the placements last as long as the
-        // stored messages.
+        // Kubernetes deletes the ConfigMap once all its owners are gone. The cluster is always an
+        // owner.
+        //
+        // *Placements* say in which broker groups ordered topics have their queues, and must last
+        // as long as the stored messages. So if the record has placements, the volume claims are
+        // owners too.
         let name = names::metadata_record(&cluster.name_any());
         let mut owners = Vec::from_iter(cluster.controller_owner_ref(&()));
         if !self.topics.placements.is_empty() {

@@ -67,7 +67,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time until the next reconcile when a change takes longer than it should.
 const STALLED_REQUEUE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time until the next reconcile of an invalid object; only the user can repair it.
+/// Time until the next reconcile of an invalid RocketCluster. The interval is long, because only
+/// the user can repair the object.
 const INVALID_REQUEUE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// A RocketCluster, or the error if it cannot be parsed.
@@ -291,44 +292,49 @@ async fn reconcile_cluster(
         }
     };
 
-    // `observe` returns a plan only if it has used the cached objects, and nothing has to change.
-    // Without a plan, the objects were freshly read, so Kubernetes' warnings about missing pods
-    // must still be added.
-    let (mut snapshot, cached_plan) = match observe(context, cluster, &validated).await {
+    // `observe` tries the cached objects first. If they are current and yield a plan that changes
+    // nothing, `observe` also returns that plan. Otherwise it reads the objects afresh, and returns
+    // no plan.
+    let (mut snapshot, noop_plan_from_cache) = match observe(context, cluster, &validated).await {
         Ok(observation) => observation,
         Err(error) => return report_failure(context, cluster, None, error).await,
     };
     let _permit = context.acquire_permit().await;
-    if cached_plan.is_none() {
-        add_pod_warnings(context, cluster, &validated, &mut snapshot.observed).await;
-    }
+    let mut plan = match noop_plan_from_cache {
+        Some(plan) => plan,
+        None => {
+            // The objects were freshly read. Add Kubernetes' warnings about missing pods, which
+            // that read does not include.
+            add_pod_warnings(context, cluster, &validated, &mut snapshot.observed).await;
+            plan(&validated, &snapshot.observed)
+        }
+    };
 
-    let mut plan = cached_plan.unwrap_or_else(|| plan(&validated, &snapshot.observed));
-
-    // A new version of the operator may bring an update for the cluster. The plan leaves that
-    // update out until it is this cluster's turn in the upgrade queue.
-    if let Some(update) = plan.update.clone() {
-        let waiting_update = match upgrade_queue::try_start(context, cluster, &plan, update).await {
-            Ok(waiting_update) => waiting_update,
-            Err(error) => return report_failure(context, cluster, None, error).await,
-        };
-        if waiting_update.is_some() {
+    // A new version of the operator may bring an update for the cluster. Clusters take turns to get
+    // such an update, in the *upgrade queue*. The plan above leaves the update out. So if it is
+    // this cluster's turn, plan again with the update.
+    if let Some(update) = plan.queued_update.clone() {
+        match upgrade_queue::try_start(context, cluster, &plan, update).await {
+            Ok(upgrade_queue::UpdateDecision::ApplyNow) => {
+                snapshot.observed.may_apply_update = true;
+                plan = operator_core::plan::plan(&validated, &snapshot.observed);
+            }
             // The status shows the update and the reason why it waits.
-            plan.update = waiting_update;
-        } else {
-            // It is this cluster's turn, so plan again with the update.
-            snapshot.observed.may_apply_update = true;
-            plan = operator_core::plan::plan(&validated, &snapshot.observed);
+            Ok(upgrade_queue::UpdateDecision::Wait(update)) => plan.queued_update = Some(update),
+            Err(error) => return report_failure(context, cluster, None, error).await,
         }
     }
 
-    // Point the Service of each unavailable broker at another member of its group. Then watch for
-    // elections until the next reconcile.
+    // *Lend* the Service of each unavailable broker, which means pointing the Service at another
+    // member of the broker's group. Then watch for elections until the next reconcile, so that a
+    // former master's Service can be lent to the new master at once.
     lend_services(&mut plan, &snapshot.observed);
-    context.elections.renew(&context.client, &plan, &snapshot);
+    context
+        .elections
+        .replace_watch(&context.client, &plan, &snapshot);
 
-    // If the cluster is paused or on hold, the plan is not executed, and only the status is
-    // written.
+    // A cluster is *on hold* if it cannot be turned into the cluster that the spec asks for. If the
+    // cluster is on hold or paused, the plan is not executed, and only the status is written.
     if !plan.cluster.paused && !plan.is_on_hold {
         match execute(context, cluster, &plan, &snapshot).await {
             Ok(report) => merge_report(&mut plan, report),
@@ -377,8 +383,9 @@ fn merge_report(plan: &mut ReconcilePlan, report: PlanExecutionReport) {
 
 /// Reads the cluster's objects and queries its servers.
 ///
-/// The cached objects are used if no object has changed since the last read, and a plan made from
-/// the cached objects would change nothing. In that case, that plan is returned too.
+/// Reading the objects is skipped if the cached objects are good enough: no object has changed
+/// since the last read, and a plan made from the cached objects would change nothing. In that case,
+/// this function also returns that plan.
 async fn observe(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -393,9 +400,14 @@ async fn observe(
     Ok((snapshot, None))
 }
 
-/// Queries the servers, and plans from the cached objects. Returns `None` if the objects have to be
-/// read again: if none are cached, if the spec is new, if the plan would change anything, or if the
-/// plan waits for something and the cache is no longer fresh.
+/// Queries the servers, and makes a plan from the cached objects.
+///
+/// Returns `None` if the objects have to be read again. That is necessary in these cases:
+///
+/// - No objects are cached.
+/// - The spec is new.
+/// - The plan would change something.
+/// - The plan waits for something, and the cache is no longer fresh.
 async fn observe_cached(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -422,8 +434,9 @@ async fn observe_cached(
     (is_noop(&plan) && is_fresh).then_some((snapshot, plan))
 }
 
-/// Reads the cluster's objects from the API server, reconciles its Secrets, and caches the result.
-/// The snapshot does not have the servers' reports yet.
+/// Reads the cluster's objects from the API server, and returns them as a snapshot. Also reconciles
+/// the cluster's Secrets, and caches the snapshot. The snapshot does not have the servers' reports
+/// yet.
 async fn read_snapshot(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -432,11 +445,12 @@ async fn read_snapshot(
     let namespace = &validated.namespace;
     let name = &validated.name;
 
-    // The change count is taken before the read, so that the cache can reject the snapshot if an
-    // object changes in the meantime.
+    // The watches count the changes to the cluster's objects. Take that count before the read, so
+    // that the cache can reject the snapshot if an object changes in the meantime.
     let permit = context.acquire_permit().await;
     let change_count = context.snapshots.change_count(namespace, name);
     let live_objects = snapshot::read(context, validated).await?;
+
     // Pack the objects for the cache. If the operator runs without watches, there is no change
     // count, and nothing is cached.
     let packed_objects = if change_count.is_some() {
@@ -447,24 +461,9 @@ async fn read_snapshot(
     let mut snapshot = live_objects.into_snapshot(validated, &context.admin);
     snapshot.observed.is_rolling = reports_rolling(cluster.status.as_ref());
 
-    // Reconcile the Secrets, and get a client with the credentials that the servers require.
-    let desired_tls_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
-    let admin_result =
-        secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await;
-    let is_about_tls_secret = |error: &Error| match error {
-        Error::Secret { name, .. } => Some(name) == desired_tls_secret,
-        _ => false,
-    };
-    snapshot.servers = match admin_result {
-        // The TLS Secret that the spec names is unusable. Once that is recorded, the servers keep
-        // their current TLS settings, and the second attempt uses those settings. The second
-        // attempt also fails if the current settings name the same Secret.
-        Err(error) if is_about_tls_secret(&error) => {
-            snapshot.observed.unusable_tls_secret = Some(error.to_string());
-            secrets::cluster_admin(context, cluster, validated, &snapshot.observed).await?
-        }
-        other => other?,
-    };
+    // Reconcile the Secrets, and create the admin client that uses their credentials.
+    snapshot.servers =
+        admin_with_tls_fallback(context, cluster, validated, &mut snapshot.observed).await?;
     drop(permit);
 
     if snapshot.observed.unusable_tls_secret.is_some() {
@@ -480,8 +479,35 @@ async fn read_snapshot(
     Ok(snapshot)
 }
 
-/// Whether a plan changes nothing. Such a plan may still wait for pods and their servers; watches
-/// report when a pod changes.
+/// Reconciles the Secrets, and returns a client with the credentials that the servers require.
+///
+/// If the TLS Secret that the spec names is unusable, this function records the problem in
+/// `observed`. The servers then keep their current TLS settings, and the client falls back to those
+/// settings. The fallback also fails if the current settings name the same unusable Secret.
+async fn admin_with_tls_fallback(
+    context: &ReconcileContext,
+    cluster: &RocketCluster,
+    validated: &ValidatedClusterSpec,
+    observed: &mut ObservedCluster,
+) -> Result<Arc<dyn operator_executor::ClusterAdmin>, Error> {
+    let desired_tls_secret = validated.security.tls.as_ref().map(|tls| &tls.secret);
+    let is_about_tls_secret = |error: &Error| match error {
+        Error::Secret { name, .. } => Some(name) == desired_tls_secret,
+        _ => false,
+    };
+
+    let first_attempt = secrets::cluster_admin(context, cluster, validated, observed).await;
+    match first_attempt {
+        Err(error) if is_about_tls_secret(&error) => {
+            observed.unusable_tls_secret = Some(error.to_string());
+            secrets::cluster_admin(context, cluster, validated, observed).await
+        }
+        other => other,
+    }
+}
+
+/// Whether a plan changes nothing. A plan that only waits for pods or their servers also counts as
+/// a no-op, because watches report when a pod changes.
 fn is_noop(plan: &ReconcilePlan) -> bool {
     plan.outdated.is_empty()
         && plan.disruption.is_none()
@@ -490,7 +516,7 @@ fn is_noop(plan: &ReconcilePlan) -> bool {
         && plan.config_updates.is_empty()
         && plan.volume_expansions.is_empty()
         && plan.claim_updates.is_empty()
-        && plan.update.is_none()
+        && plan.queued_update.is_none()
         && plan.image_checks.is_empty()
         && !plan.changes_record
 }
@@ -505,11 +531,11 @@ async fn execute(
 ) -> Result<PlanExecutionReport, Error> {
     let observed = &snapshot.observed;
 
-    // Update the owners of the volume claims before anything is scaled down. As long as the
-    // RocketCluster is an owner of a claim, Kubernetes does not delete the claim together with its
-    // pod.
+    // Update the owners of the volume claims before `apply` scales anything down. The owners decide
+    // whether a claim outlives its pod: Kubernetes keeps the claim as long as the RocketCluster is
+    // one of them.
     let claim_refusal = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
-    let (changed_sets, object_refusals) =
+    let (changed_stateful_sets, object_refusals) =
         apply::apply(context, cluster, &plan.objects, snapshot).await?;
     let mut report = operator_executor::execute(&*snapshot.servers, plan, observed).await;
     report.refusals.extend(object_refusals);
@@ -517,7 +543,7 @@ async fn execute(
 
     // Kubernetes needs a moment to compute the new revision of a changed StatefulSet. Until then,
     // it is unknown which pods are outdated, so report that the cluster is waiting.
-    let pending_revision = changed_sets
+    let pending_revision = changed_stateful_sets
         .first()
         .map(|set| revision_pending_message(set));
     report.waiting.add(WaitReason::Revision, pending_revision);
@@ -535,7 +561,7 @@ async fn execute(
     }
 
     // Restart pods, and only then delete the objects that are no longer needed.
-    restart_pods(context, cluster, plan, &changed_sets, &mut report).await?;
+    restart_pods(context, cluster, plan, &changed_stateful_sets, &mut report).await?;
     let image_refusal = image_checks::reconcile(context, plan, observed).await?;
     report.refusals.extend(image_refusal);
     apply::prune(context, cluster, &plan.objects, snapshot).await?;
@@ -628,7 +654,7 @@ fn requeue_interval(
         // Nothing is in progress, but a cluster in the upgrade queue must still check for its turn.
         // The closer the cluster is to the front, the more often it checks.
         let clusters_ahead = plan
-            .update
+            .queued_update
             .as_ref()
             .and_then(|update| update.blocker.as_ref())
             .map_or(0, |blocker| blocker.ahead);
@@ -641,25 +667,26 @@ fn requeue_interval(
         };
     }
 
-    // A change is in progress. Poll less often if the change has stalled. It has stalled if a wait
-    // in the status began long ago, or if a scale-in last made progress long ago.
-    let wait_starts = status
-        .iter()
-        .flat_map(|status| &status.waiting)
-        .map(|wait| &wait.since);
-    let last_scale_in_progress = status
-        .and_then(|status| status.scale_in.as_ref())
-        .map(|scale_in| &scale_in.progressed);
-    let idle_since = wait_starts
-        .chain(last_scale_in_progress)
-        .map(|since| since.0.as_second())
-        .min();
-    let now = status::now().0.as_second();
-    if idle_since.is_some_and(|since| now - since > operator_core::status::LONG_WAIT_SECONDS) {
+    // A change is in progress. Poll less often if the change has stalled.
+    if status.is_some_and(has_stalled) {
         STALLED_REQUEUE_INTERVAL
     } else {
         REQUEUE_INTERVAL
     }
+}
+
+/// Whether a change of the cluster has stalled. That is the case if one of the waits in `status`
+/// began long ago, or if a scale-in has made no progress for a long time.
+fn has_stalled(status: &operator_core::api::RocketClusterStatus) -> bool {
+    let now = status::now().0.as_second();
+    let wait_starts = status.waiting.iter().map(|wait| &wait.since);
+    let last_scale_in_progress = status
+        .scale_in
+        .as_ref()
+        .map(|scale_in| &scale_in.progressed);
+    wait_starts
+        .chain(last_scale_in_progress)
+        .any(|since| now - since.0.as_second() > operator_core::status::LONG_WAIT_SECONDS)
 }
 
 /// Requeues a cluster whose reconcile has failed, with exponential backoff. Other clusters are not

@@ -20,7 +20,8 @@ use crate::controller::context::ReconcileContext;
 
 /// Events are read only for pods that have been missing for this long. Most pods exist by then.
 const QUERY_AFTER_SECONDS: i64 = 5;
-/// Maximum number of pods whose events are read. Status messages do not name more pods either.
+/// The maximum number of pods whose events are read. A status message names at most this many pods,
+/// so reading more would be useless.
 const MAX_QUERIED_PODS: usize = 5;
 /// An event is still considered if it occurred up to this many seconds before a reconcile first
 /// found the pod missing.
@@ -62,7 +63,8 @@ pub(super) async fn latest_warnings(
     let pods = desired_pods(&with_existing_brokers(validated, observed));
 
     // `status.waiting` lists what the cluster waits for, and since when. Query the events of each
-    // pod for which the cluster has waited at least `QUERY_AFTER_SECONDS`.
+    // pod for which the cluster has waited at least `QUERY_AFTER_SECONDS`. `warning_sources`
+    // returns `None` if events cannot explain a pod's state, so such a pod is skipped.
     let queries: Vec<PodQuery> = cluster
         .status
         .iter()
@@ -106,8 +108,9 @@ fn warning_sources(desired: &DesiredPod, observed: &ObservedCluster) -> Option<V
                 source("PersistentVolumeClaim", claim, None),
             ])
         }
-        // The pod has started, but its server does not respond. Only a lost node is of interest;
-        // other warnings, such as failed probes, are normal during a slow start.
+        // The pod has started, but its server does not respond. Look only for the warning that the
+        // pod's node is lost. Other warnings, such as failed probes, are normal during a slow
+        // start.
         Some(pod) if !pod.ready && pod.server.is_none() => {
             Some(vec![source("Pod", desired.pod.clone(), Some(NODE_LOST))])
         }
@@ -188,8 +191,9 @@ fn time(event: &Event) -> Option<Timestamp> {
 /// Returns the newest message that is not older than `not_before`, preferring messages that name
 /// `pod`.
 ///
-/// A message about another pod is the fallback: a StatefulSet stops at the first pod that it cannot
-/// create, so that pod's failure also explains why `pod` is missing.
+/// If no message names `pod`, a message about another pod is returned. A StatefulSet stops at the
+/// first pod that it cannot create, so the failure of that other pod also explains why `pod` is
+/// missing.
 fn latest_message(pod: &str, events: &[Event], not_before: i64) -> Option<String> {
     let messages = events
         .iter()

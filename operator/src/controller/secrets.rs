@@ -1,11 +1,11 @@
 //! The Secrets of a cluster with users or TLS, and the client that reaches its servers with them.
 //!
-//! An existing Secret is used as it is, no matter who created it. So a password never changes
-//! because the status is lost or the operator restarts. The operator renews only the certificates
-//! that it has issued itself.
+//! An existing Secret is used as it is, no matter who created it. So passwords stay the same even
+//! if the cluster's status is lost or the operator restarts. The operator renews only the
+//! certificates that it has issued itself.
 //!
-//! The operator's Secrets are kept as long as the brokers' volumes, because the users on those
-//! volumes are encrypted with credentials from these Secrets.
+//! The operator's Secrets are kept for as long as the brokers' volumes exist. The user accounts on
+//! those volumes are encrypted with credentials from these Secrets.
 
 mod authority;
 
@@ -30,7 +30,7 @@ use remoting::tls::{self, ClientTlsPemBundle};
 use remoting::{ClientConfig, RemotingClient, TlsContext};
 use serde_json::json;
 
-pub(super) use self::authority::is_current;
+pub(super) use self::authority::is_certificate_current;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt, is_conflict};
 
@@ -147,20 +147,25 @@ pub(super) async fn cluster_admin(
         cluster,
         validated,
         api: Api::namespaced(context.client.clone(), namespace),
+
+        // The Secrets must outlive the cluster if any broker's volume does. A volume does so if the
+        // spec says so, or if it was retained when its group was removed (*left behind*).
         keeps_volumes: validated.broker.storage.when_deleted == VolumeRetentionPolicy::Retain
             || observed.claims.values().any(ObservedClaim::is_left_behind),
         has_changed_certificate: AtomicBool::new(false),
     };
 
-    // If there are no credentials, use the plain client that all clusters share. Inserting `None`
-    // removes this cluster's cached client.
+    // There are no credentials if the cluster has neither users nor TLS, or if it is paused and its
+    // Secrets are missing. In that case, remove the cluster's cached client, by inserting `None`,
+    // and use the plain client that all clusters share.
     let Some(credentials) = secrets.operator_credentials(observed).await? else {
         context.clients.insert(namespace, name, None);
         return Ok(Arc::clone(&context.admin));
     };
 
-    // A renewal of the CA has several steps, and this call takes at most one. `credentials` remain
-    // valid after one step, and the next reconcile reads the renewed credentials.
+    // Replacing the cluster's certificate authority (CA) takes several steps, and `renew_authority`
+    // performs at most one step. A single step does not invalidate `credentials`, so they can still
+    // be used below.
     secrets.renew_authority(&credentials, observed).await?;
 
     // Reuse the cached client, with its connections, as long as the credentials are the same.
@@ -332,7 +337,7 @@ impl SecretReconciler<'_> {
     ) -> Result<Option<(String, String)>, Error> {
         let admin_secret = names::admin_secret(&self.validated.name);
         let generate = || Ok(security::user(security::ADMIN, random()?));
-        let Some(admin) = self.ensure(&admin_secret, BASIC, generate).await? else {
+        let Some(admin) = self.read_or_create(&admin_secret, BASIC, generate).await? else {
             return Ok(None);
         };
         check_user(&admin_secret, &admin)?;
@@ -349,12 +354,13 @@ impl SecretReconciler<'_> {
         }))
     }
 
-    /// Ensures that the brokers' Secret for one generation of passwords exists, and returns the
-    /// Secret's content. Each password rotation starts a new generation. Returns `None` if the
-    /// Secret is missing and the cluster is paused.
+    /// Ensures that the Secret with the brokers' credentials exists, and returns its content.
+    /// Returns `None` if the Secret is missing and the cluster is paused.
     ///
-    /// The Secret holds two users: the brokers' internal user of that generation, and a copy of the
-    /// cluster's initial user, whose credentials are in `initial_user`.
+    /// Each password rotation starts a new `generation`, which has its own Secret. That Secret
+    /// holds two users:
+    /// - the internal user, with which the brokers sign their own requests;
+    /// - a copy of the cluster's initial user, whose credentials are in `initial_user`.
     async fn ensure_broker_secret(
         &self,
         generation: i32,
@@ -366,9 +372,9 @@ impl SecretReconciler<'_> {
         let namespace = &self.validated.namespace;
         let remembered_passwords = &self.context.broker_passwords;
 
-        // Running brokers know only the password with which they started. So if the operator
-        // remembers a password, the Secret was deleted and is recreated with that password.
-        // Otherwise a new password is generated.
+        // `generate` is called if the Secret is missing. The Secret may have been deleted while
+        // brokers still run with its password. So reuse the password if the operator remembers it,
+        // and otherwise generate a new one.
         let generate = || {
             let credentials = match remembered_passwords.get(namespace, cluster, generation) {
                 Some(password) => SecretData::from([
@@ -379,7 +385,7 @@ impl SecretReconciler<'_> {
             };
             Ok(security::broker_secret_data(&credentials, initial_user))
         };
-        let Some(data) = self.ensure(&secret_name, OPAQUE, generate).await? else {
+        let Some(data) = self.read_or_create(&secret_name, OPAQUE, generate).await? else {
             return Ok(None);
         };
         check_user(&secret_name, &data)?;
@@ -388,16 +394,16 @@ impl SecretReconciler<'_> {
         // Keep the copy of the initial user up to date.
         let desired_data = security::broker_secret_data(&data, initial_user);
         if desired_data != data && !self.validated.paused {
-            self.change(&secret_name, &desired_data).await?;
+            self.write_if_ours(&secret_name, &desired_data).await?;
         }
         Ok(Some(data))
     }
 
-    /// Returns the content of the TLS Secret `name`. The operator's own Secret is created and
-    /// renewed as needed; any other is only read and checked.
+    /// Returns the content of the TLS Secret `name`. If it is the operator's own Secret, it is
+    /// created or renewed as needed. Any other Secret is only read and checked.
     async fn certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
         if name == names::tls_secret(&self.validated.name) {
-            return self.own_certificate(name).await;
+            return self.reconcile_server_certificate(name).await;
         }
 
         let Some(data) = read(&self.api, name).await? else {
@@ -414,7 +420,7 @@ impl SecretReconciler<'_> {
     ///
     /// Returns `None` if the Secret does not exist and the cluster is paused, because nothing is
     /// created for a paused cluster.
-    async fn ensure(
+    async fn read_or_create(
         &self,
         name: &str,
         secret_type: &str,
@@ -434,7 +440,8 @@ impl SecretReconciler<'_> {
         }
 
         // The Secret belongs to the whole cluster, not to one component or broker group.
-        let (component, group) = (None, None);
+        let component = None;
+        let group = None;
         let metadata = ObjectMeta {
             name: Some(name.to_owned()),
             namespace: Some(self.validated.namespace.clone()),
@@ -456,8 +463,8 @@ impl SecretReconciler<'_> {
         Vec::from_iter(self.cluster.controller_owner_ref(&()))
     }
 
-    /// Updates the owners of a Secret that the operator has created, so that the Secret is kept as
-    /// long as the brokers' volumes.
+    /// Updates the owners of a Secret that the operator has created, so that the Secret is kept for
+    /// as long as the brokers' volumes exist.
     async fn set_owners(&self, secret: &Secret) -> Result<(), Error> {
         let label = |key: &str| secret.labels().get(key).map(String::as_str);
         let is_ours = label(LABEL_CLUSTER) == Some(self.validated.name.as_str())
@@ -495,7 +502,7 @@ impl SecretReconciler<'_> {
     }
 
     /// Writes `data` to a Secret that the operator has created. Fails for any other Secret.
-    async fn change(&self, name: &str, data: &SecretData) -> Result<(), Error> {
+    async fn write_if_ours(&self, name: &str, data: &SecretData) -> Result<(), Error> {
         if !self.is_ours(name).await? {
             return Err(Error::Foreign {
                 kind: "Secret".to_owned(),

@@ -86,8 +86,8 @@ pub(super) struct LiveKubeObjects {
     topic_placements: Option<String>,
 }
 
-/// A compressed [`LiveKubeObjects`], which needs about a tenth of the memory. It is cached as long
-/// as the cluster does not change.
+/// A compressed [`LiveKubeObjects`], which needs about a tenth of the uncompressed memory. The
+/// compressed form is cached as long as the cluster does not change.
 #[derive(Clone)]
 pub(crate) struct CompressedClusterSnapshot {
     /// The objects as zlib-compressed JSON.
@@ -125,9 +125,11 @@ pub(super) async fn read(
     cluster: &ValidatedClusterSpec,
 ) -> Result<LiveKubeObjects, Error> {
     let managed_by_operator = selector(cluster);
-    // Claims and ConfigMaps are listed by the cluster label alone, because some of them lack the
-    // managed-by label. These are new claims, and the *metadata record*: the ConfigMap in which the
-    // operator keeps its records of topics, consumer groups and users.
+    // Claims and ConfigMaps are listed by the cluster label alone, because two kinds of objects
+    // lack the managed-by label:
+    // - new claims;
+    // - the *metadata record*, which is the ConfigMap in which the operator keeps its records of
+    //   topics, consumer groups and users.
     let by_cluster = ListParams::default().labels(&format!("{LABEL_CLUSTER}={}", cluster.name));
 
     let (
@@ -156,8 +158,9 @@ pub(super) async fn read(
 
     add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
 
-    // Take the placements of ordered topics from the metadata record. Then keep only the ConfigMaps
-    // with the managed-by label, which removes the metadata record from the list.
+    // The metadata record says on which broker groups each ordered topic was placed. Extract these
+    // placements. Then keep only the ConfigMaps with the managed-by label, which removes the
+    // metadata record from the list.
     let metadata_record = config_maps
         .iter()
         .find(|map| map.name_any() == names::metadata_record(&cluster.name));
@@ -238,8 +241,9 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
         .iter()
         .flat_map(|s| s.conditions.iter().flatten());
     let pending_resize = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
-    // After a volume has grown, the kubelet should expand its file system while it is mounted. If
-    // that has not happened in time, the pod must restart to mount the volume again. A restart
+    // After a volume has grown, its claim has the condition `pending_resize` until the kubelet has
+    // expanded the file system. The kubelet should do so while the volume is mounted. If the
+    // kubelet has not done so in time, the pod must restart to mount the volume again. A restart
     // cannot help a pod that was created after the volume grew.
     let needs_remount = pending_resize
         .and_then(|condition| condition.last_transition_time.as_ref())
@@ -312,8 +316,8 @@ impl LiveKubeObjects {
             .filter_map(|service| Some((service.name_any(), cluster_ip(service)?)))
             .collect();
 
-        // Each plan stores what the next reconcile has to know as `StatefulSetRecord`s. Read these
-        // records from the metadata of the StatefulSets and ConfigMaps.
+        // The operator remembers facts from one reconcile to the next in `StatefulSetRecord`s. Read
+        // these records from the metadata of the StatefulSets and ConfigMaps.
         let config_maps = metadata_by_name(&self.config_maps);
         let sets = self.stateful_sets.iter().map(|set| &set.metadata);
         let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
@@ -591,8 +595,8 @@ fn waiting_container_reason(status: &PodStatus) -> Option<String> {
                 return None;
             }
 
-            // The last output of the process is more useful than Kubernetes' message about the next
-            // attempt.
+            // Prefer the last output of the process. It is more useful than Kubernetes' message,
+            // which only announces the next restart.
             let message = termination_message(container).or_else(|| waiting.message.clone());
             Some(with_message(reason, message))
         })
@@ -644,8 +648,8 @@ fn with_message(reason: String, message: Option<String>) -> String {
 }
 
 /// How long after its deletion deadline a terminating pod is reported as stuck. A healthy node
-/// confirms shortly after the deadline that the pod has stopped. A lost node never confirms that,
-/// so Kubernetes waits until a person does.
+/// confirms shortly after the deadline that the pod has stopped. A lost node never does, so
+/// Kubernetes keeps the pod until a person intervenes.
 const GONE_AFTER_SECONDS: i64 = 30;
 
 /// Returns why a terminating pod still exists well after its deletion `deadline`.

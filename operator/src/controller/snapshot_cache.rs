@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum age of a cached snapshot. After this time, the cluster's objects are read again even
-/// if no change was reported. This is needed because an interrupted watch can miss a deletion: it
-/// reports only the objects that still exist.
+/// if no change was reported. This is needed because a watch can miss a deletion: after an
+/// interruption, the watch reports only the objects that still exist.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1_200);
 /// Maximum number of cached clusters. When it is reached, the whole cache is cleared.
 const MAX_CLUSTERS: usize = 10_000;
@@ -121,8 +121,9 @@ impl<T: Clone> ClusterSnapshotCache<T> {
         has_watches.then(|| clusters.entry(key).or_default().changes)
     }
 
-    /// Caches a snapshot, unless an object has changed since [`Self::change_count`] returned
-    /// `changes`.
+    /// Caches a snapshot of a cluster. `changes` is the value that [`Self::change_count`] returned
+    /// before the cluster's objects were read. If an object has changed since then, the snapshot is
+    /// not cached.
     pub(super) fn insert(&self, namespace: &str, name: &str, changes: Option<u64>, snapshot: &T) {
         let Ok(mut clusters) = self.clusters.lock() else {
             return;

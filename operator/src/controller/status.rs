@@ -1,4 +1,5 @@
-//! Writes the status if it has changed, and an event when a condition changes.
+//! Writes a resource's status if the status has changed, and publishes an event when a condition
+//! changes.
 
 use std::fmt::Debug;
 
@@ -207,7 +208,8 @@ fn transition_event_type(old: Option<&Condition>, new: &Condition) -> Option<Eve
     match new.type_.as_str() {
         READY if new.status == "True" => has_flipped.then_some(EventType::Normal),
         READY if status::is_outage(new) => {
-            // Warn only when an outage begins, and not while a new or hibernated cluster starts.
+            // Warn only when a running cluster begins an outage. Do not warn while a cluster starts
+            // for the first time or wakes from hibernation.
             let was_running =
                 old.is_some_and(|old| !status::is_outage(old) && old.reason != HIBERNATED);
             was_running.then_some(EventType::Warning)

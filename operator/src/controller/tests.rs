@@ -1,4 +1,4 @@
-//! Complete reconciles against the simulated Kubernetes in `fixtures`.
+//! Tests that run complete reconciles against the simulated Kubernetes in `fixtures`.
 
 mod bad_changes;
 mod deletions;
@@ -467,7 +467,7 @@ async fn a_slave_that_does_not_catch_up_blocks_the_restart_of_its_master() {
         fake.tick();
     }
 
-    // This pod is itself outdated and unhealthy, so it restarts. No other pod does.
+    // The lagging slave is both outdated and unhealthy, so it restarts. No other pod restarts.
     assert_eq!(restarts(&fake), ["demo-broker-0-1"]);
     let detail = "a rolling restart goes on; demo-broker-0-1 has not caught up";
     assert_eq!(condition(&fake, "demo", "Ready").2, detail);
@@ -926,12 +926,12 @@ async fn failures_back_off_separately_for_each_cluster() {
     assert_eq!(pause("demo"), seconds(1));
 }
 
-/// Crashes the operator at each write in turn, before or after the write takes effect, and lets a
-/// new process continue. The result must always be the same, two pods of a group must never restart
-/// at the same time, and no forbidden action may occur.
+/// Crashes the operator at each of its writes in turn, either before or after the write takes
+/// effect. After each crash, a new operator process continues. The result must always be the same.
+/// Two pods of a group must never restart at the same time, and no forbidden action may occur.
 ///
-/// Only every `stride`-th write is tested. The "before" crashes and the "after" crashes start at
-/// different writes. Set `CRASH_AT_EVERY_WRITE=1` to test all writes.
+/// Only every `stride`-th write is tested. The crashes before a write and the crashes after a write
+/// begin at different writes. Set `CRASH_AT_EVERY_WRITE=1` to test all writes.
 async fn may_die_at_any_write(
     steps: &[Value],
     stride: usize,
@@ -1202,7 +1202,7 @@ async fn a_master_that_misses_status_queries_is_still_restarted_after_its_slave(
     );
 }
 
-/// Moves the recorded start time of everything that the cluster is waiting for far into the past.
+/// Sets the start time of each wait in the cluster's status to a date far in the past.
 fn backdate_waits(fake: &FakeKube, name: &str) {
     fake.edit("rocketclusters", name, |object| {
         for wait in object["status"]["waiting"].as_array_mut().unwrap() {
@@ -1442,7 +1442,8 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
     assert_eq!(fake.get("pods", "demo-broker-1-2"), None);
     assert_eq!(restarts(&fake), [""; 0]);
 
-    // Brokers that restart anyway get the new version. The name servers keep their version.
+    // The brokers must restart for this config change anyway, so they also get the new version. The
+    // name servers do not restart, and keep their version.
     let config = json!({"flushDiskType": "SYNC_FLUSH"});
     fake.user_applies("demo", spec(json!({"config": config})));
     converge(&fake, &context, "demo").await;
@@ -1452,7 +1453,8 @@ async fn while_an_update_waits_changes_of_the_spec_and_manual_changes_are_handle
     assert_eq!(condition(&fake, "demo", "UpdatePending").1, "Manual");
 }
 
-/// The rules by which Flux, `helm --wait` and other tools judge any object (kstatus).
+/// Returns the cluster's status according to kstatus, the rules by which Flux, `helm --wait` and
+/// other tools judge any object.
 fn kstatus(fake: &FakeKube, name: &str) -> &'static str {
     let object = fake.get("rocketclusters", name).unwrap();
     if object["status"]["observedGeneration"] != object["metadata"]["generation"] {
@@ -1675,7 +1677,7 @@ async fn a_fenced_broker_takes_no_new_messages_until_it_is_released() {
         Some("n0")
     );
 
-    // After a restart it is still fenced.
+    // The broker is still fenced after a restart.
     fake.remove("pods", "demo-broker-0-0");
     converge(&fake, &context, "demo").await;
     assert_eq!(permission("demo-broker-0-0"), "4");
@@ -1711,7 +1713,8 @@ async fn one_pod_is_restarted_on_request() {
     converge(&fake, &context, "demo").await;
     assert_eq!(restarts(&fake), ["demo-broker-1-0"]);
 
-    // While a pod is unhealthy, the restart waits, unless the user requests it immediately.
+    // A requested restart waits while another pod is unhealthy, unless the user asks for an
+    // immediate restart.
     fake.state()
         .lag
         .insert("demo-broker-0-1".to_owned(), 1 << 40);
@@ -1750,7 +1753,8 @@ fn claims(fake: &FakeKube) -> BTreeMap<String, Value> {
         .collect()
 }
 
-/// The operator dies before or after each of its calls, and the broker gets exactly one new volume.
+/// Crashes the operator before or after each of its calls during a rebuild. In every case, the
+/// broker must get exactly one new volume.
 #[tokio::test]
 async fn a_replica_is_rebuilt_exactly_once_whenever_the_operator_dies() {
     for (spec, when) in [
@@ -1979,8 +1983,8 @@ fn template_size(fake: &FakeKube) -> Value {
     set["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"].clone()
 }
 
-/// The operator dies before or after each of its calls, and the volumes grow anyway. No pod
-/// restarts.
+/// Crashes the operator before or after each of its calls during a volume resize. In every case,
+/// the volumes must grow, and no pod may restart.
 #[tokio::test]
 async fn volumes_grow_whenever_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {
@@ -2031,8 +2035,8 @@ async fn an_offline_file_system_resize_causes_one_restart() {
         restarts(&fake)
     };
 
-    // No restart is needed while the kubelet may still resize the file system, or if the pod has
-    // already mounted the grown volume.
+    // No restart is needed in two cases: the kubelet may still resize the file system by itself, or
+    // the pod has already mounted the grown volume.
     assert_eq!(is_pending(long_ago, &now).await, [""; 0]);
     assert_eq!(
         is_pending("2026-01-02T00:00:00Z", &json!(long_ago)).await,

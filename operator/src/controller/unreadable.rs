@@ -18,9 +18,10 @@ use super::context::ReconcileContext;
 use super::status::{now, patch};
 use super::warn;
 
-/// Lets a list or a watch continue past an object that cannot be parsed, like kube's type of the
-/// same name. Unlike kube's type, it treats unknown fields in the spec as a parse error, and keeps
-/// the spec and status of an object that it cannot parse.
+/// Wraps the result of parsing an object, so that a list or a watch can continue past an object
+/// that cannot be parsed. The `kube` crate has a type of the same name. This type differs in two
+/// ways: it treats unknown fields in the spec as a parse error, and it keeps the spec and status of
+/// an object that it cannot parse.
 #[derive(Clone, Debug)]
 pub struct DeserializeGuard<K>(pub Result<K, UnreadableObject>);
 

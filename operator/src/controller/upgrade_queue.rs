@@ -14,33 +14,37 @@ use operator_core::upgrade_queue::{
 };
 
 use super::RocketClusterParseResult;
-use super::status::{now, write};
+use super::status::{now, write as write_status};
 use crate::controller::context::ReconcileContext;
 use crate::error::{Error, KubeResultExt};
 
-/// Tries to start the update of a cluster to a new operator version.
+/// Whether a cluster may apply its update to a new operator version.
+pub(super) enum UpdateDecision {
+    ApplyNow,
+    /// The cluster must wait. The `blocker` of the pending upgrade gives the reason. No blocker is
+    /// set for a cluster that is paused or on hold.
+    Wait(PendingUpgrade),
+}
+
+/// Tries to start the update of a cluster to a new operator version. Returns `ApplyNow` if the
+/// update starts or is already under way.
 ///
-/// Returns `None` if the cluster may apply the update now. Returns `Some(update)` if the update
-/// must wait, with the reason in its `blocker`. For a cluster that is paused or on hold, no blocker
-/// is set.
-///
-/// Clusters take turns in the upgrade queue. Each cluster announces its update in its status, where
-/// the reconciles of the other clusters see it. A lock keeps two clusters from starting at the same
-/// time. The lock can be local to this process, because only one replica of the operator is the
-/// leader.
+/// Clusters update one after another, in the order of the upgrade queue. Each cluster announces its
+/// update in its status, so that the reconciles of the other clusters see the update. If this
+/// cluster must wait, the result is `Wait(update)`, and `update.blocker` may say why.
 pub(super) async fn try_start(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     plan: &ReconcilePlan,
     mut update: PendingUpgrade,
-) -> Result<Option<PendingUpgrade>, Error> {
+) -> Result<UpdateDecision, Error> {
     if plan.cluster.paused || plan.is_on_hold {
-        return Ok(Some(update));
+        return Ok(UpdateDecision::Wait(update));
     }
     // A hibernated cluster could not finish the update, and all other clusters would wait for it.
     if plan.cluster.hibernated {
         update.blocker = Some(UpgradeBlocker::hibernated());
-        return Ok(Some(update));
+        return Ok(UpdateDecision::Wait(update));
     }
 
     // If an earlier reconcile has started an update, continue it. This applies even if the
@@ -49,7 +53,7 @@ pub(super) async fn try_start(
     let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
     let may_continue = !is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to);
     if is_updating(cluster) && may_continue {
-        return Ok(None);
+        return Ok(UpdateDecision::ApplyNow);
     }
 
     // A forced update bypasses both the policy and the queue.
@@ -59,30 +63,22 @@ pub(super) async fn try_start(
         let is_settled = plan.is_converged() && !plan.cluster.rollout.has_bad_settings;
         update.blocker = policy_blocker(updates, &update, is_settled, now().0);
         if update.blocker.is_some() {
-            return Ok(Some(update));
+            return Ok(UpdateDecision::Wait(update));
         }
     }
 
-    // Check whether it is this cluster's turn in the queue. The lock is held until the cluster's
-    // status announces the update.
+    // Check whether it is this cluster's turn in the queue. `fleet_cache` is the cached list of all
+    // clusters. The lock on that cache keeps two clusters from starting at the same time, because
+    // it is held until this cluster's status announces the update. A lock in this process is
+    // enough, because only one replica of the operator is the leader.
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let mut fleet_cache = context.fleet.lock().await;
     if !is_update_forced {
-        // The cached list of all clusters may be outdated. It suffices to keep this cluster
-        // waiting, but only a fresh list may let the update start.
-        if let Some((listed_at, cached_entries)) = fleet_cache.as_ref()
-            && listed_at.elapsed() < context.fleet_cache_ttl
-        {
-            update.blocker = queue_blocker(&namespace, &name, cached_entries);
-        }
-        if update.blocker.is_none() {
-            let entries = list(context, &update.to).await?;
-            update.blocker = queue_blocker(&namespace, &name, &entries);
-            *fleet_cache = Some((Instant::now(), entries));
-        }
+        update.blocker =
+            find_queue_blocker(context, &mut fleet_cache, &namespace, &name, &update.to).await?;
         if update.blocker.is_some() {
-            return Ok(Some(update));
+            return Ok(UpdateDecision::Wait(update));
         }
     }
 
@@ -91,7 +87,7 @@ pub(super) async fn try_start(
     let generation = cluster.metadata.generation;
     let updating_status =
         status::with_update_started(previous_status, generation, &update.to, &now());
-    write(context, cluster, previous_status, &updating_status).await?;
+    write_status(context, cluster, previous_status, &updating_status).await?;
     *fleet_cache = None;
     tracing::info!(
         namespace,
@@ -100,12 +96,38 @@ pub(super) async fn try_start(
         to = update.to,
         "update begins"
     );
-    Ok(None)
+    Ok(UpdateDecision::ApplyNow)
+}
+
+/// Returns why the cluster `namespace/name` must wait before it updates to `version`. Returns
+/// `None` if it is this cluster's turn.
+///
+/// `fleet_cache` holds a list of all clusters, which may be outdated. The cached list is good
+/// enough to decide that the cluster keeps waiting. Before an update is allowed to start, the
+/// clusters are listed again.
+async fn find_queue_blocker(
+    context: &ReconcileContext,
+    fleet_cache: &mut Option<(Instant, Arc<[UpgradeQueueEntry]>)>,
+    namespace: &str,
+    name: &str,
+    version: &str,
+) -> Result<Option<UpgradeBlocker>, Error> {
+    if let Some((listed_at, cached_entries)) = fleet_cache.as_ref()
+        && listed_at.elapsed() < context.fleet_cache_ttl
+        && let Some(blocker) = queue_blocker(namespace, name, cached_entries)
+    {
+        return Ok(Some(blocker));
+    }
+
+    let entries = list_queue_entries(context, version).await?;
+    let blocker = queue_blocker(namespace, name, &entries);
+    *fleet_cache = Some((Instant::now(), entries));
+    Ok(blocker)
 }
 
 /// Lists the clusters in all watched namespaces, and returns their entries in the queue for the
 /// upgrade to `version`. Clusters that cannot be parsed are left out.
-async fn list(
+async fn list_queue_entries(
     context: &ReconcileContext,
     version: &str,
 ) -> Result<Arc<[UpgradeQueueEntry]>, Error> {

@@ -2,8 +2,9 @@
 //!
 //! The claim templates of a StatefulSet are immutable, so the claims are changed first. When all
 //! volumes have the new size, the StatefulSet is deleted without its pods and recreated. Every step
-//! is idempotent, and work remains as long as the StatefulSet has the old size. If Kubernetes
-//! rejects a size, the user can still lower it, because the StatefulSet has not been recreated yet.
+//! is idempotent, and the expansion counts as unfinished as long as the StatefulSet has the old
+//! size. If Kubernetes rejects a size, the user can still request a smaller one, because the
+//! StatefulSet has not been recreated yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,7 +76,7 @@ pub(super) async fn label(
     // Also add the cluster label, which is missing on a claim that a user has created.
     desired_labels.insert(LABEL_CLUSTER.to_owned(), cluster.name_any());
 
-    let mut refusal = None;
+    let mut first_refusal = None;
     let claims = observed.claims.values().filter(|c| !c.is_terminating());
     for meta in claims.map(|claim| &claim.metadata) {
         let old_spec_keys = meta
@@ -89,7 +90,8 @@ pub(super) async fn label(
             continue;
         }
 
-        // In a merge patch, null removes a label. An old key that is no longer desired gets null.
+        // Build a merge patch, in which null removes an entry. A label that has been dropped from
+        // the spec gets null. The annotation gets null if the spec has no labels.
         let all_keys = old_spec_keys
             .split_terminator(',')
             .chain(desired_labels.keys().map(String::as_str));
@@ -100,12 +102,14 @@ pub(super) async fn label(
 
         let name = meta.name.as_deref().unwrap_or_default();
         let remedy = "allow this change, or change spec.labels";
-        refusal = refusal.or(patch_claim(context, cluster, name, patch, "label", remedy).await?);
+        let refusal = patch_claim(context, cluster, name, patch, "label", remedy).await?;
+        first_refusal = first_refusal.or(refusal);
     }
-    Ok(refusal)
+    Ok(first_refusal)
 }
 
-/// Changes the owners and annotations of claims. Returns the first refusal, if there is one.
+/// Changes the owners and annotations of volume claims. If Kubernetes refuses some of the changes,
+/// returns the first refusal.
 pub(super) async fn update_claims(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -197,8 +201,6 @@ pub(super) async fn expand(
         .during(|| "list persistentvolumeclaims".to_owned())?;
 
     for expansion in &plan.volume_expansions {
-        // Expand each claim of this StatefulSet. `progress.waiting` reports only the first claim
-        // that is still growing.
         let mut all_grown = true;
         for claim in claims
             .items
@@ -210,13 +212,17 @@ pub(super) async fn expand(
                 .iter()
                 .any(|pod| claim.name_any() == format!("{CLAIM}-{}", pod.name));
             match expand_claim(&claim_api, claim, expansion, is_mounted).await? {
-                VolumeExpansionState::Grown => continue,
+                VolumeExpansionState::Grown => {}
                 VolumeExpansionState::Growing(message) => {
+                    all_grown = false;
+                    // Report only the first claim that is still growing.
                     progress.waiting.get_or_insert(message);
                 }
-                VolumeExpansionState::Refused(refusal) => progress.refusals.push(refusal),
+                VolumeExpansionState::Refused(refusal) => {
+                    all_grown = false;
+                    progress.refusals.push(refusal);
+                }
             }
-            all_grown = false;
         }
         if !all_grown {
             continue;
@@ -388,7 +394,9 @@ async fn recreate_stateful_set(
             .get_metadata_opt(name)
             .await
             .during(|| format!("read StatefulSet {name}"))?;
-        if live_set.is_none_or(|meta| meta.uid().as_ref() != Some(&expansion.uid)) {
+        let is_old_set_present =
+            live_set.is_some_and(|meta| meta.uid().as_ref() == Some(&expansion.uid));
+        if !is_old_set_present {
             break;
         }
         tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
@@ -430,8 +438,9 @@ pub(super) async fn replace_lost(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
 ) -> Result<(), Error> {
-    // `status.waiting` lists the pods that the operator waits for. A pod may be stuck on a lost
-    // volume only if that wait has lasted some time, and the pod is missing or has no IP.
+    // A pod is suspected of having lost its volume if two conditions hold. First, `status.waiting`
+    // shows that the operator has long been waiting for the pod. Second, the pod is missing or has
+    // no IP. For each suspect, `replace_if_lost` checks the volume itself.
     let now = super::status::now().0.as_second();
     let long_awaited_pods: Vec<&str> = cluster
         .status
@@ -443,9 +452,11 @@ pub(super) async fn replace_lost(
 
     for desired in desired_pods(&plan.cluster) {
         let pod = observed.pod(&desired.pod);
-        let is_stuck =
-            long_awaited_pods.contains(&desired.pod.as_str()) && pod.is_none_or(|p| p.ip.is_none());
-        if desired.component != ClusterComponent::Broker || !is_stuck {
+        let is_broker = desired.component == ClusterComponent::Broker;
+        let has_ip = pod.is_some_and(|pod| pod.ip.is_some());
+        let is_stuck_broker =
+            is_broker && long_awaited_pods.contains(&desired.pod.as_str()) && !has_ip;
+        if !is_stuck_broker {
             continue;
         }
 
@@ -530,8 +541,8 @@ pub(super) async fn rebuild(
         .await
         .during(|| format!("read {name}"))?;
 
-    // Use a dry run to check that the pod may be evicted, and that it has not been replaced. If it
-    // has not, the claim that was read above belongs to this pod, and not to its successor.
+    // Use a dry run to check that the pod may be evicted, and that it has not been replaced by a
+    // new pod. The second check proves that the claim that was read above belongs to the old pod.
     match apply::remove_pod(context, cluster, broker, PodRemovalMode::Dry).await? {
         PodRemovalOutcome::Done => {}
         PodRemovalOutcome::Replaced => return Ok(None),

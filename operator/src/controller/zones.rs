@@ -20,7 +20,8 @@ const MAX_AGE: Duration = Duration::from_secs(600);
 pub(crate) struct NodeZoneCache(Mutex<HashMap<String, (Instant, Option<String>)>>);
 
 impl NodeZoneCache {
-    /// Adds the zone label to these in-memory copies of pods, if they lack it.
+    /// Adds the zone label to each of `pods` that lacks it. Only these in-memory copies are
+    /// changed.
     pub(super) async fn label(&self, client: &Client, pods: &mut [Pod]) {
         for pod in pods {
             if pod.labels().contains_key(LABEL_ZONE) {
@@ -44,8 +45,8 @@ impl NodeZoneCache {
         let zone = match Api::<Node>::all(client.clone()).get_metadata(&node).await {
             Ok(metadata) => metadata.labels().get(LABEL_ZONE).cloned(),
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => None,
-            // Do not cache other failures, so that the next call tries again. No decision depends
-            // on the zone.
+            // Do not cache other failures, so that the next call tries again. The error is only
+            // logged, because none of the operator's decisions depends on the zone.
             Err(error) => {
                 tracing::debug!(%error, node, "zone not read");
                 return None;

@@ -15,8 +15,8 @@ fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let mut observer = LeaderLeaseObserver::default();
-    // The timestamp in the Lease is decades old. The observer still waits, because it counts from
-    // the time at which it saw the Lease change.
+    // The timestamp in the Lease is decades old. The observer still waits, because it measures the
+    // Lease's age from the moment when it saw the Lease change.
     assert_eq!(
         observer.decide(&held_by("other", 1), "me", at(0)),
         LeaderLeaseAction::Wait
@@ -26,7 +26,7 @@ fn a_lease_is_taken_over_only_after_it_was_seen_unchanged_for_its_duration() {
         LeaderLeaseAction::Wait
     );
 
-    // The Lease was renewed, so the wait begins again.
+    // The holder has renewed the Lease, so the observer's wait for the expiry starts over.
     assert_eq!(
         observer.decide(&held_by("other", 2), "me", at(14)),
         LeaderLeaseAction::Wait

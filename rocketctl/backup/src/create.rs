@@ -12,23 +12,24 @@ use crate::manifest::{
     USERS_FILE, VERSION, checksum, object_name,
 };
 use crate::plan::{
-    MAX_PART, RECORD_HEADER_BYTES, new_parts, normalized, tail, without_logged_passwords,
+    MAX_PART, RECORD_HEADER_BYTES, normalized, plan_parts, tail, without_logged_passwords,
 };
 use crate::prune::prune_from;
 use crate::{BackupError, BackupObjectDamage, BackupPruneSummary, BackupRepository};
 
 /// The number of log parts that are read and uploaded concurrently.
 pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
-/// The interval at which a long-running process checks whether objects of the newest backup are
-/// missing from the repository, for example because somebody moved or deleted them.
+/// A long-running backup process checks at this interval whether the repository still has all
+/// objects of the newest backup. Objects can go missing if somebody moves or deletes them.
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// The maximum number of attempts at a backup. An attempt fails if retention deletes a file that
 /// the attempt was about to read.
 const ATTEMPTS: usize = 10;
 /// The name of the marker file that exists while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
-/// How long to wait for a running dledger member to update its recorded position, which says how
-/// far its log is synced and committed. The member updates this position once a second.
+/// How long a backup waits for a running dledger member to update its position on disk. That
+/// position says how far the member's log is synced and committed. The member updates the position
+/// once a second.
 const POSITION_REFRESH_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The store of a broker, which may be running.
@@ -60,16 +61,16 @@ pub struct BackupCreateOutcome {
     pub saved_phy_offsets: Range<u64>,
     /// The range of the log that retention deleted before it could be saved.
     pub expired_unsaved_phy_offsets: Option<Range<u64>>,
-    /// The end of the store's log, if that log is only a prefix of the saved log. This happens
-    /// while the broker copies the log from another broker. Nothing is saved until the store has
-    /// caught up.
+    /// Set if the store's log is only a prefix of the log in the newest backup. The value is the
+    /// end of the store's log. This happens while the broker copies its log from another broker.
+    /// Nothing is saved until the store has caught up.
     pub lagging_store_end_phy_offset: Option<u64>,
 }
 
 /// How the store's log relates to the log of the last backup.
 enum BackupLogContinuity {
-    /// The store's log continues the log of the backup. The value is the number of saved parts,
-    /// counted from the first, that are unchanged in the store.
+    /// The store's log continues the log of the backup. The backup has saved the log in parts, and
+    /// the value is the number of leading parts that are unchanged in the store.
     Continues(usize),
     /// Retention has deleted the whole saved range of the log from the store.
     SavedLogExpired,
@@ -102,8 +103,8 @@ impl BackupSourceStore {
     ) -> Result<BackupCreateOutcome, BackupError> {
         if self.last_backup_by_this_process.is_none() {
             // The cached backup is not yet known to belong to this store. It may be a backup of a
-            // different log, which the user may have moved out of the repository since. So forget
-            // the cached backup, and list the repository again.
+            // different log, and the user may since have moved that backup out of the repository.
+            // So forget the cached backup, and list the repository again.
             self.last_backup = None;
         }
 
@@ -124,7 +125,7 @@ impl BackupSourceStore {
 
     /// Whether the newest backup is the one that this process last wrote or found to be up to date.
     /// If so, it is known to be a backup of this store.
-    fn wrote_newest(&self) -> bool {
+    fn is_newest_backup_of_this_store(&self) -> bool {
         self.last_backup
             .as_ref()
             .is_some_and(|(name, _)| self.last_backup_by_this_process.as_ref() == Some(name))
@@ -139,7 +140,7 @@ impl BackupSourceStore {
         now_ms: i64,
     ) -> Result<BackupPruneSummary, BackupError> {
         match &self.last_backup {
-            Some((_, last)) if self.wrote_newest() => {
+            Some((_, last)) if self.is_newest_backup_of_this_store() => {
                 prune_from(repository, last.continuous_since, since_ms, now_ms).await
             }
             _ => Ok(BackupPruneSummary::default()),
@@ -148,7 +149,7 @@ impl BackupSourceStore {
 
     /// Gives the newest backup a name. The name protects the backup from [`crate::prune()`] until
     /// `keep_until`.
-    pub async fn name(
+    pub async fn name_newest_backup(
         &self,
         repository: &BackupRepository,
         name: &str,
@@ -170,18 +171,20 @@ impl BackupSourceStore {
         Ok(named)
     }
 
-    /// Makes one attempt at a backup, reusing the objects of the last backup where possible.
+    /// Makes one attempt at a backup of the store. A backup consists of objects in the repository:
+    /// the store's metadata files, the commit log cut into *parts*, and a manifest that lists these
+    /// objects. The objects of the last backup are reused where possible.
     ///
-    /// No new backup is written if nothing has changed, or if the store lags behind the last
-    /// backup. The outcome then describes the last backup.
+    /// No new backup is written if nothing has changed, or if the store's log is only a prefix of
+    /// the log in the last backup. The outcome then describes the last backup.
     ///
     /// Returns `None` if the broker's retention deleted a log file before the file was read. The
     /// caller must then try again.
     ///
     /// # Errors
     ///
-    /// Besides I/O errors, returns [`BackupError::OtherLog`] if the backups in the repository were
-    /// made from a different commit log than this store's.
+    /// Besides I/O errors, returns [`BackupError::OtherLog`] if there is a *conflict*: the backups
+    /// in the repository were made from a different commit log than this store's.
     async fn attempt(
         &mut self,
         repository: &BackupRepository,
@@ -212,9 +215,8 @@ impl BackupSourceStore {
             ..BackupManifest::default()
         };
 
-        // A backup saves the log in parts. Count the parts of the last backup that still match the
-        // store's log. Also find the range, if any, that retention deleted before it could be
-        // saved.
+        // Count the parts of the last backup that still match the store's log. Also find the range,
+        // if any, that retention deleted before it could be saved.
         let continuity = compare_logs(repository, &log, &extent, last_manifest).await?;
         let (valid_part_count, expired_unsaved_range) = match continuity {
             BackupLogContinuity::Continues(part_count) => (part_count, None),
@@ -228,25 +230,25 @@ impl BackupSourceStore {
                     lagging_store_end_phy_offset: Some(extent.range.end),
                 }));
             }
-            // Retention has deleted everything that was saved, so the saved log and the store's log
-            // cannot be compared. Assume that they are the same log if this process made the last
-            // backup, or if no conflict was recorded since that backup (see the last arm).
+            // Retention has deleted the whole saved range from the store, so the saved log and the
+            // store's log cannot be compared. Assume that they are the same log if the last backup
+            // is known to come from this store, or if no earlier attempt has recorded a conflict.
             BackupLogContinuity::SavedLogExpired
-                if self.wrote_newest() || !repository.has_conflict(last_manifest).await? =>
+                if self.is_newest_backup_of_this_store()
+                    || !repository.has_conflict(last_manifest).await? =>
             {
                 let gap = last_manifest.end_phy_offset..extent.range.start;
                 (0, (!gap.is_empty()).then_some(gap))
             }
-            // The store has the same log as the backup, but was truncated within the first saved
-            // part.
+            // No saved part matches, but both logs start with the same record. So the store has the
+            // same log as the backup, but was truncated within the first saved part.
             BackupLogContinuity::Diverged
-                if has_same_start(repository, &log, &extent, last_manifest).await? =>
+                if starts_with_same_record(repository, &log, &extent, last_manifest).await? =>
             {
                 (0, None)
             }
-            // The store has a different log than the backup. Record this conflict in the
-            // repository, so that the store is still rejected after retention has made a comparison
-            // impossible.
+            // This is a conflict. Record it in the repository, so that later attempts still reject
+            // the store when retention has made a comparison impossible.
             BackupLogContinuity::SavedLogExpired | BackupLogContinuity::Diverged => {
                 self.last_backup_by_this_process = None;
                 repository.mark_conflict(last_manifest).await?;
@@ -265,8 +267,8 @@ impl BackupSourceStore {
             last_manifest.continuous_since
         };
 
-        // Upload the metadata files that have changed or are missing from the repository. The
-        // repository is checked for missing objects on the first backup, and then periodically.
+        // Check whether the repository has lost objects of the last backup. Check at once if this
+        // process has not yet made or confirmed a backup, and otherwise periodically.
         let is_object_check_due = self.last_backup_by_this_process.is_none()
             || now_ms.abs_diff(self.last_object_reupload_ms) >= CHECK_INTERVAL_MS;
         let missing_objects = if is_object_check_due {
@@ -274,6 +276,8 @@ impl BackupSourceStore {
         } else {
             BTreeSet::new()
         };
+
+        // Upload the metadata files that have changed or are missing from the repository.
         let mut uploaded_bytes = upload_files(
             repository,
             metadata_files,
@@ -283,28 +287,15 @@ impl BackupSourceStore {
         )
         .await?;
 
-        // Reuse the valid parts whose range the store still has. Small parts at the end are not
-        // reused: `new_parts` merges them into the ranges to upload.
-        let segment_size = extent.segment_size;
-        let store_range = &extent.range;
         let valid_parts = &last_manifest.log[..valid_part_count];
-        let expired_count =
-            valid_parts.partition_point(|part| part.range().end <= store_range.start);
-        let live_parts = &valid_parts[expired_count..];
-        let (reused_count, ranges_to_upload) = new_parts(
-            live_parts,
-            store_range.start,
-            store_range.end,
-            segment_size,
-            MAX_PART,
-        );
-        new_manifest.log = live_parts[..reused_count].to_vec();
+        let (reused_parts, ranges_to_upload) = plan_log_upload(valid_parts, &extent);
+        new_manifest.log = reused_parts;
 
         // If a reused part is missing from the repository, upload that part again.
         let Some(reuploaded_bytes) = reupload_missing_parts(
             repository,
             &log,
-            segment_size,
+            extent.segment_size,
             &missing_objects,
             &mut new_manifest,
         )
@@ -317,37 +308,18 @@ impl BackupSourceStore {
             self.last_object_reupload_ms = now_ms;
         }
 
-        // Upload the rest of the log.
-        let Some(parts) = upload_parts(
+        let Some(new_log_bytes) = upload_rest_of_log(
             repository,
-            &log,
-            segment_size,
+            log,
+            &extent,
             ranges_to_upload,
-            new_manifest.time,
+            &mut new_manifest,
         )
         .await?
         else {
             return Ok(None);
         };
-        uploaded_bytes += parts.iter().map(|part| part.object.length).sum::<u64>();
-        new_manifest.log.extend(parts);
-        new_manifest.segment_size = segment_size;
-        new_manifest.end_phy_offset = new_manifest
-            .log
-            .last()
-            .map_or(store_range.start, |part| part.range().end);
-
-        // The next backup uses the checksum of the tail to recognize this log.
-        let tail_range = tail(
-            new_manifest.start(),
-            new_manifest.end_phy_offset,
-            segment_size,
-        );
-        let Some(tail_bytes) = blocking(move || log.read(segment_size.max(1), tail_range)).await?
-        else {
-            return Ok(None);
-        };
-        new_manifest.tail_checksum = checksum(&normalized(&tail_bytes, new_manifest.dledger));
+        uploaded_bytes += new_log_bytes;
 
         let outcome_of = |manifest: &BackupManifest, uploaded_bytes| BackupCreateOutcome {
             time_ms: manifest.time,
@@ -399,8 +371,8 @@ async fn upload_files(
             _ => BackupObjectDescriptor::of(next.time, &bytes),
         };
 
-        // Each object carries the time of the backup that first uploaded it. So an object with the
-        // time of `next` belongs to a changed file, and must be uploaded.
+        // Each object carries the time of the backup that first uploaded it. If that time is the
+        // time of the new backup `next`, the file has changed, and the object must be uploaded.
         let name = object_name(object.backup_time_ms, &path);
         if object.backup_time_ms == next.time || missing_objects.contains(&name) {
             uploaded_bytes += object.length;
@@ -411,10 +383,65 @@ async fn upload_files(
     Ok(uploaded_bytes)
 }
 
-/// Uploads again the log parts that `manifest` lists but the repository has lost. `missing_objects`
-/// has the names of the lost objects.
+/// Returns the saved parts that a new backup reuses, and the ranges of the log that it must upload.
+///
+/// A part in `valid_parts` is reused only if the store still has the part's range of the log. Small
+/// parts at the end of the saved log are not reused. Their ranges are merged into the ranges to
+/// upload.
+fn plan_log_upload(
+    valid_parts: &[BackupCommitLogPart],
+    extent: &DurableCommitLogRange,
+) -> (Vec<BackupCommitLogPart>, Vec<Range<u64>>) {
+    let Range { start, end } = extent.range;
+    let expired_count = valid_parts.partition_point(|part| part.range().end <= start);
+    let live_parts = &valid_parts[expired_count..];
+
+    let (reused_count, ranges_to_upload) =
+        plan_parts(live_parts, start, end, extent.segment_size, MAX_PART);
+    (live_parts[..reused_count].to_vec(), ranges_to_upload)
+}
+
+/// Uploads `ranges` of the log as new parts of the backup, and completes the description of the log
+/// in `manifest`. `extent` describes the durable range of the store's log.
 ///
 /// Returns the number of uploaded bytes, or `None` if a log file was deleted in the meantime.
+async fn upload_rest_of_log(
+    repository: &BackupRepository,
+    log: ReadOnlyCommitLog,
+    extent: &DurableCommitLogRange,
+    ranges: Vec<Range<u64>>,
+    manifest: &mut BackupManifest,
+) -> Result<Option<u64>, BackupError> {
+    let segment_size = extent.segment_size;
+    let Some(parts) = upload_parts(repository, &log, segment_size, ranges, manifest.time).await?
+    else {
+        return Ok(None);
+    };
+    let uploaded_bytes = parts.iter().map(|part| part.object.length).sum();
+
+    manifest.log.extend(parts);
+    manifest.segment_size = segment_size;
+    manifest.end_phy_offset = manifest
+        .log
+        .last()
+        .map_or(extent.range.start, |part| part.range().end);
+
+    // The next backup uses the checksum of the tail to recognize this log.
+    let tail_range = tail(manifest.start(), manifest.end_phy_offset, segment_size);
+    let Some(tail_bytes) = blocking(move || log.read(segment_size.max(1), tail_range)).await?
+    else {
+        return Ok(None);
+    };
+    manifest.tail_checksum = checksum(&normalized(&tail_bytes, manifest.dledger));
+    Ok(Some(uploaded_bytes))
+}
+
+/// A backup saves the commit log in *parts*, each of which is one object in the repository. This
+/// function uploads again the parts that `manifest` lists but the repository has lost.
+/// `missing_objects` has the names of the lost objects.
+///
+/// Returns the number of uploaded bytes, or `None` if the broker has meanwhile deleted a log file
+/// that is needed.
 ///
 /// # Errors
 ///
@@ -551,19 +578,25 @@ async fn is_prefix_of_backup(
     let saved_bytes = repository.get_range(&part.name(), range_in_part).await?;
     let log = log.clone();
     let store_bytes = blocking(move || log.read(segment_size, store_range)).await?;
-    Ok(
-        store_bytes.map(|store_bytes| normalized(&store_bytes, last_backup.dledger))
-            == Some(normalized(&saved_bytes, last_backup.dledger)),
-    )
+    let Some(store_bytes) = store_bytes else {
+        return Ok(false);
+    };
+
+    // A restore rewrites the headers in a dledger log. `normalized` hides that difference.
+    let is_dledger = last_backup.dledger;
+    Ok(normalized(&store_bytes, is_dledger) == normalized(&saved_bytes, is_dledger))
 }
 
-/// Whether the store's log and the last backup start with the same record header. The headers are
-/// compared at the start of the first saved part that is still within the store's log. If they are
-/// equal although the logs have diverged, the store still has the same log, which was only
-/// truncated within that part.
+/// Whether the store's log and the last backup have the same record header at their first common
+/// position. That position is the start of the first saved part that still lies within the store's
+/// log.
+///
+/// This distinguishes two ways in which the logs can diverge. If the headers are equal, the store
+/// still has the same log, which was only truncated within that part. Otherwise the store has a
+/// different log.
 ///
 /// Always `false` for a dledger log, because its saved entries are committed and never truncated.
-async fn has_same_start(
+async fn starts_with_same_record(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
@@ -590,9 +623,13 @@ async fn has_same_start(
     Ok(bytes.is_some_and(|bytes| saved_bytes == bytes))
 }
 
-/// Compares the log in `last_backup` with the store's `log`, to find how many saved parts are still
-/// valid. `extent` describes the durable range of the store's log. The caller has already ruled out
-/// [`BackupLogContinuity::StoreLags`].
+/// Compares the log in `last_backup` with the store's `log`. A backup saves the log as a sequence
+/// of *parts*. If the store's log continues the saved log, the result is `Continues(n)`, which says
+/// that the first `n` parts are unchanged in the store.
+///
+/// `extent` describes the durable range of the store's log. This function never returns
+/// [`BackupLogContinuity::StoreLags`]: the caller has already checked that the store's log is not
+/// just a prefix of the saved log.
 fn check_continuity(
     log: &ReadOnlyCommitLog,
     extent: &DurableCommitLogRange,
@@ -606,8 +643,9 @@ fn check_continuity(
         return Ok(BackupLogContinuity::Diverged);
     }
 
-    // Usually the store still has the last bytes of the saved log unchanged, and then all parts are
-    // valid. `read` returns `None` if the store does not have the log file with these bytes.
+    // First compare only the *tail*, the last bytes of the saved log. Usually the store has the
+    // same bytes, and then all parts are unchanged. `read` returns `None` if the store does not
+    // have the log file with these bytes.
     let saved_tail = tail(
         last_backup.start(),
         last_backup.end_phy_offset,
@@ -619,6 +657,7 @@ fn check_continuity(
         {
             return Ok(BackupLogContinuity::Continues(last_backup.log.len()));
         }
+        // Retention has deleted the whole saved range from the store.
         None if extent.range.start >= last_backup.end_phy_offset => {
             return Ok(BackupLogContinuity::SavedLogExpired);
         }
@@ -663,9 +702,9 @@ fn read_store_state(
         files.insert(USERS_FILE.to_owned(), users);
     }
 
-    // The saved log must contain everything that the small files refer to. But a running dledger
-    // member records only once a second how far its log can be saved. So wait until the member has
-    // updated that position.
+    // The saved log must contain everything that the small files refer to. A dledger log is saved
+    // only up to the position that the member has recorded on disk, and a running member updates
+    // that position only once a second. So wait for the next update.
     if log.is_dledger() && root.join(IN_USE_FILE).exists() {
         std::thread::sleep(POSITION_REFRESH_DELAY);
     }
@@ -680,9 +719,10 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
         for name in list_files_to_save(&directory_path)? {
             let path = directory_path.join(&name);
 
-            // The timer progress in the file `newest` may count timer messages as delivered
-            // although the delivered messages are not on disk yet. So if the file `synced` contains
-            // a timer progress, save that progress instead, under the name `newest`.
+            // The file `newest` holds the latest delivery progress of timer messages. That progress
+            // may count a message as delivered before the delivered message is on disk. The
+            // progress in the file `synced` does not. So if `synced` contains a progress, save that
+            // progress instead, under the name `newest`.
             let synced_progress = if name == "newest" {
                 let file = path.with_file_name("synced");
                 store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?
@@ -714,13 +754,14 @@ fn list_files_to_save(directory: &Path) -> Result<Vec<String>, BackupError> {
         .collect::<io::Result<_>>()
         .map_err(BackupError::io("list", directory))?;
 
-    // The timer progress, in the file `newest`, is read first, because it must not be newer than
-    // the saved timer index. (`false` sorts before `true`.)
+    // Put the file `newest` first, so that it is read first. It holds the delivery progress of
+    // timer messages, which must not be newer than the timer index in the backup. (`false` sorts
+    // before `true`.)
     names.sort_unstable_by_key(|name| name != "newest");
 
     // Skip `.bak` files, which are previous versions, and `.tmp` files, which are unfinished. Also
-    // skip `synced`, which `add_files` saves under the name `newest`. An empty name stands for
-    // one that is not UTF-8.
+    // skip `synced`, which `add_files` saves under the name `newest`. Names that are not valid
+    // UTF-8 appear here as empty names, and are skipped too.
     names.retain(|name| {
         !name.is_empty() && !name.ends_with(".bak") && !name.ends_with(".tmp") && name != "synced"
     });

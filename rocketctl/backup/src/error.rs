@@ -79,7 +79,7 @@ pub enum BackupObjectDamage {
 impl BackupError {
     /// Whether this error means that the object store is reachable, but has no backup with the
     /// requested time or name.
-    pub fn is_absence(&self) -> bool {
+    pub fn is_backup_missing(&self) -> bool {
         matches!(
             self,
             Self::NoBackup { .. } | Self::TooOld { .. } | Self::NoName { .. }

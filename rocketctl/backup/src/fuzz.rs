@@ -18,10 +18,10 @@ pub fn manifest(bytes: &[u8]) {
     let total: u64 = manifest.objects().map(|(_, object)| object.length).sum();
     let tail = plan::tail(start, manifest.end_phy_offset, size);
     let saved_end = manifest.log.last().map_or(start, |part| part.range().end);
-    // The end of the log normally comes from the store. Choose a small one, so that a huge position
-    // in the manifest does not result in a huge number of parts.
+    // In a real backup, the end of the log comes from the store. Here, choose a small end position,
+    // so that a huge position in the manifest does not result in a huge number of parts.
     let end = saved_end.min(1 << 12) + 1;
-    let parts = plan::new_parts(&manifest.log, start, end, size, plan::MAX_PART);
+    let parts = plan::plan_parts(&manifest.log, start, end, size, plan::MAX_PART);
     std::hint::black_box((total, tail, parts));
 
     let (name, written) = manifest.encode().unwrap_or_else(|e| panic!("{e}"));

@@ -1,16 +1,16 @@
-//! Backups of a broker's store in an object store, for example S3, and their restore to a point in
-//! time.
+//! Backs up a broker's store to an object store, for example S3, and restores the store to a point
+//! in time.
 //!
-//! A backup reads the store's directory while the broker runs, and never writes to it. It consists
-//! of objects that are written once and never changed:
+//! A backup reads the store's directory while the broker runs, and never writes to that directory.
+//! A backup consists of objects that are written once and never changed:
 //!
 //! - `objects/<time>/…`: parts of the CommitLog, and the files with topics, consumer groups,
 //!   offsets and timers
 //! - `backups/<time>-<checksum>`: the [`BackupManifest`], which lists all objects that belong to
 //!   the backup made at this time
 //! - `named/<name>`: a [`NamedBackup`], which keeps one backup longer than others
-//! - `conflicts/<time>`: an empty marker. It records that, after the backup made at this time, an
-//!   attempt to back up a store with a different log was rejected
+//! - `conflicts/<time>`: an empty marker. It records that an attempt to back up a store with a
+//!   different log was rejected. `<time>` is the time of the last backup before that attempt
 //! - `notes/<name>`: data that other programs keep about the directory, such as the result of the
 //!   last restore drill
 //!

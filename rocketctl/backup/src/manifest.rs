@@ -29,15 +29,15 @@ pub struct BackupManifest {
     /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
     /// files in `files` were read after this time, and the log was read after those files.
     pub time: i64,
-    /// The time of the first backup after the last gap or truncation in the log, or 0 if there
-    /// never was one. Earlier backups have messages that the current log lacks, so they are pruned
-    /// only on request.
+    /// The time of the first backup after the last gap or truncation in the log, or 0 if the log
+    /// has never had a gap or truncation. Backups from before this time have messages that the
+    /// current log lacks, so they are pruned only on request.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub continuous_since: i64,
     /// Whether the log is that of a dledger group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dledger: bool,
-    /// Size in bytes of each file of the CommitLog, or 0 if there was none.
+    /// The size of each CommitLog file in bytes, or 0 if the log had no file.
     pub segment_size: u64,
     /// The CommitLog position just past the last message.
     #[serde(rename = "end")]
@@ -49,7 +49,7 @@ pub struct BackupManifest {
     pub tail_checksum: String,
     /// The parts of the CommitLog, in order and without gaps. No part spans two files.
     pub log: Vec<BackupCommitLogPart>,
-    /// The other files, by their path in the store's directory.
+    /// The backed-up files other than the CommitLog, keyed by their path in the store's directory.
     pub files: BTreeMap<String, BackupObjectDescriptor>,
 }
 

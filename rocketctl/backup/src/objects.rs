@@ -15,14 +15,15 @@ use crate::manifest::{BackupManifest, BackupObjectDescriptor, InvalidManifest, N
 use crate::s3::{MissingS3Credentials, S3Settings};
 use crate::{BackupError, BackupObjectDamage};
 
-/// Directory of the objects that give backups a name.
+/// The repository's subdirectory for the objects that assign a name to a backup.
 const NAMED: &str = "named";
-/// Directory of the objects with the content of a store.
+/// The repository's subdirectory for the objects that hold the content of a broker's store.
 const OBJECTS: &str = "objects";
-/// Directory of the notes that other programs store.
+/// The repository's subdirectory for notes: small values that other programs store beside the
+/// backups.
 const NOTES: &str = "notes";
 
-/// A directory in an object store.
+/// A directory in an object store that holds backups.
 #[derive(Clone, Debug)]
 pub struct BackupRepository {
     store: Arc<dyn ObjectStore>,
@@ -39,9 +40,9 @@ impl BackupRepository {
     ///
     /// The S3 region, endpoint and credentials come from the environment: `AWS_ACCESS_KEY_ID`,
     /// `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`, `AWS_REGION`, `AWS_ENDPOINT_URL` and the
-    /// variables for web identities and containers. Files with these names in the directory
-    /// `ROCKETCTL_S3_DIR` override the variables, and `ca.crt` in that directory holds additional
-    /// CA certificates to trust.
+    /// variables for web identities and containers. The variable `ROCKETCTL_S3_DIR` may name a
+    /// directory. A file in that directory overrides the variable of the same name. The file
+    /// `ca.crt` in that directory holds additional CA certificates to trust.
     pub fn open(url: &str) -> Result<Self, BackupError> {
         let invalid_url = || BackupError::Url {
             url: url.to_owned(),
@@ -188,8 +189,8 @@ impl BackupRepository {
         }
     }
 
-    /// Stores a marker which says that a store was rejected after the backup `newest`, because its
-    /// log differs from the log in that backup.
+    /// Stores a marker that records a conflict: a broker's store could not be backed up, because
+    /// its log differs from the log in the backup `newest`.
     ///
     /// The marker is needed because the two logs can no longer be compared once retention has
     /// deleted the start of the store's log. Without the marker, the store would then be mistaken
@@ -246,7 +247,7 @@ impl BackupRepository {
         Ok(names.filter_map(name).collect())
     }
 
-    /// The names of backups, by the times of the backups.
+    /// Returns the names of all named backups, grouped by the time of the backup.
     pub async fn names_by_time(&self) -> Result<BTreeMap<i64, Vec<String>>, BackupError> {
         let mut by_time = BTreeMap::<i64, Vec<String>>::new();
         for name in self.names().await? {
@@ -360,7 +361,7 @@ fn conflict_marker(newest: &BackupManifest) -> String {
 }
 
 /// Returns the text of an error's innermost cause. The outer errors only repeat that text and add
-/// long addresses. If S3 credentials are missing, the result says so before it gives the cause.
+/// long addresses. If S3 credentials are missing, the returned text begins by saying so.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

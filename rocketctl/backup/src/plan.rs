@@ -8,10 +8,12 @@ use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, object_t
 /// The maximum size of a CommitLog part, in bytes. Each part is stored as one object in the backup.
 /// Two parts are held in memory at once.
 pub const MAX_PART: u64 = 64 << 20;
-/// This many bytes at the end of a saved log are compared with the store.
+/// To check that a store's log continues a backed-up log, this many bytes at the end of the
+/// backed-up log are compared with the store.
 const TAIL: u64 = 4096;
-/// How long a message can be in the log before it is synced to disk. Only synced messages are
-/// included in a backup. (`flushCommitLogThoroughInterval` is 10 s.)
+/// Every message is assumed to be synced to disk within this time after it was stored. A backup
+/// includes only synced messages, so it may lack messages that are younger than this.
+/// (`flushCommitLogThoroughInterval` is 10 s.)
 const SYNC_DELAY_MS: i64 = 60_000;
 
 /// Returns the range of the last `TAIL` bytes of a log that spans `start..end`. The range is
@@ -26,9 +28,10 @@ pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
     end.saturating_sub(TAIL).max(file_start).max(start)..end
 }
 
-/// Converts a range of a log to the form in which it is compared with a backup. A restore changes
-/// the headers in the log of a dledger group, but the restored log must still be recognized as a
-/// continuation of the earlier backups.
+/// Normalizes bytes of a log, so that they can be compared with a backup.
+///
+/// A restore changes the frame headers in the log of a dledger group. Normalization hides these
+/// changes, so that the restored log is still recognized as a continuation of the earlier backups.
 pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     if is_dledger {
@@ -37,25 +40,30 @@ pub(crate) fn normalized(bytes: &[u8], is_dledger: bool) -> Vec<u8> {
     bytes
 }
 
-/// Returns the log position at which the part that contains `position` ends once that part is full.
-/// Each log file is divided into parts of `max_part` bytes, and the last part of a file may be
-/// shorter.
+/// Finds the backup part that contains `position`, and returns the log position at which that part
+/// ends when it is full. Each log file is divided into parts of `max_part` bytes, and the last part
+/// of a file may be shorter.
 fn end_of_full_part(position: u64, segment_size: u64, max_part: u64) -> u64 {
     let file_start = position - position % segment_size;
     let offset_in_file = position - file_start;
     file_start + (offset_in_file - offset_in_file % max_part + max_part).min(segment_size)
 }
 
-/// Decides which bytes to upload of a commit log that spans `start..end`. A backup stores the log
-/// in parts of at most `max_part` bytes, and `saved_parts` are the parts that it already has.
+/// Decides which bytes of a commit log to upload. The log spans `start..end`, in files of
+/// `segment_size` bytes. A backup stores the log in *parts*, and already has `saved_parts`. A part
+/// is *full* if it has `max_part` bytes or reaches the end of a log file.
 ///
 /// Returns how many of the first `saved_parts` are kept, and the log ranges of the new parts that
 /// follow them.
 ///
-/// The last saved part may not be full. It is merged with the new bytes and uploaded again in two
-/// cases: the new bytes fill it, or they are more than half as long as it. Merging keeps the number
-/// of small parts low. A full part is never uploaded again.
-pub fn new_parts(
+/// The last saved part may not be full. It is then merged with the new bytes and uploaded again in
+/// two cases:
+///
+/// - The new bytes fill the part.
+/// - The new bytes are more than half as long as the part.
+///
+/// Merging keeps the number of small parts low. A full part is never uploaded again.
+pub fn plan_parts(
     saved_parts: &[BackupCommitLogPart],
     start: u64,
     end: u64,
@@ -68,8 +76,8 @@ pub fn new_parts(
         return (kept_count, Vec::new());
     }
 
-    // The bytes to upload are `position..end`. Each saved part that is merged moves `position` back
-    // to the start of that part.
+    // The bytes to upload are `position..end`. Merging a saved part moves `position` back to the
+    // start of that part. The part before it is then the last one, and may be merged too.
     while let Some(last_part) = saved_parts[..kept_count].last() {
         let full_part_end = end_of_full_part(last_part.start_phy_offset, segment_size, max_part);
         let is_full = position >= full_part_end;
@@ -97,13 +105,14 @@ pub fn new_parts(
     (kept_count, ranges)
 }
 
-/// Chooses the two backups for a restore to `time_ms`, or to the newest state if that is `None`.
-/// `times` are the sorted times of all backups.
+/// Chooses two backups from which to restore the state at `time_ms`. If `time_ms` is `None`, the
+/// newest state is restored. `times` are the sorted times of all backups.
 ///
-/// The first returned index is the backup for topics, groups and offsets, which must not be newer
-/// than `time_ms`. The second is the backup for the log, which must contain all messages stored
-/// until then. Returns `None` if all backups are newer.
-pub fn choose(times: &[i64], time_ms: Option<i64>) -> Option<(usize, usize)> {
+/// Returns two indices into `times`. The first selects the backup for topics, groups and offsets.
+/// That backup must not be newer than `time_ms`. The second selects the backup for the log. That
+/// backup must contain all messages stored until `time_ms`. Returns `None` if all backups are newer
+/// than `time_ms`.
+pub fn choose_metadata_and_log(times: &[i64], time_ms: Option<i64>) -> Option<(usize, usize)> {
     let newest = times.len().checked_sub(1)?;
     let Some(time_ms) = time_ms else {
         return Some((newest, newest));
@@ -121,8 +130,8 @@ pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
 /// How many bytes at the start of a segment are compared to tell two Raft logs apart. One record
 /// header is not enough, because all Raft logs begin with the same entries.
 ///
-/// Backups have only committed entries, so the backups of one group never differ in these bytes
-/// once they are [`normalized`].
+/// A backup contains only committed entries. So all backups of one group have the same bytes here,
+/// after the bytes have been [`normalized`].
 pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
 /// What is known about the backup of one broker of a group.
@@ -130,10 +139,11 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 pub struct RestoreCandidateFreshness {
     /// The end of the saved log.
     pub end_phy_offset: u64,
-    /// The version of the saved users file. Backups with the same log can have different versions,
-    /// because a slave copies the users file some seconds after the log. The newest version is
-    /// preferred, because a cluster that is restored with new Secrets has only the permissions in
-    /// this file.
+    /// The version of the saved users file.
+    ///
+    /// Backups with the same log can have different versions, because a slave copies the users file
+    /// some seconds after the log. A restore prefers the newest version. If a cluster is restored
+    /// with new Secrets, this file is the only source of the users' permissions.
     pub users_file_version: i64,
     /// The time at which the consumer offsets were saved.
     pub consumer_offsets_time_ms: i64,
@@ -156,12 +166,12 @@ pub fn most_complete(candidates: &[RestoreCandidateFreshness]) -> Option<usize> 
         .map(|(index, _)| index)
 }
 
-/// Returns the objects that no backup needs any more. `oldest` is the oldest backup that remains,
-/// apart from the named backups in `kept`.
+/// Returns the stored objects that no backup needs any more. `kept` holds the named backups that
+/// remain. `oldest` is the oldest of the other remaining backups.
 ///
-/// An object is used by an unbroken series of backups, beginning with the backup that uploaded it.
-/// So if an object is older than `oldest` and `oldest` does not use it, no later backup uses it
-/// either.
+/// The backups that use an object always form an unbroken series, which begins with the backup that
+/// uploaded the object. So if an object was uploaded before `oldest` and `oldest` does not use it,
+/// no later backup uses it either.
 pub fn unused<'a>(
     names: impl Iterator<Item = &'a str>,
     oldest: &BackupManifest,
@@ -182,10 +192,12 @@ pub fn unused<'a>(
 /// Merges the JSON table `table` of two files: rows that exist only in the file `newer` are added
 /// to the file `older`.
 ///
-/// Returns the new content of `older`, or `None` if that file should stay as it is. The file stays
-/// as it is if there are no rows to add, if one of the files has no such table, or if both files
-/// begin with a checksum. A broker that writes such a checksum also has the table in its log. If
-/// the file were changed, that broker would use the file instead of the log.
+/// Returns the new content of `older`, or `None` if that file should stay unchanged. The file stays
+/// unchanged if there are no rows to add, or if one of the files has no such table.
+///
+/// The file also stays unchanged if both files begin with a checksum. A broker that writes a
+/// checksum also keeps the table in its log. If the file were changed, that broker would load the
+/// table from the file instead of the log.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if [older, newer]
         .iter()
@@ -208,8 +220,9 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     serde_json::to_vec_pretty(&older_json).ok()
 }
 
-/// Removes the passwords from a users file, if the broker also stores those passwords, encrypted,
-/// in its log. Returns `None` if the file is damaged, because a damaged file may contain anything.
+/// Removes the passwords from a users file if the broker's log also contains them in encrypted
+/// form. Returns `None` if the file is damaged, because a damaged file may contain anything,
+/// including passwords.
 pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
     let mut table: serde_json::Value = serde_json::from_slice(&file).ok()?;
     if table["passwordLocation"] != "fileAndLog" {
@@ -222,7 +235,7 @@ pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
     serde_json::to_vec_pretty(&table).ok()
 }
 
-/// The name of the object that holds the store's file `path` in this backup.
+/// Returns the name of the backup object that holds the store file at `path`.
 pub(crate) fn file_name(manifest: &BackupManifest, path: &str) -> Option<String> {
     let object = manifest.files.get(path)?;
     Some(object_name(object.backup_time_ms, path))
@@ -254,7 +267,7 @@ mod tests {
             let mut end = 0;
             for round in 1.. {
                 end += step;
-                let (keep, ranges) = new_parts(&parts, 0, end, SEGMENT, PART);
+                let (keep, ranges) = plan_parts(&parts, 0, end, SEGMENT, PART);
                 for kept in &parts[keep..] {
                     assert!(kept.object.length < PART, "a full part is uploaded again");
                 }
@@ -284,7 +297,7 @@ mod tests {
 
             assert!(uploaded <= 10 * end, "{uploaded} for {end}");
             assert_eq!(
-                new_parts(&parts, 0, end, SEGMENT, PART),
+                plan_parts(&parts, 0, end, SEGMENT, PART),
                 (parts.len(), vec![])
             );
         }
@@ -301,9 +314,9 @@ mod tests {
             (Some(239_999), Some((1, 2))),
             (Some(999_999), Some((3, 3))),
         ] {
-            assert_eq!(choose(&times, at), expected, "{at:?}");
+            assert_eq!(choose_metadata_and_log(&times, at), expected, "{at:?}");
         }
-        assert_eq!(choose(&[], None), None);
+        assert_eq!(choose_metadata_and_log(&[], None), None);
     }
 
     #[test]

@@ -10,8 +10,9 @@ pub struct BackupPruneSummary {
     pub deleted_object_count: usize,
 }
 
-/// Deletes the backups that are not needed to restore to `since_ms` or any later time. Also deletes
-/// the objects that only those backups use. A named backup is kept until its name expires.
+/// Deletes the backups that are not needed for a restore to the time `since_ms` or to any later
+/// time. Also deletes the objects that only those backups use. A named backup is kept until its
+/// name expires.
 pub async fn prune(
     repository: &BackupRepository,
     since_ms: i64,
@@ -20,14 +21,17 @@ pub async fn prune(
     prune_from(repository, 0, since_ms, now_ms).await
 }
 
-/// Deletes every backup that is not needed for a restore to `since_ms` or a later time. Also
-/// deletes the objects that only these backups use. A named backup remains until its name expires.
+/// Deletes every backup that is not needed for a restore to `restorable_since_ms` or a later time.
+/// A backup is a *manifest*, which lists the *objects* that hold the data. Objects that only the
+/// deleted backups use are deleted too. A backup may have been given a name, which protects the
+/// backup until the name expires.
 ///
-/// Unlike [`prune`], this function leaves all backups and objects from before `first_ms` untouched.
+/// Unlike [`prune`], this function ignores all backups and objects from before
+/// `untouched_before_ms`, so it never deletes them.
 pub(crate) async fn prune_from(
     repository: &BackupRepository,
-    first_ms: i64,
-    since_ms: i64,
+    untouched_before_ms: i64,
+    restorable_since_ms: i64,
     now_ms: i64,
 ) -> Result<BackupPruneSummary, BackupError> {
     // Remove the backup names that have expired, and collect the manifests of the backups that
@@ -44,37 +48,40 @@ pub(crate) async fn prune_from(
         }
     }
 
-    // Find the oldest backup that a restore to `since_ms` needs. If all backups are newer than
-    // `since_ms`, there is nothing to delete.
-    let mut manifest_names = repository.manifests(None).await?;
-    manifest_names.retain(|name| BackupManifest::time_of(name) >= Some(first_ms));
-    let times: Vec<i64> = manifest_names
+    // Find the oldest backup that a restore to `restorable_since_ms` needs. If all backups are
+    // newer than `restorable_since_ms`, there is nothing to delete.
+    let mut manifest_keys = repository.manifests(None).await?;
+    manifest_keys.retain(|key| BackupManifest::time_of(key) >= Some(untouched_before_ms));
+    let times: Vec<i64> = manifest_keys
         .iter()
-        .filter_map(|name| BackupManifest::time_of(name))
+        .filter_map(|key| BackupManifest::time_of(key))
         .collect();
-    let Some((oldest_index, _)) = plan::choose(&times, Some(since_ms)) else {
+    let Some((oldest_index, _)) = plan::choose_metadata_and_log(&times, Some(restorable_since_ms))
+    else {
         return Ok(BackupPruneSummary::default());
     };
-    let oldest_needed = repository.manifest(&manifest_names[oldest_index]).await?;
+    let oldest_needed = repository.manifest(&manifest_keys[oldest_index]).await?;
 
     // Of the backups that are older than `oldest_needed`, keep only the named ones.
-    let (manifests_to_keep, manifests_to_delete): (Vec<&String>, Vec<&String>) = manifest_names
+    let (manifests_to_keep, manifests_to_delete): (Vec<&String>, Vec<&String>) = manifest_keys
         [..oldest_index]
         .iter()
-        .partition(|name| named_manifests.contains(*name));
+        .partition(|key| named_manifests.contains(*key));
     let mut kept_manifests = Vec::new();
-    for name in manifests_to_keep {
-        kept_manifests.push(repository.manifest(name).await?);
+    for key in manifests_to_keep {
+        kept_manifests.push(repository.manifest(key).await?);
     }
 
     // Delete the manifests first, so that no backup is left with missing objects.
-    for name in &manifests_to_delete {
-        repository.delete(name).await?;
+    for key in &manifests_to_delete {
+        repository.delete(key).await?;
     }
 
-    // Delete the objects that none of the remaining backups uses.
+    // Delete the objects that none of the remaining backups uses. `plan::unused` does not need the
+    // backups after `oldest_needed`. It considers only objects older than `oldest_needed`, and a
+    // later backup uses such an object only if `oldest_needed` uses it too.
     let mut objects = repository.list("objects", None).await?;
-    objects.retain(|name| object_time(name) >= Some(first_ms));
+    objects.retain(|name| object_time(name) >= Some(untouched_before_ms));
     let unused = plan::unused(
         objects.iter().map(String::as_str),
         &oldest_needed,

@@ -11,18 +11,18 @@ use crate::manifest::{BackupCommitLogPart, BackupManifest, USERS_FILE, is_file_n
 use crate::plan::{self, add_rows};
 use crate::{BackupError, BackupRepository};
 
-/// The directory into which a restore writes first, so that no broker can start with an incomplete
-/// store.
+/// The staging directory. A restore first writes everything into this directory, so that no broker
+/// can start with an incomplete store.
 const STAGING_DIR: &str = "restoring";
-/// The files that store the topics and the consumer groups. Each file is paired with the name of
-/// the JSON table in it.
+/// The files that store the topics and the consumer groups. Each file name is paired with the name
+/// of the JSON table that the file contains.
 const METADATA_FILES: [(&str, &str); 2] = [
     ("config/topics.json", "topicConfigTable"),
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// The name that [`STAGING_DIR`] gets once a restore has written everything into it. The content is
-/// then moved into place from this directory.
+/// Once a restore has written everything into [`STAGING_DIR`], it renames that directory to this
+/// name. The restore then moves the directory's content into place.
 const COMPLETE_DIR: &str = "restored";
 
 /// Restored files are accessible only to their owner, because they may contain passwords.
@@ -90,13 +90,12 @@ pub async fn sizes(
 }
 
 /// Finds the backups that a restore to `point` needs, and returns their manifests as
-/// `(state, log)`.
+/// `(metadata_backup, log_backup)`.
 ///
-/// - `state` is the backup that provides the topics, groups and offsets. It is not newer than
-///   `point`.
-/// - `log` is the backup that provides the messages. It is usually a later backup, because `state`
+/// - `metadata_backup` provides the topics, groups and offsets. It is not newer than `point`.
+/// - `log_backup` provides the messages. It is usually a later backup, because `metadata_backup`
 ///   lacks the messages that were stored between its own time and `point`. If no later backup is
-///   suitable, `log` is the same backup as `state`.
+///   suitable, both are the same backup.
 async fn find_manifests(
     repository: &BackupRepository,
     point: &RestorePoint,
@@ -104,6 +103,8 @@ async fn find_manifests(
     let at_ms = match point {
         RestorePoint::Newest => None,
         RestorePoint::Time(time) => Some(*time),
+
+        // A named backup is restored exactly as it is, so it serves as both backups.
         RestorePoint::Name(name) => {
             let unknown_name = || BackupError::NoName {
                 url: repository.url(),
@@ -125,49 +126,70 @@ async fn find_manifests(
             url: repository.url(),
         });
     }
-    let (state_index, log_index) =
-        plan::choose(&times, at_ms).ok_or_else(|| BackupError::TooOld {
+    let (metadata_index, log_index) =
+        plan::choose_metadata_and_log(&times, at_ms).ok_or_else(|| BackupError::TooOld {
             url: repository.url(),
         })?;
-    let state_name = &manifest_names[state_index];
-    let state = repository.manifest(state_name).await?;
+    let metadata_name = &manifest_names[metadata_index];
+    let metadata_backup = repository.manifest(metadata_name).await?;
 
-    // For `log`, take the newest backup up to `log_index` that continues the commit log of `state`.
-    // A backup with a different `continuous_since` does not continue it, because a truncation or a
-    // gap lies between the two backups. If no later backup continues it, use `state` for the
-    // messages too.
-    let mut later_names = manifest_names[state_index + 1..=log_index.max(state_index)]
-        .iter()
-        .rev();
-    let log = loop {
-        let Some(name) = later_names.next() else {
-            return Ok((state.clone(), state));
-        };
-        let candidate = repository.manifest(name).await?;
-        if candidate.continuous_since == state.continuous_since {
-            break candidate;
-        }
+    // The backup at `log_index` is late enough to have all messages up to `point`. But the log may
+    // have been truncated or interrupted since `metadata_backup`. So among the later backups up to
+    // `log_index`, use the newest whose log continues the log of `metadata_backup`.
+    let later_names = &manifest_names[metadata_index + 1..=log_index.max(metadata_index)];
+    let Some(log_backup) = newest_continuation(repository, &metadata_backup, later_names).await?
+    else {
+        return Ok((metadata_backup.clone(), metadata_backup));
     };
-
-    let is_contiguous = log.start() <= state.end_phy_offset;
-    if is_contiguous {
-        return Ok((state, log));
+    let has_gap = log_backup.start() > metadata_backup.end_phy_offset;
+    if !has_gap {
+        return Ok((metadata_backup, log_backup));
     }
 
-    // Messages are missing between the end of `state` and the start of `log`. There are two cases:
-    // - `state` is a named backup. It may then have outlived later backups that were pruned, and be
-    //   much older than `point`. The restore fails.
-    // - Otherwise the missing messages were never backed up. `state` then provides the messages
-    //   too.
+    // Messages are missing between the end of `metadata_backup` and the start of `log_backup`.
+    // There are two possible causes.
+    if is_named_backup(repository, metadata_name).await? {
+        // Pruning has probably deleted the backups in between, and has spared `metadata_backup`
+        // only because it has a name. `metadata_backup` is then much older than `point`, so fail
+        // instead of silently restoring too few messages.
+        Err(BackupError::TooOld {
+            url: repository.url(),
+        })
+    } else {
+        // The missing messages were never backed up, so the restored log ends before the gap.
+        Ok((metadata_backup.clone(), metadata_backup))
+    }
+}
+
+/// Returns the newest backup in `later_names` whose commit log continues the commit log of the
+/// backup `earlier`. Both backups must have the same `continuous_since`. If the values differ, the
+/// log has a truncation or a gap between the two backups.
+async fn newest_continuation(
+    repository: &BackupRepository,
+    earlier: &BackupManifest,
+    later_names: &[String],
+) -> Result<Option<BackupManifest>, BackupError> {
+    for name in later_names.iter().rev() {
+        let candidate = repository.manifest(name).await?;
+        if candidate.continuous_since == earlier.continuous_since {
+            return Ok(Some(candidate));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the user has given a name to the backup with this manifest.
+async fn is_named_backup(
+    repository: &BackupRepository,
+    manifest_name: &str,
+) -> Result<bool, BackupError> {
     for name in repository.names().await? {
         let named = repository.named(&name).await?;
-        if named.is_some_and(|backup| backup.manifest == *state_name) {
-            return Err(BackupError::TooOld {
-                url: repository.url(),
-            });
+        if named.is_some_and(|backup| backup.manifest == manifest_name) {
+            return Ok(true);
         }
     }
-    Ok((state.clone(), state))
+    Ok(false)
 }
 
 /// Returns the manifest of the backup from which a restore to `point` would take the commit log.
@@ -185,12 +207,11 @@ pub async fn log_manifest(
 /// read failure is not an error, because damage in one broker's backup must not prevent the restore
 /// of another broker's backup.
 async fn logs_differ(
-    first: &(BackupRepository, BackupManifest),
-    second: &(BackupRepository, BackupManifest),
+    first_repository: &BackupRepository,
+    first_manifest: &BackupManifest,
+    second_repository: &BackupRepository,
+    second_manifest: &BackupManifest,
 ) -> Option<bool> {
-    let (first_repository, first_manifest) = first;
-    let (second_repository, second_manifest) = second;
-
     let common_start = first_manifest.start().max(second_manifest.start());
     let first_part = first_manifest
         .log
@@ -226,9 +247,10 @@ async fn logs_differ(
 /// if the table's file is damaged.
 async fn users_version(
     repository: &BackupRepository,
-    state: &BackupManifest,
+    metadata_backup: &BackupManifest,
 ) -> Result<i64, BackupError> {
-    let Some((name, object)) = plan::file_name(state, USERS_FILE).zip(state.files.get(USERS_FILE))
+    let Some((name, object)) =
+        plan::file_name(metadata_backup, USERS_FILE).zip(metadata_backup.files.get(USERS_FILE))
     else {
         return Ok(0);
     };
@@ -257,18 +279,18 @@ pub async fn most_complete(
     let mut absence_error = None;
     for member in members {
         match find_manifests(&member, point).await {
-            Ok((state, log)) => {
+            Ok((metadata_backup, log_backup)) => {
                 freshness_of_backups.push(plan::RestoreCandidateFreshness {
-                    end_phy_offset: log.end_phy_offset,
-                    users_file_version: users_version(&member, &state).await?,
-                    consumer_offsets_time_ms: state.time,
+                    end_phy_offset: log_backup.end_phy_offset,
+                    users_file_version: users_version(&member, &metadata_backup).await?,
+                    consumer_offsets_time_ms: metadata_backup.time,
                 });
-                backups.push((member, log));
+                backups.push((member, log_backup));
             }
             // Skip a member that has no backup for `point`. The member may have joined the group
             // later, or may not have taken part in the named backup. Keep the error, in case no
             // member has a backup.
-            Err(error) if error.is_absence() => absence_error = Some(error),
+            Err(error) if error.is_backup_missing() => absence_error = Some(error),
             Err(error) => return Err(error),
         }
     }
@@ -282,16 +304,19 @@ pub async fn most_complete(
 
     // `plan::most_complete` has compared log positions, which makes sense only if all backups were
     // made of the same commit log. Check that they were.
-    let best = backups.swap_remove(best_index);
-    for other in &backups {
-        if logs_differ(&best, other).await == Some(true) {
+    let (best_repository, best_manifest) = backups.swap_remove(best_index);
+    for (repository, manifest) in &backups {
+        let has_other_log =
+            logs_differ(&best_repository, &best_manifest, repository, manifest).await;
+        // `None` means that the logs cannot be compared, which is no reason to fail.
+        if has_other_log == Some(true) {
             return Err(BackupError::AmbiguousLogs {
-                one: best.0.url(),
-                other: other.0.url(),
+                one: best_repository.url(),
+                other: repository.url(),
             });
         }
     }
-    Ok(Some(best.0))
+    Ok(Some(best_repository))
 }
 
 /// Reads all objects that a restore would read, and verifies their checksums. A missing or damaged
@@ -300,27 +325,35 @@ pub async fn verify(
     repository: &BackupRepository,
     point: impl Into<RestorePoint>,
 ) -> Result<BackupVerifySummary, BackupError> {
-    // A restore uses up to two backups: `state` for topics, groups and offsets, and `log` for messages.
-    let (state, log) = find_manifests(repository, &point.into()).await?;
+    // A restore to a point in time may read two backups: an earlier one for topics, groups and
+    // offsets, and a later one for the messages.
+    let (metadata_backup, log_backup) = find_manifests(repository, &point.into()).await?;
 
-    let state_files = state
+    let metadata_files = metadata_backup
         .files
         .iter()
-        .filter_map(|(path, object)| Some((plan::file_name(&state, path)?, object)));
+        .filter_map(|(path, object)| Some((plan::file_name(&metadata_backup, path)?, object)));
 
-    // If `log` is a later backup than `state`, a restore also reads the topics and groups of `log`.
-    let newer_paths: &[(&str, &str)] = if log.time == state.time {
+    // If `log_backup` is the later backup, a restore also reads its topics and groups, because its
+    // messages may belong to new topics.
+    let newer_paths: &[(&str, &str)] = if log_backup.time == metadata_backup.time {
         &[]
     } else {
         &METADATA_FILES
     };
-    let newer_files = newer_paths
+    let newer_files = newer_paths.iter().filter_map(|(path, _)| {
+        Some((
+            plan::file_name(&log_backup, path)?,
+            log_backup.files.get(*path)?,
+        ))
+    });
+    let log_parts = log_backup
+        .log
         .iter()
-        .filter_map(|(path, _)| Some((plan::file_name(&log, path)?, log.files.get(*path)?)));
-    let log_parts = log.log.iter().map(|part| (part.name(), &part.object));
+        .map(|part| (part.name(), &part.object));
 
     // Each check yields a pair: the number of intact bytes, and the fault if the object is damaged.
-    let checks = futures::stream::iter(state_files.chain(newer_files).chain(log_parts)).map(
+    let checks = futures::stream::iter(metadata_files.chain(newer_files).chain(log_parts)).map(
         async |(name, object)| match repository.read(&name, object).await {
             Ok(_) => Ok((object.length, None)),
             Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
@@ -339,9 +372,9 @@ pub async fn verify(
 /// Restores the store of a broker into the empty directory `to`. A failed restore leaves nothing
 /// behind that a broker could start from, and the next call starts over.
 ///
-/// To restore the backup of a dledger group, pass the id of a member of the new group
-/// (`dLegerSelfId`) as `member`. Every member can be restored, even from different backups of the
-/// same group. The new group starts when all its members are present.
+/// To restore the backup of a dledger group, call this for each member of the new group, and pass
+/// the member's id (`dLegerSelfId`) as `member`. The members may be restored from different backups
+/// of the old group. The new group starts when all its members are present.
 pub async fn restore(
     from: &BackupRepository,
     to: &Path,
@@ -354,14 +387,14 @@ pub async fn restore(
         RestorePoint::Newest | RestorePoint::Name(_) => None,
     };
 
-    // `state` is the backup that provides topics, groups and offsets. `log` is the backup that provides
-    // the messages, and may be a later one.
-    let (state, log) = find_manifests(from, &point).await?;
+    // The topics, groups and offsets come from `metadata_backup`. The messages come from
+    // `log_backup`, which may be a later backup.
+    let (metadata_backup, log_backup) = find_manifests(from, &point).await?;
 
     // `member` is required for a dledger log, and forbidden for any other log. It becomes part of a
     // directory name, so it must not contain a path separator.
     let url = || from.url();
-    let log_directory = match (member, log.dledger) {
+    let log_directory = match (member, log_backup.dledger) {
         (None, false) => "commitlog".to_owned(),
         (Some(id), true) => format!("dledger-{id}"),
         (None, true) => return Err(BackupError::OfGroup { url: url() }),
@@ -374,20 +407,21 @@ pub async fn restore(
 
     // Download everything into the staging directory.
     let staging_dir = prepare_staging_dir(to)?;
-    let mut restored_bytes = restore_files(from, &state, &log, &staging_dir).await?;
+    let mut restored_bytes =
+        restore_files(from, &metadata_backup, &log_backup, &staging_dir).await?;
     let log_path = staging_dir.join(&log_directory);
-    restored_bytes += download_log(from, &log, &log_path).await?;
+    restored_bytes += download_log(from, &log_backup, &log_path).await?;
 
     // Cut the log at the requested time, and prepare a dledger log for its new group.
-    let log_parts = &log.log;
-    let end_phy_offset = if log_parts.is_empty() {
-        log.end_phy_offset
+    let end_phy_offset = if log_backup.log.is_empty() {
+        log_backup.end_phy_offset
     } else {
-        finalize_log(log_path, &state, &log, at_ms).await?
+        finalize_log(log_path, &metadata_backup, &log_backup, at_ms).await?
     };
 
     // Mark the download as complete by renaming the staging directory. Then move the directory's
-    // content into `to`. If that move is interrupted, the next call of `has_store` finishes it.
+    // content into `to`. If that move is interrupted, `has_store` finishes it when it next checks
+    // `to` for a store.
     let complete_dir = to.join(COMPLETE_DIR);
     sync(&staging_dir)?;
     fs::rename(&staging_dir, &complete_dir).map_err(BackupError::io("move", &staging_dir))?;
@@ -395,36 +429,37 @@ pub async fn restore(
     move_into_place(&complete_dir, to)?;
 
     Ok(RestoreSummary {
-        metadata_time_ms: state.time,
+        metadata_time_ms: metadata_backup.time,
         end_phy_offset,
         restored_bytes,
     })
 }
 
-/// Writes the small files of the backup `state` below `directory`, and returns their total size.
+/// Writes the small files of `metadata_backup` (everything but the commit log) below `directory`,
+/// and returns their total size. `log_backup` is the backup from which the commit log is restored.
 async fn restore_files(
     repository: &BackupRepository,
-    state: &BackupManifest,
-    log: &BackupManifest,
+    metadata_backup: &BackupManifest,
+    log_backup: &BackupManifest,
     directory: &Path,
 ) -> Result<u64, BackupError> {
     let mut restored_bytes = 0;
-    for (path, object) in &state.files {
+    for (path, object) in &metadata_backup.files {
         let name = object_name(object.backup_time_ms, path);
         let mut content = repository.read(&name, object).await?.to_vec();
 
-        // The backup `log` may be later than the backup `state`. The restored log may then have
-        // messages of topics that `state` does not know. So add the new topics and groups of `log`
-        // to the restored metadata files. A dledger group does not need this, because it stores its
-        // topics and groups in the log itself.
-        if !log.dledger
-            && log.time != state.time
-            && let Some((_, table)) = METADATA_FILES.iter().find(|(file, _)| file == path)
-            && let Some(newer_object) = log.files.get(path)
+        // `log_backup` may be later than `metadata_backup`. The restored log may then have messages
+        // of topics that `metadata_backup` does not know. So if this file is the table of topics or
+        // of groups (`METADATA_FILES`), add the rows that only `log_backup` has. A dledger group
+        // does not need this, because it stores its topics and groups in the log itself.
+        if !log_backup.dledger
+            && log_backup.time != metadata_backup.time
+            && let Some((_, table_name)) = METADATA_FILES.iter().find(|(file, _)| file == path)
+            && let Some(newer_object) = log_backup.files.get(path)
         {
             let newer_name = object_name(newer_object.backup_time_ms, path);
             let newer_content = repository.read(&newer_name, newer_object).await?;
-            content = add_rows(&content, &newer_content, table).unwrap_or(content);
+            content = add_rows(&content, &newer_content, table_name).unwrap_or(content);
         }
 
         restored_bytes += content.len() as u64;
@@ -452,23 +487,23 @@ async fn download_log(
         .await
 }
 
-/// Finishes the downloaded log. If `at_ms` is given, removes the messages that were stored after
-/// that time. A dledger log is also prepared for use by a new group. Returns the new end of the
-/// log.
+/// Prepares the downloaded commit log for use by a broker. If `at_ms` is given, removes the
+/// messages that were stored after that time. A dledger log is also prepared for use by a new
+/// group. Returns the new end of the log.
 async fn finalize_log(
     directory: PathBuf,
-    state: &BackupManifest,
+    metadata_backup: &BackupManifest,
     log: &BackupManifest,
     at_ms: Option<i64>,
 ) -> Result<u64, BackupError> {
     let segment_size = log.segment_size;
     let log_end = log.end_phy_offset;
-    let state_end = state.end_phy_offset;
+    let metadata_end = metadata_backup.end_phy_offset;
     let is_dledger = log.dledger;
 
     let task = tokio::task::spawn_blocking(move || {
         if is_dledger {
-            store::init_dledger_group(&directory, segment_size, log_end, at_ms, state_end)
+            store::init_dledger_group(&directory, segment_size, log_end, at_ms, metadata_end)
         } else {
             store::truncate_log(&directory, segment_size, log_end, at_ms)
         }
@@ -572,8 +607,8 @@ async fn download_part(
     Ok(part.object.length)
 }
 
-/// Returns whether this directory contains a broker's store. If a restore was interrupted after it
-/// had downloaded everything, this function first completes that restore.
+/// Returns whether `directory` contains a broker's store. If a restore was interrupted after its
+/// download had finished, this function first completes that restore.
 pub fn has_store(directory: &Path) -> Result<bool, BackupError> {
     let complete = directory.join(COMPLETE_DIR);
     if complete.exists() {

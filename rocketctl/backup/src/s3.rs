@@ -14,8 +14,8 @@ use crate::manifest::checksum;
 
 /// The timeout for transferring one object of [`crate::plan::MAX_PART`] bytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a failed request is retried. As a consequence, missing credentials are reported only
-/// after this time.
+/// How long a failed request is retried. Requests for credentials are retried too, so missing
+/// credentials are reported only after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The environment variable that names the directory with the settings files. Unlike variables,
 /// files can change while a container runs.
@@ -28,10 +28,10 @@ const PREFIX: &str = "AWS_";
 /// so that credentials cannot be logged.
 pub(crate) struct S3Settings {
     values: BTreeMap<String, String>,
-    /// Whether a settings directory is configured but is missing or empty, which happens when its
-    /// Secret does not exist. In that case, the client must not fall back to the machine's IAM
-    /// role. The missing Secret may also hold the endpoint, so requests could go to the wrong
-    /// server.
+    /// Whether a settings directory is configured, but is missing or empty. This happens when the
+    /// Secret that should be mounted there does not exist. The client must then not fall back to
+    /// the machine's IAM role. The missing Secret may also define the endpoint, so the client could
+    /// send its requests to the wrong server.
     lacks_secret: bool,
 }
 
@@ -46,16 +46,7 @@ impl S3Settings {
         let mut lacks_secret = false;
         if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
             let files = read_files(Path::new(&directory));
-
-            // The directory is a mounted Secret, in which the kubelet keeps entries of its own.
-            // Their names begin with two dots. If the directory is unreadable or has no other
-            // entries, the Secret is missing or empty.
-            let is_kubelet_entry =
-                |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with("..");
-            lacks_secret = match fs::read_dir(&directory) {
-                Ok(entries) => entries.filter_map(Result::ok).all(is_kubelet_entry),
-                Err(_) => true,
-            };
+            lacks_secret = is_secret_missing(Path::new(&directory));
             let files = files.map_err(BackupError::io("read", directory))?;
 
             // A session token belongs to one access key. If the access key comes from a file, drop
@@ -144,9 +135,9 @@ impl S3Settings {
 #[error("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
 pub(crate) struct MissingS3Credentials(#[source] pub(crate) object_store::Error);
 
-/// A credential provider that wraps the errors of `object_store`'s provider in
-/// [`MissingS3Credentials`]. Otherwise these errors would have the same type as S3 errors. An inner
-/// value of `None` stands for a missing Secret, and makes every request for credentials fail.
+/// A wrapper around the credential provider of `object_store`. It converts that provider's errors
+/// to [`MissingS3Credentials`], so that they can be told apart from S3 errors. The inner provider
+/// is `None` if the Secret is missing. Every request for credentials then fails.
 #[derive(Debug)]
 struct RoleCredentialProvider(Option<AwsCredentialProvider>);
 
@@ -186,6 +177,17 @@ fn read_files(directory: &Path) -> io::Result<BTreeMap<String, String>> {
         }
     }
     Ok(files)
+}
+
+/// Whether the Secret that is mounted at `directory` is missing or empty.
+fn is_secret_missing(directory: &Path) -> bool {
+    // The kubelet keeps entries of its own in the directory. Their names begin with two dots.
+    let is_kubelet_entry =
+        |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with("..");
+    match fs::read_dir(directory) {
+        Ok(entries) => entries.filter_map(Result::ok).all(is_kubelet_entry),
+        Err(_) => true,
+    }
 }
 
 #[cfg(test)]

@@ -323,7 +323,9 @@ async fn named_backup_survives_pruning() {
     let mut rig = BackupFixture::new();
     rig.send(50);
     rig.back_up(100_000).await;
-    let named = rig.source.name(&rig.objects, "before", "1", Some(600_000));
+    let named = rig
+        .source
+        .name_newest_backup(&rig.objects, "before", "1", Some(600_000));
     let named = named.await.unwrap();
     assert_eq!((named.time, named.keep_until), (100_000, Some(600_000)));
     let names = rig.objects.names_by_time().await.unwrap();
@@ -411,7 +413,8 @@ async fn resyncing_store_is_not_backed_up_while_it_is_behind_its_last_backup() {
     let half = rig.store.written_offset();
     rig.send(50);
     rig.back_up(100_000).await;
-    // The store has replicated only half of the log so far, or none of it.
+    // Simulate a store that is copying its log again, and so far has half of the log or none of it.
+    // Such a store must not be backed up.
     for end in [half, 0] {
         rig.store.truncate_to(end).unwrap();
         let created = rig.source.back_up(&rig.objects, 200_000).await.unwrap();
@@ -575,7 +578,10 @@ async fn a_restored_dledger_group_continues_its_backups() {
     let mut old = BackupFixture::dledger(tempfile::tempdir().unwrap(), 7);
     send(&old, 25);
     old.back_up(100_000).await;
-    let named = old.source.name(&old.objects, "half", "", None).await;
+    let named = old
+        .source
+        .name_newest_backup(&old.objects, "half", "", None)
+        .await;
     named.unwrap();
     send(&old, 25);
     old.back_up(200_000).await;
@@ -591,7 +597,7 @@ async fn a_restored_dledger_group_continues_its_backups() {
     let mut new = restored(&old, RestorePoint::Newest).await;
     let missing = old.find("commitlog/00000000000000000000").await;
     send(&new, 5);
-    // The backups of this member began only after the restore.
+    // Simulate a member that made its first backup only after the restore.
     let other = BackupRepository::from_store(old.memory.clone(), "other", "memory");
     let mut source = BackupSourceStore::new(new.dir.path().join("store"), None);
     source.back_up(&other, 400_000).await.unwrap();

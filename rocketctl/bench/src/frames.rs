@@ -1,9 +1,10 @@
-//! Encodes the requests of the load generator, and reads the few parts of the responses that it
-//! needs.
+//! Encodes the requests of the load generator, and reads the few parts of the responses that the
+//! load generator needs.
 //!
-//! There is one frame for each slot (a slot is one request in flight). Only a few fields of fixed
-//! length change with each request, such as the counter in the unique key and the offset of a pull.
-//! All signed requests are built before the measurement.
+//! A *slot* stands for one request in flight. Each slot has one frame, which is reused for all of
+//! the slot's requests. Only a few fields of fixed length change with each request, such as the
+//! counter in the unique key and the offset of a pull. All signed requests are built before the
+//! measurement.
 
 use protocol::RemotingCommand;
 use remoting::signature::Credentials;
@@ -19,15 +20,15 @@ pub(crate) struct BenchRequestTemplate {
     unique_key_counter_pos: Option<usize>,
     pull_offset_pos: Option<usize>,
     born_timestamp_pos: Option<usize>,
-    /// The position of the queue id in the frame, and the number of queues. `None` unless the queue
-    /// id changes with each message.
+    /// The position of the queue id in the frame, and the number of queues. This is set only if the
+    /// queue id changes with each message.
     queue_id_pos_and_count: Option<(usize, u32)>,
     /// The position and the length of the [`NUMBER`] placeholder, if a property contains it.
     message_number_span: Option<(usize, usize)>,
 }
 
 /// A placeholder for use in the properties of a message. It is replaced by the last three digits of
-/// the message's number. Each additional `#` after it adds one digit.
+/// the message's number. To get more digits, append one more `#` for each.
 pub const NUMBER: &str = "###";
 
 /// The width of the queue id field, for requests whose queue id changes with each message. Shorter
@@ -68,7 +69,7 @@ const SUSPEND: u32 = 2;
 /// How a pull reads its queue.
 #[derive(Default)]
 pub(crate) struct PullOptions<'a> {
-    /// An SQL92 expression without characters that JSON escapes.
+    /// An SQL92 expression. It must not contain characters that need escaping in JSON.
     pub(crate) filter: Option<&'a str>,
     /// How long the broker waits for a message.
     pub(crate) long_poll_timeout_ms: u64,
@@ -123,7 +124,8 @@ impl BenchRequestTemplate {
         }
     }
 
-    /// Adds properties to the message, each given as `name\u0001value\u0002`. See [`NUMBER`].
+    /// Adds properties to the message, each given as `name\u0001value\u0002`. A property may
+    /// contain the placeholder [`NUMBER`].
     pub(crate) fn with_properties(self, properties: &str, body: &[u8]) -> Self {
         let escaped = properties
             .replace('\u{1}', r"\u0001")
@@ -145,8 +147,8 @@ impl BenchRequestTemplate {
 
         BenchRequestTemplate {
             bytes: frame(header, body).0,
-            // The new properties are inserted after the born timestamp and the queue id, so only
-            // the position of the unique key's counter changes.
+            // The new properties are inserted after the born timestamp and the queue id, so those
+            // two fields do not move. Only the unique key's counter moves.
             unique_key_counter_pos: self.unique_key_counter_pos.map(|pos| pos + escaped.len()),
             message_number_span: number_span.map(|(start, digits)| (8 + tags_pos + start, digits)),
             ..self
@@ -240,38 +242,43 @@ impl BenchRequestTemplate {
     ) -> serde_json::Result<Vec<Vec<u8>>> {
         (1..=count)
             .map(|counter| {
-                // `write` fills in the variable fields of `self.bytes`, and also appends a copy of the frame
-                // to a buffer. That copy is not needed here.
+                // `write` fills in the variable fields of `self.bytes`. It also appends a copy of the
+                // frame to a buffer, which is not needed here.
                 let pull_offset = 0;
                 self.write(counter, pull_offset, now_ms + counter, &mut Vec::new());
-                let header = self.header();
-                // Two length fields of 4 bytes each precede the header.
-                let body = self.bytes[8 + header.len()..].to_vec();
-
-                // `sign` takes a `RemotingCommand`, so build one with the template's ext fields and
-                // body. The signature does not cover the request code, so the code can be 0.
-                let header_json: serde_json::Value = serde_json::from_str(&header)?;
-                let mut request = RemotingCommand::request(0).with_body(body.clone());
-                for (name, value) in header_json["extFields"].as_object().into_iter().flatten() {
-                    request = request.with_ext(name, value.as_str().unwrap_or_default());
-                }
-                credentials.sign(&mut request);
-
-                // Insert the two fields of the signature at the start of `extFields`.
-                let signature_fields = ["AccessKey", "Signature"].map(|name| {
-                    let value = request.ext_fields.get(name).map_or("", |value| value);
-                    format!(r#""{name}":"{value}","#)
-                });
-                let fields_start = r#""extFields":{"#;
-                let signed_header = header.replacen(
-                    fields_start,
-                    &format!("{fields_start}{}", signature_fields.concat()),
-                    1,
-                );
-                let (signed_frame, _header_pos) = frame(signed_header, &body);
-                Ok(signed_frame)
+                self.to_signed_frame(credentials)
             })
             .collect()
+    }
+
+    /// Returns the template's current frame, with a signature added to its header.
+    fn to_signed_frame(&self, credentials: &Credentials) -> serde_json::Result<Vec<u8>> {
+        let header = self.header();
+        // Two length fields of 4 bytes each precede the header.
+        let body = self.bytes[8 + header.len()..].to_vec();
+
+        // `sign` takes a `RemotingCommand`, so build one with the template's ext fields and body.
+        // The signature does not cover the request code, so the code can be 0.
+        let header_json: serde_json::Value = serde_json::from_str(&header)?;
+        let mut request = RemotingCommand::request(0).with_body(body.clone());
+        for (name, value) in header_json["extFields"].as_object().into_iter().flatten() {
+            request = request.with_ext(name, value.as_str().unwrap_or_default());
+        }
+        credentials.sign(&mut request);
+
+        // Insert the two fields of the signature at the start of `extFields`.
+        let signature_fields = ["AccessKey", "Signature"].map(|name| {
+            let value = request.ext_fields.get(name).map_or("", |value| value);
+            format!(r#""{name}":"{value}","#)
+        });
+        let fields_start = r#""extFields":{"#;
+        let signed_header = header.replacen(
+            fields_start,
+            &format!("{fields_start}{}", signature_fields.concat()),
+            1,
+        );
+        let (signed_frame, _header_pos) = frame(signed_header, &body);
+        Ok(signed_frame)
     }
 
     /// Appends the frame to `out` with its variable parts filled in.
@@ -313,7 +320,8 @@ pub(crate) fn acknowledge(
     let start_offset_of = |queue: u32| {
         start_offsets.split(';').find_map(|entry| {
             let mut parts = entry.split(' ').skip(1);
-            let (queue_id, start_offset) = (parts.next()?, parts.next()?);
+            let queue_id = parts.next()?;
+            let start_offset = parts.next()?;
             (queue_id.parse() == Ok(queue)).then_some(start_offset)
         })
     };
@@ -323,15 +331,7 @@ pub(crate) fn acknowledge(
 
     let mut rest = popped.body;
     let mut message_count = 0;
-    // The body is a sequence of records. A record starts with its size. Its queue id is at byte 12,
-    // and its queue offset at byte 20.
-    while let (Some(size), Some(queue), Some(offset)) = (
-        rest.first_chunk::<4>(),
-        rest.get(12..).and_then(|part| part.first_chunk::<4>()),
-        rest.get(20..).and_then(|part| part.first_chunk::<8>()),
-    ) {
-        let queue = u32::from_be_bytes(*queue);
-        let offset = u64::from_be_bytes(*offset);
+    while let Some((record_size, queue, offset)) = record_size_and_place(rest) {
         let start = start_offset_of(queue).unwrap_or("0");
 
         // `extraInfo` is the receipt handle: start offset, pop time, invisible time, revive queue,
@@ -344,16 +344,22 @@ pub(crate) fn acknowledge(
         out.extend_from_slice(&ack_frame);
 
         message_count += 1;
-        rest = rest
-            .get(u32::from_be_bytes(*size) as usize..)
-            .unwrap_or_default();
+        rest = rest.get(record_size..).unwrap_or_default();
     }
     message_count
 }
 
+/// Returns the size, the queue id and the queue offset of the first record in `records`.
+fn record_size_and_place(records: &[u8]) -> Option<(usize, u32, u64)> {
+    let size = u32::from_be_bytes(*records.first_chunk()?);
+    let queue_id = u32::from_be_bytes(*records.get(12..)?.first_chunk()?);
+    let queue_offset = u64::from_be_bytes(*records.get(20..)?.first_chunk()?);
+    Some((size as usize, queue_id, queue_offset))
+}
+
 /// Appends to `out` the END_TRANSACTION (37) request that commits a half message. `half_message` is
-/// the broker's response to sending that message. Returns false if it is a response to something
-/// else.
+/// the broker's response to the send of that message. Returns false if `half_message` is the
+/// response to another kind of request.
 pub(crate) fn end_transaction(half_message: &BenchResponseView<'_>, out: &mut Vec<u8>) -> bool {
     let (Some(queue_offset), Some(position)) =
         (half_message.field("queueOffset"), half_message.phy_offset())

@@ -41,7 +41,8 @@ const QUEUE_END: i32 = 19;
 /// (PULL_RETRY_IMMEDIATELY).
 const NO_MATCH: i32 = 20;
 /// The limit for how late an open loop may send its requests, as a fraction of the measured
-/// latency. Both are taken at the 99th percentile. Above this limit, the result is invalid.
+/// latency. The lateness and the latency are both taken at the 99th percentile. If the lateness
+/// exceeds this limit, the benchmark result is invalid.
 const MAX_LATENESS: f64 = 0.5;
 /// If the generator uses more than this share of one core, it is the bottleneck, and the result is
 /// invalid.
@@ -90,8 +91,8 @@ pub struct BenchWorkload {
     /// uses the same queue.
     pub rotates_queues: bool,
     /// Additional message properties besides the tag and the key, each encoded as
-    /// `name\u{1}value\u{2}`. In a value, [`NUMBER`] stands for the last three digits of the
-    /// message's number.
+    /// `name\u{1}value\u{2}`. If a value contains the placeholder [`NUMBER`], the placeholder is
+    /// replaced by the last three digits of the message's number.
     pub properties: String,
     /// An SQL92 filter expression for pulls. If it is set, the result counts every message that the
     /// broker has scanned, including those that do not match.
@@ -154,7 +155,7 @@ pub fn accepts_sends(broker: SocketAddr) -> bool {
 /// Starts a long poll at offset 0 of each queue of an empty topic. When this function returns, the
 /// broker has accepted all polls. The polls stay pending until the returned connection is closed,
 /// or until `wait` has passed.
-pub fn waiting_pulls(
+pub fn start_long_polls(
     broker: SocketAddr,
     topic: &str,
     queues: u32,
@@ -166,7 +167,9 @@ pub fn waiting_pulls(
     let mut requests = Vec::new();
     let mut add_pull = |queue: u32, slot_index: u32, options: &PullOptions<'_>| {
         let max_messages = 32;
-        let (counter, queue_offset, now_ms) = (0, 0, 0);
+        let counter = 0;
+        let queue_offset = 0;
+        let now_ms = 0;
         let mut template =
             BenchRequestTemplate::pull(topic, queue, slot_index, max_messages, options);
         template.write(counter, queue_offset, now_ms, &mut requests);
@@ -242,7 +245,8 @@ pub struct BenchLoadReport {
     /// visible.
     pub broker_cpu_us_per_message: Option<f64>,
     pub client_cores: f64,
-    /// The 99th percentile of how long after their due time the requests of an open loop were sent.
+    /// The 99th percentile of the lateness in an open loop. The lateness of a request is the time
+    /// from when the request was due until it was sent.
     pub lateness_p99_ms: Option<f64>,
     /// Whether the result is invalid, because the generator was the bottleneck.
     pub void: bool,
@@ -260,11 +264,12 @@ struct RequestSlot {
 }
 
 impl RequestSlot {
-    /// Continues an operation that consists of several requests. After a pop, appends the
-    /// acknowledgements to `out`. After a half message, appends the commit. Returns whether the
-    /// slot still waits for responses.
+    /// Continues the operation of this slot after `response`, if the operation consists of several
+    /// requests. After a pop, appends the acknowledgements to `out`. After a half message, appends
+    /// the commit. Returns whether the operation still waits for responses. A failed response ends
+    /// the operation.
     #[inline]
-    fn follow_up(
+    fn write_follow_up_requests(
         &mut self,
         load: &BenchWorkload,
         response: &BenchResponseView<'_>,
@@ -296,7 +301,7 @@ impl RequestSlot {
     }
 }
 
-/// The requests of a slot.
+/// The source of the requests that a request slot sends.
 enum SlotRequests {
     /// Each request is built from this template.
     Template(BenchRequestTemplate),
@@ -355,6 +360,29 @@ impl LoadGeneratorStats {
             send_schedule_delay: Histogram::new_with_bounds(1, 120_000_000, 3)?,
             first_failure: None,
         })
+    }
+
+    /// Records a completed operation. `message_count` is the number of messages that the operation
+    /// sent or received, and `response` is its last response. An operation without messages counts
+    /// as a failure, unless it is a pull that has reached the end of its queue.
+    #[inline]
+    fn record_operation(
+        &mut self,
+        load: &BenchWorkload,
+        response: &BenchResponseView<'_>,
+        message_count: u64,
+        latency_micros: u64,
+    ) {
+        self.messages += message_count;
+        let is_queue_end =
+            response.code == QUEUE_END && matches!(load.kind, BenchWorkloadKind::Pull { .. });
+        if message_count > 0 || is_queue_end {
+            self.latency.saturating_record(latency_micros.max(1));
+        } else {
+            self.failures += 1;
+            self.first_failure
+                .get_or_insert_with(|| response.header_text());
+        }
     }
 }
 
@@ -471,7 +499,8 @@ impl CpuSample {
         })
     }
 
-    /// The report of a measurement that began with this sample and ends at `now`.
+    /// Builds the report for a measurement that began when this sample was taken, and that ends at
+    /// `now`.
     fn report_until(
         self,
         now: Instant,
@@ -506,9 +535,11 @@ pub(crate) fn report(
     let latency_ms = |quantile: f64| stats.latency.value_at_quantile(quantile) as f64 / 1000.0;
     let client_cores = client_cpu / seconds;
 
-    // The result is void if the load generator was the bottleneck. At a fixed request rate (an open
-    // loop), the sign of that is that requests are sent later than scheduled. Without a fixed rate
-    // there is no schedule, and the sign is that the generator uses nearly a whole CPU core.
+    // The result is void if the load generator was the bottleneck:
+    // - At a fixed request rate, the generator was the bottleneck if it sent requests much later
+    //   than scheduled. `MAX_LATENESS` is the limit, as a fraction of the measured latency.
+    // - Without a fixed rate there is no schedule. The generator was then the bottleneck if it used
+    //   nearly a whole CPU core.
     let lateness_p99_ms = load
         .requests_per_second
         .map(|_| stats.send_schedule_delay.value_at_quantile(0.99) as f64 / 1000.0);
@@ -543,6 +574,17 @@ pub(crate) fn report(
     }
 }
 
+/// The phase of a benchmark run.
+#[derive(Clone, Copy)]
+enum BenchPhase {
+    WarmingUp,
+    Measuring {
+        start_sample: CpuSample,
+    },
+    /// Nothing more is sent, and the outstanding responses are awaited.
+    Draining,
+}
+
 /// The times at which the requests of an open loop are due.
 struct SendSchedule {
     next_number: u32,
@@ -552,8 +594,8 @@ struct SendSchedule {
 
 impl SendSchedule {
     /// Starts a schedule of `rate` requests per second. Also returns a timer that fires each time a
-    /// request is due. The timeouts of `epoll` and tokio cannot be used, because they are whole
-    /// milliseconds.
+    /// request is due. The timer is needed because the timeouts of `epoll` and tokio have a
+    /// resolution of only one millisecond.
     fn start(rate: f64) -> Result<(Self, OwnedFd)> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
@@ -642,47 +684,43 @@ impl LoadGenerator<'_> {
             }
         }
 
-        // `start_sample` is set when the warm-up ends, and `final_report` when the measurement ends.
-        let mut start_sample: Option<CpuSample> = None;
+        let mut phase = BenchPhase::WarmingUp;
         let mut final_report = None;
         loop {
             let now = Instant::now();
 
             // At the end of the warm-up, discard its statistics.
-            if start_sample.is_none() && now >= measure_from {
-                start_sample = Some(CpuSample::take(load, now)?);
+            if matches!(phase, BenchPhase::WarmingUp) && now >= measure_from {
+                let start_sample = CpuSample::take(load, now)?;
+                phase = BenchPhase::Measuring { start_sample };
                 stats = LoadGeneratorStats::new()?;
             }
 
             // The measurement ends at `stop_at`, or earlier at the message limit.
-            if let Some(sample) = start_sample
-                && final_report.is_none()
-            {
+            if let BenchPhase::Measuring { start_sample } = phase {
                 if stats.has_reached(load.message_limit) {
                     stop_at = now;
                 }
                 if now >= stop_at {
-                    final_report = Some(sample.report_until(now, load, &stats)?);
+                    final_report = Some(start_sample.report_until(now, load, &stats)?);
+                    phase = BenchPhase::Draining;
                 }
             }
 
-            let is_draining = final_report.is_some();
+            let is_draining = matches!(phase, BenchPhase::Draining);
             if is_draining && (self.in_flight() == 0 || now > stop_at + DRAIN_TIMEOUT) {
                 break;
             }
 
-            // Send the requests of an open loop that are due. Then wait for events, at most until
-            // the current phase ends.
-            let timeout = if is_draining {
-                Duration::from_millis(50)
-            } else {
+            if !is_draining {
                 self.send_due(now, &mut stats)?;
-                let phase_end = if start_sample.is_none() {
-                    measure_from
-                } else {
-                    stop_at
-                };
-                phase_end.saturating_duration_since(now)
+            }
+
+            // Wait for events, at most until the current phase ends.
+            let timeout = match phase {
+                BenchPhase::WarmingUp => measure_from.saturating_duration_since(now),
+                BenchPhase::Measuring { .. } => stop_at.saturating_duration_since(now),
+                BenchPhase::Draining => Duration::from_millis(50),
             };
             events.clear();
             let spare = rustix::buffer::spare_capacity(&mut events);
@@ -734,9 +772,11 @@ impl LoadGenerator<'_> {
         self.flush(index)
     }
 
-    /// Sends the scheduled requests that are due, as long as a connection has an idle slot (room
-    /// for one more request in flight). The connections are used in turn. Only an open loop has a
-    /// schedule, so this does nothing in a closed loop.
+    /// Sends the scheduled requests that are due. Only a workload with a fixed rate has a schedule,
+    /// so this function does nothing for other workloads.
+    ///
+    /// Each request needs an idle *slot*, which is a connection's room for one request in flight.
+    /// The connections are used in turn, and sending stops when no slot is idle.
     fn send_due(&mut self, now: Instant, stats: &mut LoadGeneratorStats) -> Result<()> {
         let now_ms = unix_ms();
         loop {
@@ -784,8 +824,8 @@ impl LoadGenerator<'_> {
     /// Handles the responses that have arrived on one connection. Each response belongs to a
     /// *slot*, which tracks one operation in flight.
     ///
-    /// If the workload has no fixed rate (a closed loop) and `may_send` is set, new requests are
-    /// sent at once in the slots that have become idle.
+    /// A workload without a fixed rate is a *closed loop*. In a closed loop, each slot that has
+    /// become idle sends a new request at once, provided that `may_send` is set.
     fn handle_responses(
         &mut self,
         connection_index: usize,
@@ -814,8 +854,9 @@ impl LoadGenerator<'_> {
 
             // Some operations need further requests: a pop is followed by acknowledgements, and a
             // half message by the end of its transaction. The slot stays busy until then.
-            let has_follow_up = slot.follow_up(load, &response, &mut connection.io.output);
-            if has_follow_up {
+            let awaits_more_responses =
+                slot.write_follow_up_requests(load, &response, &mut connection.io.output);
+            if awaits_more_responses {
                 continue;
             }
 
@@ -841,22 +882,12 @@ impl LoadGenerator<'_> {
                 BenchWorkloadKind::Pop { .. } => response.record_count(),
             };
 
-            // A response without messages is a failure, except at the end of a queue.
-            stats.messages += message_count;
-            let is_queue_end =
-                response.code == QUEUE_END && matches!(load.kind, BenchWorkloadKind::Pull { .. });
-            if message_count == 0 && !is_queue_end {
-                stats.failures += 1;
-                stats
-                    .first_failure
-                    .get_or_insert_with(|| response.header_text());
-            } else {
-                stats.latency.saturating_record(latency_micros.max(1));
-            }
+            stats.record_operation(load, &response, message_count, latency_micros);
         }
         connection.io.consume(consumed);
 
-        if may_send && load.requests_per_second.is_none() {
+        let is_closed_loop = load.requests_per_second.is_none();
+        if may_send && is_closed_loop {
             self.refill(connection_index, now)
         } else {
             self.flush(connection_index)
@@ -869,8 +900,8 @@ impl LoadGenerator<'_> {
 }
 
 /// Advances `pull_offset` according to the response to a pull. Returns the number of messages to
-/// count for this pull. With a filter, these are all messages that the broker has scanned. Without
-/// a filter, they are the messages in the response.
+/// count for this pull. With a filter, all messages that the broker has scanned are counted.
+/// Without a filter, the messages in the response are counted.
 #[inline]
 fn advance_pull_offset(
     load: &BenchWorkload,

@@ -14,8 +14,9 @@ pub fn cpu_seconds(pid: u32) -> Result<f64> {
         .context("unreadable /proc stat line")
 }
 
-/// Sums the user and system time in a line of `/proc/<pid>/stat` (fields 14 and 15). Fields are
-/// counted from the end of the command's name, which may contain spaces and brackets.
+/// Sums the user and system time in a line of `/proc/<pid>/stat` (fields 14 and 15). The command
+/// name in that line may contain spaces and parentheses, so only the text after the name is split
+/// into fields.
 fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     let after_name = &stat[stat.rfind(')')? + 1..];
     let mut fields = after_name.split_ascii_whitespace().skip(11);
@@ -24,7 +25,8 @@ fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-/// Resident and anonymous resident memory in bytes.
+/// Returns the resident memory of the process `pid`, and the anonymous part of that memory. Both
+/// are in bytes.
 pub fn memory(pid: u32) -> Result<(u64, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/status"))
         .with_context(|| format!("process {pid}"))?;
@@ -83,8 +85,9 @@ fn socket_inode(descriptor: &fs::DirEntry) -> Option<u64> {
         .ok()
 }
 
-/// The inode in a line of `/proc/net/tcp`, if the line's socket listens (state 0A) on `target`. The
-/// kernel prints an IPv4 address as a number in the machine's byte order.
+/// Parses a line of `/proc/net/tcp`. If the line describes a socket that listens (state 0A) on
+/// `target`, returns that socket's inode. The kernel prints an IPv4 address as a number in the
+/// machine's byte order.
 fn listening_inode(line: &str, target: SocketAddr) -> Option<u64> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let (address, port) = fields.get(1)?.rsplit_once(':')?;

@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial size of a read buffer, in bytes. The buffer grows to fit the largest response.
 const READ_BUFFER: usize = 256 * 1024;
 
-/// The settings of a client that accepts every certificate.
+/// Returns a TLS client configuration that accepts any server certificate.
 pub(crate) fn tls_client_config() -> Result<Arc<ClientConfig>> {
     let tls = TlsContext::for_client(TlsSettings {
         connects_with_tls: true,

@@ -37,13 +37,13 @@ const MAX_REQUESTS: usize = 32;
 const MAX_REQUESTS_PER_SERVER: usize = 8;
 /// A server that did not answer is asked again after this time.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// While a cached response is being refreshed, it is still shown, unless it has exceeded its TTL by
-/// this much.
+/// How long after the end of its TTL a cached response may still be shown, while its refresh is in
+/// flight.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Responses that no page has used for this long are evicted.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
-/// The maximum number of points in a trend. With one point for each page refresh, they cover half
-/// an hour.
+/// The maximum number of points in a trend. With one point for each page refresh, a full trend
+/// covers half an hour.
 const MAX_POINTS: usize = 360;
 /// The maximum number of trends that are kept.
 const MAX_TRENDS: usize = 2_000;
@@ -52,16 +52,17 @@ const MAX_TRENDS: usize = 2_000;
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
 /// How old a response may be in a list.
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
-/// The average time between two requests of a page that queries all brokers. So the more brokers
-/// there are, the less often each broker is queried.
+/// The average time between two requests, for a page that queries all brokers. The spacing is
+/// fixed, so in a larger cluster each broker is queried less often.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// How old a response may be if its content seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// The factor by which the overview page spaces its requests about consumers further apart than
-/// [`REQUEST_SPACING`]. The page needs most of its requests for the status of brokers.
+/// On the overview page, requests about consumers are spaced this many times [`REQUEST_SPACING`]
+/// apart. That leaves most of the page's requests for the status of brokers.
 const OVERVIEW_REQUEST_WEIGHT: usize = 6;
-/// The number of queues or topics in a response that cost about as much as one additional request.
+/// A large response counts as several requests. Each additional request stands for this many queues
+/// or topics in the response.
 const ROWS_PER_REQUEST: usize = 200;
 /// The maximum age of the consumer statistics on the overview page, no matter how many consumer
 /// groups there are.
@@ -169,7 +170,7 @@ impl<T> Default for TtlCache<T> {
 }
 
 impl<T: Send + Sync + 'static> TtlCache<T> {
-    fn last(&self, address: &str, subject: &str) -> Option<Arc<T>> {
+    fn last_value(&self, address: &str, subject: &str) -> Option<Arc<T>> {
         let key = (address.to_owned(), subject.to_owned());
         self.0.lock().get(&key)?.response.value.clone()
     }
@@ -198,56 +199,71 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
         F: Future<Output = Result<T, AdminError>> + Send + 'static,
     {
         let key = (address.to_owned(), subject.to_owned());
-        let refresh_to_await = {
-            let mut entries = self.0.lock();
-            let now = Instant::now();
+        if let Some(mut refresh) = self.refresh_if_expired(reader, &key, ttl, fetch) {
+            let _ = tokio::time::timeout_at(reader.deadline, refresh.changed()).await;
+        }
+        self.response_unless_stale(&key, ttl)
+    }
 
-            // Evict unused entries, but only when a new one is about to be added.
-            if !entries.contains_key(&key) {
-                entries.retain(|_, entry| now - entry.last_used_at < EVICT_AFTER);
-            }
-            let entry = entries.entry(key.clone()).or_insert_with(|| TtlCacheEntry {
-                response: CachedAdminResponse::default(),
-                requested_at: None,
-                last_used_at: now,
-                in_flight: None,
-            });
-            entry.last_used_at = now;
+    /// Marks the entry of `key` as used, and starts a refresh if the entry has expired. Concurrent
+    /// pages share one refresh.
+    ///
+    /// Returns a receiver with which to wait for the running refresh. Returns `None` if no refresh
+    /// is running, or if the refresh is not worth waiting for.
+    fn refresh_if_expired<F>(
+        &self,
+        reader: &CacheReader,
+        key: &TtlCacheKey,
+        ttl: Duration,
+        fetch: impl FnOnce(AdminClient) -> F,
+    ) -> Option<watch::Receiver<()>>
+    where
+        F: Future<Output = Result<T, AdminError>> + Send + 'static,
+    {
+        let mut entries = self.0.lock();
+        let now = Instant::now();
 
-            // Start a refresh if the entry has expired. Concurrent pages share one request.
-            let has_expired = entry
-                .requested_at
-                .is_none_or(|requested_at| now - requested_at >= ttl);
-            if entry.in_flight.is_none() && has_expired {
-                let request = fetch(reader.client.admin.clone());
-                entry.requested_at = Some(now);
-                entry.in_flight =
-                    Some(self.spawn_refresh(reader.client.clone(), key.clone(), request));
-            }
+        // Evict unused entries, but only when a new one is about to be added.
+        if !entries.contains_key(key) {
+            entries.retain(|_, entry| now - entry.last_used_at < EVICT_AFTER);
+        }
+        let entry = entries.entry(key.clone()).or_insert_with(|| TtlCacheEntry {
+            response: CachedAdminResponse::default(),
+            requested_at: None,
+            last_used_at: now,
+            in_flight: None,
+        });
+        entry.last_used_at = now;
 
-            // Wait for the refresh, unless the last request failed. In that case the refresh would
-            // probably fail too, and waiting for it would delay every page.
-            if entry.response.failure.is_some() {
-                None
-            } else {
-                entry.in_flight.clone()
-            }
-        };
-
-        // The lock is released while waiting.
-        if let Some(mut completion) = refresh_to_await {
-            let _ = tokio::time::timeout_at(reader.deadline, completion.changed()).await;
+        let has_expired = entry
+            .requested_at
+            .is_none_or(|requested_at| now - requested_at >= ttl);
+        if entry.in_flight.is_none() && has_expired {
+            let request = fetch(reader.client.admin.clone());
+            entry.requested_at = Some(now);
+            entry.in_flight = Some(self.spawn_refresh(reader.client.clone(), key.clone(), request));
         }
 
-        // Read the entry again. It is gone if it was invalidated in the meantime.
+        // If the last request failed, the refresh will probably fail too, and waiting for it would
+        // delay every page.
+        if entry.response.failure.is_some() {
+            return None;
+        }
+        entry.in_flight.clone()
+    }
+
+    /// Returns the cached response for `key`. If the cached value is stale and its refresh is still
+    /// in flight, the value is left out, because the server may have gone down.
+    fn response_unless_stale(&self, key: &TtlCacheKey, ttl: Duration) -> CachedAdminResponse<T> {
         let entries = self.0.lock();
-        let Some(entry) = entries.get(&key) else {
+        let Some(entry) = entries.get(key) else {
+            // The entry has been invalidated.
             return CachedAdminResponse::default();
         };
+
         let age_ms = now_ms().saturating_sub(entry.response.fetched_at_ms);
         let is_stale = u128::try_from(age_ms).unwrap_or(0) > (ttl + STALE_AFTER).as_millis();
         if entry.in_flight.is_some() && is_stale {
-            // The refresh is overdue, so the server may have gone down. Hide the stale value.
             return CachedAdminResponse {
                 failure: entry.response.failure.clone(),
                 ..CachedAdminResponse::default()
@@ -285,7 +301,7 @@ impl<T> CachedAdminResponse<T> {
     }
 
     /// Returns the value of a name server's response, or an error if there is no value. Use this
-    /// when a page cannot be shown without the response.
+    /// when the response is essential for the page.
     pub(crate) fn require(self) -> Result<Arc<T>, ClusterUnavailable> {
         match (self.value, self.failure) {
             (Some(value), _) => Ok(value),
@@ -303,7 +319,8 @@ impl<T> CachedAdminResponse<T> {
                 self.fetched_at_ms = now_ms();
                 self.failure = None;
             }
-            // Drop the old value, which would otherwise look like a current one.
+            // The refresh has failed. Drop the old value, because a page would otherwise show it as
+            // current.
             Err(failure) => {
                 *self = Self {
                     failure: Some(failure),
@@ -424,7 +441,8 @@ pub(crate) struct PendingMessageStats {
     /// The delay of each level, such as `1s 5s 10s`; `None` if the user may not read the
     /// configuration.
     pub(crate) delay_levels: Option<String>,
-    /// For each queue of half messages, the offset up to which transactions are decided.
+    /// For each queue of half messages, the offset up to which all transactions have been committed
+    /// or rolled back.
     pub(crate) half_queue_progress: Option<ConsumeStats>,
 }
 
@@ -434,8 +452,8 @@ pub(crate) struct PendingMessageStats {
 struct LastSeenBrokerGroupCache(BTreeMap<String, (Instant, BrokerData)>);
 
 impl LastSeenBrokerGroupCache {
-    /// Remembers the broker groups that `info` lists. Then adds the groups that have recently
-    /// disappeared back to `info`.
+    /// Remembers the broker groups that `info` lists. If a remembered group has recently
+    /// disappeared from `info`, adds that group to `info` again.
     fn merge_recent_groups(&mut self, info: &mut ClusterInfo, now: Instant) {
         for (name, data) in &info.broker_addr_table {
             self.0.insert(name.clone(), (now, data.clone()));
@@ -570,7 +588,8 @@ impl ClusterCache {
     }
 }
 
-/// The consumer group whose offsets show which transactions are decided.
+/// The system consumer group of the transaction checks. Its offsets show which transactions have
+/// been committed or rolled back.
 const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
 /// The topic of half messages.
 pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -580,6 +599,8 @@ pub(crate) const SEARCHES_NAMESPACE: &str = "CONSOLE_SEARCHES";
 /// The placeholder address under which responses from name servers are cached. No real address is
 /// used, because [`AdminClient`] chooses any name server that responds.
 const NAME_SERVERS: &str = "";
+/// The subject under which the response to a request about a whole server is cached.
+const NO_SUBJECT: &str = "";
 
 impl CacheReader {
     pub(crate) async fn cluster_info(&self) -> CachedAdminResponse<ClusterInfo> {
@@ -594,7 +615,7 @@ impl CacheReader {
         };
         self.cluster
             .cluster_info
-            .get(self, NAME_SERVERS, "", DETAIL_TTL, fetch)
+            .get(self, NAME_SERVERS, NO_SUBJECT, DETAIL_TTL, fetch)
             .await
     }
 
@@ -617,24 +638,25 @@ impl CacheReader {
         broker_count: usize,
     ) -> CachedAdminResponse<BrokerStatusReport> {
         let broker = address.to_owned();
-        let no_subject = "";
-        let last_report = self.cluster.broker_status_reports.last(address, no_subject);
+        let last_report = self
+            .cluster
+            .broker_status_reports
+            .last_value(address, NO_SUBJECT);
         let fetch = |admin: AdminClient| async move {
             let (runtime, replication) =
                 futures::join!(admin.broker_runtime_info(&broker), admin.ha_status(&broker));
             let runtime = runtime?;
 
-            // Skip the requests that the broker has rejected as unsupported in the last report.
-            // After a restart the broker may run in another mode, so that report is used only if it
-            // has the same boot timestamp.
+            // In a report, `lacks_dledger` and `lacks_failover` mean that the broker has rejected
+            // that request as unsupported. Skip the requests that the last report marks in this
+            // way. But after a restart the broker may run in another mode, so use the last report
+            // only if it has the same boot timestamp.
             let report_of_same_boot = last_report
                 .filter(|last_report| last_report.runtime.boot_timestamp == runtime.boot_timestamp);
-            let skips_dledger = report_of_same_boot
-                .as_ref()
-                .is_some_and(|last_report| last_report.lacks_dledger);
-            let skips_failover = report_of_same_boot
-                .as_ref()
-                .is_some_and(|last_report| last_report.lacks_failover);
+            let (skips_dledger, skips_failover) = match report_of_same_boot {
+                Some(report) => (report.lacks_dledger, report.lacks_failover),
+                None => (false, false),
+            };
             let ((dledger, lacks_dledger), (failover, lacks_failover)) = futures::join!(
                 unless_unsupported(skips_dledger, admin.dledger_status(&broker)),
                 unless_unsupported(skips_failover, admin.failover_status(&broker)),
@@ -657,7 +679,7 @@ impl CacheReader {
         let ttl = cluster_wide_ttl(broker_count, requests_per_broker);
         self.cluster
             .broker_status_reports
-            .get(self, address, no_subject, ttl, fetch)
+            .get(self, address, NO_SUBJECT, ttl, fetch)
             .await
     }
 
@@ -673,7 +695,7 @@ impl CacheReader {
             })
         };
         let cache = &self.cluster.backup_errors;
-        let response = cache.get(self, sidecar, "", LIST_TTL, fetch).await;
+        let response = cache.get(self, sidecar, NO_SUBJECT, LIST_TTL, fetch).await;
         response.value?.as_ref().clone()
     }
 
@@ -689,7 +711,7 @@ impl CacheReader {
             Ok(values)
         };
         let cache = &self.cluster.broker_configs;
-        cache.get(self, address, "", LONG_TTL, fetch).await
+        cache.get(self, address, NO_SUBJECT, LONG_TTL, fetch).await
     }
 
     pub(crate) async fn name_server_addresses(&self) -> CachedAdminResponse<Vec<String>> {
@@ -699,7 +721,9 @@ impl CacheReader {
             Ok(sorted.into_iter().collect())
         };
         let cache = &self.cluster.name_server_addresses;
-        cache.get(self, NAME_SERVERS, "", DETAIL_TTL, fetch).await
+        cache
+            .get(self, NAME_SERVERS, NO_SUBJECT, DETAIL_TTL, fetch)
+            .await
     }
 
     /// The report of each name server, with its address.
@@ -721,7 +745,9 @@ impl CacheReader {
             };
 
             let cache = &self.cluster.name_server_reports;
-            let report = cache.get(self, address, "", DETAIL_TTL, fetch).await;
+            let report = cache
+                .get(self, address, NO_SUBJECT, DETAIL_TTL, fetch)
+                .await;
             (address.clone(), report)
         });
         join_all(requests).await
@@ -736,7 +762,9 @@ impl CacheReader {
         let server = address.to_owned();
         let fetch = |admin: AdminClient| async move { admin.controller_metadata(&server).await };
         let cache = &self.cluster.controllers;
-        cache.get(self, address, "", DETAIL_TTL, fetch).await
+        cache
+            .get(self, address, NO_SUBJECT, DETAIL_TTL, fetch)
+            .await
     }
 
     /// The users of a broker, by name. The TTL grows with `broker_count`.
@@ -759,7 +787,7 @@ impl CacheReader {
 
         let cache = &self.cluster.users;
         let ttl = cluster_wide_ttl(broker_count, 8);
-        cache.get(self, address, "", ttl, fetch).await
+        cache.get(self, address, NO_SUBJECT, ttl, fetch).await
     }
 
     /// The quotas of the topics on a broker, and the version of its topic table. The TTL grows with
@@ -770,7 +798,7 @@ impl CacheReader {
         broker_count: usize,
     ) -> CachedAdminResponse<(DataVersion, BTreeMap<String, Quota>)> {
         let broker = address.to_owned();
-        let last = self.cluster.topic_quotas.last(address, "");
+        let last = self.cluster.topic_quotas.last_value(address, NO_SUBJECT);
         let fetch = |admin: AdminClient| async move {
             let version = last.as_ref().map(|last| last.0);
             let Some(table) = admin.changed_topic_configs(&broker, version).await? else {
@@ -786,7 +814,7 @@ impl CacheReader {
 
         let cache = &self.cluster.topic_quotas;
         let ttl = cluster_wide_ttl(broker_count, 8);
-        cache.get(self, address, "", ttl, fetch).await
+        cache.get(self, address, NO_SUBJECT, ttl, fetch).await
     }
 
     /// The quotas of the consumer groups on a broker, and the version of its group table. The TTL
@@ -797,7 +825,7 @@ impl CacheReader {
         broker_count: usize,
     ) -> CachedAdminResponse<(DataVersion, BTreeMap<String, Quota>)> {
         let broker = address.to_owned();
-        let last = self.cluster.group_quotas.last(address, "");
+        let last = self.cluster.group_quotas.last_value(address, NO_SUBJECT);
         let fetch = |admin: AdminClient| async move {
             let version = last.as_ref().map(|last| last.0);
             let Some(table) = admin.changed_subscription_groups(&broker, version).await? else {
@@ -813,7 +841,7 @@ impl CacheReader {
 
         let cache = &self.cluster.group_quotas;
         let ttl = cluster_wide_ttl(broker_count, 8);
-        cache.get(self, address, "", ttl, fetch).await
+        cache.get(self, address, NO_SUBJECT, ttl, fetch).await
     }
 
     /// The offsets of all consumer groups on a broker. The TTL grows with `broker_count`.
@@ -833,13 +861,15 @@ impl CacheReader {
 
         // A large response costs as much as several requests, so it is refreshed less often.
         let cache = &self.cluster.all_consume_progress;
-        let ttl_by_size = cache.last(address, "").map_or(LIST_TTL, |last| {
-            let groups = last.consume_stats_list.iter().flat_map(BTreeMap::values);
-            let queues: usize = groups.flatten().map(|stats| stats.offset_table.len()).sum();
-            overview_ttl(broker_count * (1 + queues / ROWS_PER_REQUEST))
-        });
+        let ttl_by_size = cache
+            .last_value(address, NO_SUBJECT)
+            .map_or(LIST_TTL, |last| {
+                let groups = last.consume_stats_list.iter().flat_map(BTreeMap::values);
+                let queues: usize = groups.flatten().map(|stats| stats.offset_table.len()).sum();
+                overview_ttl(broker_count * (1 + queues / ROWS_PER_REQUEST))
+            });
         let ttl = ttl_by_size.max(overview_ttl(broker_count));
-        cache.get(self, address, "", ttl, fetch).await
+        cache.get(self, address, NO_SUBJECT, ttl, fetch).await
     }
 
     /// Records `reports` in the offset history of a consumer group, and passes that history to
@@ -884,7 +914,7 @@ impl CacheReader {
     /// The dead letters of one group; `None` if a server has not answered.
     pub(crate) async fn dead_letters(&self, group: &str) -> Option<DeadLetterSummary> {
         let topic = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
-        let route = self.route_within(&topic, DETAIL_TTL).await.value?;
+        let route = self.route_with_ttl(&topic, DETAIL_TTL).await.value?;
         self.sum_dead_letters(&topic, route.as_ref().as_ref(), DETAIL_TTL)
             .await
     }
@@ -895,38 +925,45 @@ impl CacheReader {
     pub(crate) async fn all_dead_letters(
         &self,
     ) -> Option<BTreeMap<String, Option<DeadLetterSummary>>> {
-        // List the dead-letter topics. In each of the three steps, the TTL grows with the cost of
-        // the step, counted in requests. A long list of topics costs as much as several requests.
-        let previous_names = self.cluster.topics.last(NAME_SERVERS, "");
+        // Each of the three steps below uses the cache. The more requests a step needs, the longer
+        // its TTL.
+        //
+        // Step 1: list the dead-letter topics. For the TTL, a list of topics counts as one request
+        // per `ROWS_PER_REQUEST` names. The number of names is estimated from the previous list.
+        let previous_names = self.cluster.topics.last_value(NAME_SERVERS, NO_SUBJECT);
         let previous_topic_count = previous_names.map_or(0, |names| names.len());
         let list_ttl = overview_ttl(previous_topic_count / ROWS_PER_REQUEST);
-        let names = self.topics_within(list_ttl).await.value?;
+        let names = self.topics_with_ttl(list_ttl).await.value?;
         let (topics, groups): (Vec<&String>, Vec<&str>) = names
             .iter()
             .filter_map(|name| Some((name, name.strip_prefix(DLQ_GROUP_TOPIC_PREFIX)?)))
             .unzip();
 
-        // Get the route of each topic.
+        // Step 2: get the route of each topic.
         let route_ttl = overview_ttl(topics.len());
         let routes = join_all(
             topics
                 .iter()
-                .map(|topic| self.route_within(topic, route_ttl)),
+                .map(|topic| self.route_with_ttl(topic, route_ttl)),
         )
         .await;
 
-        // Sum the messages of each topic, which takes one request for each broker in its route.
-        let existing_routes = routes
+        // Step 3: sum the messages of each topic, which takes one request for each broker in its
+        // route.
+        let stats_request_count = routes
             .iter()
-            .filter_map(|route| route.value.as_deref())
-            .flatten();
-        let stats_ttl = overview_ttl(existing_routes.map(|route| route.broker_datas.len()).sum());
+            .filter_map(|response| response.value.as_deref()?.as_ref())
+            .map(|route| route.broker_datas.len())
+            .sum();
+        let stats_ttl = overview_ttl(stats_request_count);
         let mut requests = Vec::new();
         for (topic, response) in topics.iter().zip(&routes) {
             requests.push(async move {
-                // The outer `None` means no answer. The inner one means a topic without a route.
-                let route = response.value.as_deref()?.as_ref();
-                self.sum_dead_letters(topic, route, stats_ttl).await
+                // The outer `Option` is `None` if no name server has answered. The inner one is `None`
+                // if the topic has no route.
+                let answer = response.value.as_deref()?;
+                let route_if_any = answer.as_ref();
+                self.sum_dead_letters(topic, route_if_any, stats_ttl).await
             });
         }
         let summaries = join_all(requests).await;
@@ -963,26 +1000,26 @@ impl CacheReader {
     }
 
     pub(crate) async fn topics(&self) -> CachedAdminResponse<BTreeSet<String>> {
-        self.topics_within(DETAIL_TTL).await
+        self.topics_with_ttl(DETAIL_TTL).await
     }
 
-    async fn topics_within(&self, ttl: Duration) -> CachedAdminResponse<BTreeSet<String>> {
+    async fn topics_with_ttl(&self, ttl: Duration) -> CachedAdminResponse<BTreeSet<String>> {
         let fetch = |admin: AdminClient| async move { Ok(admin.topic_list().await?.topic_list) };
         self.cluster
             .topics
-            .get(self, NAME_SERVERS, "", ttl, fetch)
+            .get(self, NAME_SERVERS, NO_SUBJECT, ttl, fetch)
             .await
     }
 
     pub(crate) async fn route(&self, topic: &str) -> CachedAdminResponse<Option<TopicRouteData>> {
-        let last = self.cluster.routes.last(NAME_SERVERS, topic);
+        let last = self.cluster.routes.last_value(NAME_SERVERS, topic);
         let last_route = last.iter().flat_map(|route| &**route);
         let mut addresses = last_route
             .flat_map(|route| &route.broker_datas)
             .flat_map(|data| data.broker_addrs.values());
 
-        // If a broker of the cached route is unresponsive, another one may have become master, so
-        // refresh the route sooner.
+        // If a broker in the cached route is unresponsive, another broker may have become master.
+        // So refresh the route sooner.
         let has_unresponsive_broker = {
             let unresponsive = self.client.unresponsive_servers.lock();
             addresses.any(|address| unresponsive.contains_key(address))
@@ -992,10 +1029,10 @@ impl CacheReader {
         } else {
             LONG_TTL
         };
-        self.route_within(topic, ttl).await
+        self.route_with_ttl(topic, ttl).await
     }
 
-    async fn route_within(
+    async fn route_with_ttl(
         &self,
         topic: &str,
         ttl: Duration,
@@ -1096,7 +1133,7 @@ impl CacheReader {
         let masters = self.masters().await?;
         let requests = masters.iter().map(|(_, address)| {
             let broker = address.clone();
-            let last = self.cluster.consumer_groups.last(address, "");
+            let last = self.cluster.consumer_groups.last_value(address, NO_SUBJECT);
             let fetch = |admin: AdminClient| async move {
                 let version = last.as_ref().map(|last| last.0);
                 let Some(table) = admin.changed_subscription_groups(&broker, version).await? else {
@@ -1108,7 +1145,7 @@ impl CacheReader {
             };
             self.cluster
                 .consumer_groups
-                .get(self, address, "", LIST_TTL, fetch)
+                .get(self, address, NO_SUBJECT, LIST_TTL, fetch)
         });
 
         let responses = join_all(requests).await;
@@ -1202,7 +1239,13 @@ impl CacheReader {
         let fetch = |admin: AdminClient| async move { admin.producers(&broker).await };
         self.cluster
             .producers
-            .get(self, address, "", cluster_wide_ttl(broker_count, 1), fetch)
+            .get(
+                self,
+                address,
+                NO_SUBJECT,
+                cluster_wide_ttl(broker_count, 1),
+                fetch,
+            )
             .await
     }
 
@@ -1241,12 +1284,11 @@ impl CacheReader {
             })
         };
 
-        let no_subject = "";
         let requests_per_broker = 4;
         let ttl = cluster_wide_ttl(broker_count, requests_per_broker);
         self.cluster
             .pending_message_stats
-            .get(self, address, no_subject, ttl, fetch)
+            .get(self, address, NO_SUBJECT, ttl, fetch)
             .await
     }
 
@@ -1255,7 +1297,7 @@ impl CacheReader {
         let fetch = |admin: AdminClient| async move { admin.kv_list(SEARCHES_NAMESPACE).await };
         self.cluster
             .saved_searches
-            .get(self, NAME_SERVERS, "", DETAIL_TTL, fetch)
+            .get(self, NAME_SERVERS, NO_SUBJECT, DETAIL_TTL, fetch)
             .await
     }
 
@@ -1275,16 +1317,16 @@ impl CacheReader {
             .await
     }
 
-    /// Adds `value` as a new point to the trend (time series) `name`. Adds no point if `value` is
-    /// `None` or the previous point is too recent. Returns all points of the trend, as pairs of a
-    /// time in milliseconds and a value.
-    pub(crate) fn record_trend_sample(&self, name: String, value: Option<i64>) -> Vec<(i64, i64)> {
+    /// Adds `lag` as a new point to the lag trend (time series) of the consumer group `group`. Adds
+    /// no point if `lag` is `None` or the previous point is too recent. Returns all points of the
+    /// trend, as pairs of a time in milliseconds and a lag.
+    pub(crate) fn record_lag_sample(&self, group: String, lag: Option<i64>) -> Vec<(i64, i64)> {
         let mut trends = self.cluster.lag_history_by_consumer_group.lock();
         let now = now_ms();
 
         // If a new trend would exceed `MAX_TRENDS`, evict the trends that have no recent point. If
         // that frees no room, do not record the new trend.
-        if !trends.contains_key(&name) && trends.len() >= MAX_TRENDS {
+        if !trends.contains_key(&group) && trends.len() >= MAX_TRENDS {
             let evict_after_ms = i64::try_from(EVICT_AFTER.as_millis()).unwrap_or(i64::MAX);
             trends.retain(|_, points| {
                 points
@@ -1296,15 +1338,15 @@ impl CacheReader {
             }
         }
 
-        let points = trends.entry(name).or_default();
+        let points = trends.entry(group).or_default();
         let min_interval_ms = i64::try_from(DETAIL_TTL.as_millis()).unwrap_or(0);
         let is_point_due = points
             .back()
             .is_none_or(|(time_ms, _)| now - time_ms >= min_interval_ms);
-        if let Some(value) = value
+        if let Some(lag) = lag
             && is_point_due
         {
-            points.push_back((now, value));
+            points.push_back((now, lag));
             if points.len() > MAX_POINTS {
                 points.pop_front();
             }

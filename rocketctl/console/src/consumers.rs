@@ -1,7 +1,6 @@
 //! The lag, pace and failures of all consumer groups, for the overview page and the health check.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use admin::{
     ConsumerGroupTrend, ConsumerPace, DeadLetterSummary, MIN_LAG, consumer_lag, is_system_group,
@@ -13,7 +12,7 @@ use serde::Serialize;
 
 use crate::cache::{CacheReader, now_ms};
 
-/// A consumer group that has consumed a retried message within this time may be failing.
+/// If a consumer group has consumed a retried message within this time, the group may be failing.
 const RECENT_RETRY_MS: i64 = 60_000;
 
 /// The status of all consumer groups. The sums are `None` if a broker has not responded.
@@ -61,9 +60,10 @@ impl ConsumerGroupStatus {
             .flat_map(|stats| stats.offset_table.iter())
             .partition(|(queue, _)| queue.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
 
-        // A large lag or a recent retry may indicate a problem. That depends on the group's pace,
-        // which says whether it keeps up with its producers. The pace is measured from several
-        // samples of the offsets, so more samples are needed while it is unknown.
+        // A large lag or a recent retry may indicate a problem. Whether there really is a problem
+        // depends on the group's *pace*: whether the group keeps up with its producers. Measuring
+        // the pace takes several samples of the offsets. So `needs_more_samples` is set if the
+        // group may have a problem and its pace is still unknown.
         let regular_lag: i64 = regular_queues
             .iter()
             .map(|(_, offsets)| offsets.lag())
@@ -109,8 +109,10 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     // which their master responded.
     let mut stats_by_group: BTreeMap<&str, Vec<(i64, &ConsumeStats)>> = BTreeMap::new();
     for response in &responses {
-        let lists = response.value.iter().map(Arc::as_ref);
-        for (group, stats) in lists.flat_map(|list| list.consume_stats_list.iter().flatten()) {
+        let Some(progress) = response.value.as_deref() else {
+            continue;
+        };
+        for (group, stats) in progress.consume_stats_list.iter().flatten() {
             let timed_stats = stats.iter().map(|stats| (response.fetched_at_ms, stats));
             stats_by_group.entry(group).or_default().extend(timed_stats);
         }
@@ -124,16 +126,14 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
 
     let now_ms = now_ms();
     let status_of_group = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
-        // If a master has not responded, the statistics are partial, and lag and trend are unknown.
+        // If a master has not responded, the statistics are partial, so lag and trend are unknown.
+        // Otherwise `with_history` adds the statistics to the group's history as a new sample.
         let stats = have_all_responded.then_some(stats.as_slice());
         let trend = stats.map(|stats| cache.with_history(name, stats, |history| history.trend()));
 
-        // A group that is not a key of `dead_letters` has no dead-letter topic, and so has zero
-        // dead letters. `group_dead_letters` is `None` only if the number is unknown.
-        let no_dead_letters = Some(DeadLetterSummary::default());
         let group_dead_letters = dead_letters
             .as_ref()
-            .and_then(|by_group| by_group.get(*name).copied().unwrap_or(no_dead_letters));
+            .and_then(|by_group| dead_letters_of(by_group, name));
         ConsumerGroupStatus::new(
             name,
             stats,
@@ -145,14 +145,29 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     let mut groups: Vec<_> = stats_by_group.iter().map(status_of_group).collect();
     groups.sort_by_key(|group| std::cmp::Reverse(group.urgency()));
 
-    // The total of dead letters is known only if `dead_letters` could be fetched, and the count of
-    // every group is known. The sum of `Option`s is `None` if any count is `None`.
-    let dead_letter_count = |group: &ConsumerGroupStatus| Some(group.dead_letters?.count);
     ConsumerOverview {
         lag: have_all_responded.then(|| groups.iter().filter_map(|group| group.lag).sum()),
-        dead_letters: dead_letters
-            .as_ref()
-            .and(groups.iter().map(dead_letter_count).sum()),
+        dead_letters: if dead_letters.is_some() {
+            // The total is unknown if the count of any group is unknown.
+            groups
+                .iter()
+                .map(|group| Some(group.dead_letters?.count))
+                .sum()
+        } else {
+            None
+        },
         groups,
+    }
+}
+
+/// Returns the dead letters of `group`, or `None` if their number is unknown.
+fn dead_letters_of(
+    by_group: &BTreeMap<String, Option<DeadLetterSummary>>,
+    group: &str,
+) -> Option<DeadLetterSummary> {
+    match by_group.get(group) {
+        Some(summary) => *summary,
+        // The group has no dead-letter topic, and so has zero dead letters.
+        None => Some(DeadLetterSummary::default()),
     }
 }

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use crate::cache::{CacheReader, CachedAdminResponse, ClusterCache, DETAIL_TTL};
 use crate::consumers::{self, ConsumerGroupStatus, ConsumerOverview};
 
-/// The maximum number of consumer groups for which findings are reported. The groups with the most
-/// urgent findings are chosen.
+/// The maximum number of consumer groups for which the health check reports findings. If more
+/// groups have findings, those with the most urgent findings are reported.
 const MAX_CONSUMER_GROUPS: usize = 20;
 /// The time limit for one round of observations. Name servers, brokers and sidecars are queried in
 /// turn, and each request may time out.
@@ -26,9 +26,11 @@ const ROUND_TIMEOUT: Duration = AdminClient::TIMEOUT.saturating_mul(4);
 
 /// Assesses the health of a cluster.
 ///
-/// If nothing is critical, but it is unclear whether a consumer group keeps up, this function
-/// samples the group's offsets for at most `max_sampling_time`. `pod_at` maps a server's address to
-/// its pod name, and is used for servers that do not report their pod name.
+/// It may be unclear whether a consumer group keeps up. In that case, this function samples the
+/// group's offsets for at most `max_sampling_time`, unless it has already found a critical problem.
+///
+/// `pod_at` maps a server's address to its pod name. It is used for servers that do not report
+/// their pod name.
 pub async fn check_health(
     admin: AdminClient,
     max_sampling_time: Duration,

@@ -12,7 +12,8 @@ use crate::observation::{
     ProbeResult,
 };
 
-/// The threshold of the alert `RocketMQDiskNearlyFull`.
+/// The disk usage ratio at which a disk counts as nearly full. The alert `RocketMQDiskNearlyFull`
+/// has the same threshold.
 const NEARLY_FULL_DISK_RATIO: f64 = 0.8;
 
 /// The result of [`assess`].
@@ -60,7 +61,8 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
             .filter(|server| server.missing_broker_groups == ProbeResult::Unresponsive),
     );
 
-    // The groups that a name server reports as missing, and that have no registered broker.
+    // `cluster.broker_groups` lists only the groups that have a registered broker. A group is
+    // missing if a name server reports it as missing and it is not in that list.
     let missing_groups = BTreeSet::from_iter(
         name_server_probes()
             .filter_map(ProbeResult::ok)
@@ -136,25 +138,25 @@ fn assess_consumer_group(group: &ConsumerGroupObservation) -> Vec<Finding> {
 }
 
 /// Returns the broker's health report, if it has responded with one.
-fn report(broker: &BrokerObservation) -> Option<&BrokerHealthReport> {
+fn health_report_of(broker: &BrokerObservation) -> Option<&BrokerHealthReport> {
     broker.state.ok()?.report.as_ref()
 }
 
 /// Returns the group's registered master, unless it is unresponsive or reports that it is not the
 /// master.
-fn master(group: &BrokerGroupObservation) -> Option<&BrokerObservation> {
+fn working_master(group: &BrokerGroupObservation) -> Option<&BrokerObservation> {
     group.brokers.iter().find(|broker| {
         broker.is_registered_as_master
             && broker.state != ProbeResult::Unresponsive
-            && report(broker).is_none_or(|report| report.is_master)
+            && health_report_of(broker).is_none_or(|report| report.is_master)
     })
 }
 
 /// Returns the number of brokers that the group should have.
 fn expected_size(group: &BrokerGroupObservation) -> usize {
-    let reports = || group.brokers.iter().filter_map(report);
-    let reported_size = match master(group) {
-        Some(master) => report(master).map(|report| report.replicas.expected),
+    let reports = || group.brokers.iter().filter_map(health_report_of);
+    let reported_size = match working_master(group) {
+        Some(master) => health_report_of(master).map(|report| report.replicas.expected),
         None => reports().map(|report| report.replicas.expected).max(),
     };
 
@@ -173,12 +175,12 @@ fn expected_size(group: &BrokerGroupObservation) -> usize {
 /// its quotas, and failed sends.
 fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) -> Vec<Finding> {
     let group_name = &group.name;
-    let reports = || group.brokers.iter().filter_map(report);
+    let reports = || group.brokers.iter().filter_map(health_report_of);
 
     // Only the master knows which replicas are in sync. If the master has sent no health report,
     // replication is not assessed.
-    let replication_finding = match master(group) {
-        Some(master) => report(master).and_then(|report| {
+    let replication_finding = match working_master(group) {
+        Some(master) => health_report_of(master).and_then(|report| {
             assess_replicas(
                 group_name,
                 report.replicas.with_registered(group.brokers.len()),
@@ -232,8 +234,8 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
     findings
 }
 
-/// Returns a finding if a group with a master has fewer replicas in sync than it needs or should
-/// have.
+/// Assesses a broker group that has a master. Returns a finding if fewer replicas are in sync than
+/// the group needs, or than it should have.
 fn assess_replicas(group: &str, counts: ReplicaCounts) -> Option<Finding> {
     let ReplicaCounts {
         expected,

@@ -82,7 +82,7 @@ pub struct BrokerState {
     pub disk_ratio: Option<f64>,
 }
 
-/// One consumer group, as the consumer diagnosis judges it.
+/// The result of diagnosing one consumer group.
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerGroupObservation {
     /// The name of the group.

@@ -124,7 +124,8 @@ async fn run_status(global: &GlobalArgs, mut args: BrokerStatusArgs) -> Result<(
     for address in addresses {
         let mut stats = admin.broker_runtime_info(&address).await?.raw_table;
 
-        // With a single disk, the long per-disk key only repeats `commitLogDiskRatio`.
+        // The broker also reports the usage of each disk, under a long key. With a single disk,
+        // that key only repeats `commitLogDiskRatio`, so leave it out of the table.
         let is_per_disk = |key: &str| key.starts_with("commitLogDiskRatio_");
         let has_single_disk = stats.keys().filter(|key| is_per_disk(key)).count() == 1;
         if args.output == OutputFormat::Table && has_single_disk {
@@ -180,11 +181,7 @@ async fn change_config(
 
     // Check all brokers before changing any broker, and describe in `effects` each change that can
     // hide or delete messages.
-    //
-    // The user confirms only once, for the stricter kind of loss. `Hidden` is stricter than
-    // `Deleted`, because it requires `--yes` in a script. So start with `Deleted`, and switch to
-    // `Hidden` if any change hides messages.
-    let mut loss_to_confirm = MessageLoss::Deleted;
+    let mut hides_messages = false;
     let mut effects = Vec::new();
     for address in addresses {
         let current_config = admin.broker_config(address).await?.values;
@@ -200,11 +197,9 @@ async fn change_config(
             let Some(loss) = message_loss(key, old_value, new_value) else {
                 continue;
             };
+            hides_messages |= loss == MessageLoss::Hidden;
             let verb = match loss {
-                MessageLoss::Hidden => {
-                    loss_to_confirm = loss;
-                    "hides"
-                }
+                MessageLoss::Hidden => "hides",
                 MessageLoss::Deleted => "can delete",
             };
             effects.push(format!(
@@ -214,7 +209,14 @@ async fn change_config(
     }
 
     if !effects.is_empty() {
-        args.confirm.confirm(loss_to_confirm, &effects.join("; "))?;
+        // The user confirms only once, for the kind of loss with the stricter confirmation. That is
+        // `Hidden`, because only `Hidden` requires `--yes` in a script.
+        let strictest_loss = if hides_messages {
+            MessageLoss::Hidden
+        } else {
+            MessageLoss::Deleted
+        };
+        args.confirm.confirm(strictest_loss, &effects.join("; "))?;
     }
 
     for address in addresses {
@@ -229,8 +231,8 @@ async fn change_config(
     Ok(())
 }
 
-/// Returns how changing the config key `key` from `old` to `new` can hide or delete stored
-/// messages. Returns `None` if the change cannot lose any.
+/// Returns the way in which stored messages can be hidden or deleted when the config key `key`
+/// changes from `old` to `new`. Returns `None` if the change cannot lose any messages.
 fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
     let is_on = |value: &str| value.eq_ignore_ascii_case("true");
     let number = |value: &str| value.parse::<i64>().ok();

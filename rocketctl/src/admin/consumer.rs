@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::client::admin;
 use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, sanitize, time};
-use crate::time_args::{at, before, duration};
+use crate::time_args::{at, duration, timestamp_ms_ago};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ConsumerCommand {
@@ -84,7 +84,7 @@ fn reset_target(text: &str) -> Result<OffsetResetTarget> {
     let ms = match (text, text.strip_prefix('-')) {
         ("earliest", _) => return Ok(OffsetResetTarget::Start),
         ("latest", _) => return Ok(OffsetResetTarget::End),
-        (_, Some(ago)) => before(duration(ago)?),
+        (_, Some(ago)) => timestamp_ms_ago(duration(ago)?),
         _ => at(text).context("expected earliest, latest, a time before now such as -2h, or a time such as 2026-01-31T12:00:00Z")?.as_millisecond(),
     };
     Ok(OffsetResetTarget::Time(ms.max(0)))
@@ -251,8 +251,8 @@ fn print_lite_lag(lite: &LiteTopicLagSummary) {
     say!("{}", table.text());
 }
 
-/// Fails unless some master has the group. If a master denies the permission to check, the group is
-/// assumed to exist.
+/// Checks that at least one master knows the consumer group. If a master refuses the lookup for
+/// lack of permission, the group is assumed to exist.
 pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()> {
     let mut failure = anyhow!("no broker knows the group {group}");
     for master in admin.masters(None).await?.values() {
@@ -265,8 +265,8 @@ pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()
     Err(failure)
 }
 
-/// Prints the brokers to which a command was applied. Name servers forget a broker that is down, so
-/// only the user can tell whether a broker is missing from the list.
+/// Prints the brokers to which a command was applied. A broker that is down is missing from this
+/// list, because the name servers forget it. Only the user can tell whether that has happened.
 pub(super) fn note_covered_brokers(route: &TopicRouteData) {
     let names: Vec<&str> = route
         .broker_datas

@@ -41,7 +41,8 @@ pub(crate) struct PromoteToMasterArgs {
     confirm: ConfirmArgs,
 }
 
-/// How the role of a broker is decided, with the status that the broker reports in that mode.
+/// The mode by which a broker's role is decided, together with the status that the broker reports
+/// in that mode.
 pub(crate) enum ElectionStatus {
     Controller(Box<ReplicaFailoverStatus>),
     DLedger(Box<DLedgerStatus>),
@@ -81,10 +82,12 @@ pub(crate) fn fixed_roles_error(name: &str) -> anyhow::Error {
 pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> Result<()> {
     args.confirm.confirm_loss(args.accept_loss)?;
 
-    // `args.group` names either a broker group, or the pod that should become the master. It is
-    // looked up as a pod only if `--to` is absent and no registered group has that name.
     let mut registered_groups = admin.cluster_info().await?.broker_addr_table;
-    let pod = if args.to.is_none() && !registered_groups.contains_key(&args.group) {
+
+    // `args.group` normally names a broker group. Without `--to`, it may instead name the pod that
+    // should become the master, which implies the group.
+    let may_name_pod = args.to.is_none() && !registered_groups.contains_key(&args.group);
+    let pod = if may_name_pod {
         names::find(admin, &args.group).await.ok()
     } else {
         None
@@ -97,45 +100,51 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         .remove(group)
         .map_or_else(Vec::new, |data| data.broker_addrs.into_values().collect());
 
-    let modes = MemberModes::probe(admin, &addresses).await;
-    if modes.has_fixed_role && !modes.has_controller {
+    // Ask the group's members which mode they are in.
+    let reported_modes = MemberModes::probe(admin, &addresses).await;
+    if reported_modes.has_fixed_role && !reported_modes.uses_controller {
         return Err(fixed_roles_error(group));
     }
-    if !modes.dledger_members.is_empty() {
+    if !reported_modes.dledger_members.is_empty() {
         return promote_dledger(
             admin,
             group,
-            &modes.dledger_members,
+            &reported_modes.dledger_members,
             requested_member,
             args.accept_loss,
         )
         .await;
     }
 
-    // The group is in controller mode, or none of its members could be queried. A group without a
-    // master may not be registered with the name servers, so look it up at the controller.
-    //
-    // Name servers without a controller reject this request. That rejection is an error only if a
-    // member of the group uses a controller.
+    // Either the group is in controller mode, or no member has reported a mode. Look the group up
+    // at the controller, because the name servers may not list a group that has no master.
     let controller_groups = match admin.controller_groups().await {
-        Err(error) if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) && !modes.has_controller => {
+        Ok(groups) => groups,
+        // The name servers do not run a controller. That is no error here, because no member has
+        // reported that it uses a controller.
+        Err(error)
+            if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED)
+                && !reported_modes.uses_controller =>
+        {
             Vec::new()
         }
-        response => response?,
+        Err(error) => return Err(error.into()),
     };
 
-    // If the controller does not know the group and a member could not be queried, report the error
-    // of that query, because it says more than "no such broker".
-    let Some((status, new_master)) =
+    // The controller may not know the group. If the query of a member has failed above, report that
+    // error then, because it says more than "no such broker".
+    let Some((status, member_name)) =
         find_controller_group(&controller_groups, group, requested_member)
     else {
-        return Err(match modes.last_error {
+        return Err(match reported_modes.last_error {
             Some(error) => error.into(),
             None => anyhow!("there is no broker {group}; `rocketctl cluster list` shows the names"),
         });
     };
 
-    let member_to_elect = new_master.map(|name| member_id(status, name)).transpose()?;
+    let member_to_elect = member_name
+        .map(|name| member_id(status, name))
+        .transpose()?;
     let address = elect(
         admin,
         &status.broker_name,
@@ -174,7 +183,7 @@ fn find_controller_group<'a>(
 /// The election modes that the registered members of a broker group report.
 #[derive(Default)]
 struct MemberModes {
-    has_controller: bool,
+    uses_controller: bool,
     has_fixed_role: bool,
     dledger_members: Vec<DLedgerReplica>,
     /// The error of the last member that could not be queried.
@@ -193,7 +202,7 @@ impl MemberModes {
         let mut modes = Self::default();
         for (address, response) in addresses.iter().zip(responses) {
             match response {
-                Ok(ElectionStatus::Controller(_)) => modes.has_controller = true,
+                Ok(ElectionStatus::Controller(_)) => modes.uses_controller = true,
                 Ok(ElectionStatus::DLedger(status)) => {
                     let member = DLedgerReplica::new(admin, address, *status).await;
                     modes.dledger_members.push(member);
@@ -268,8 +277,8 @@ async fn promote_dledger(
     Ok(())
 }
 
-/// Returns whether `name` refers to `pod`. A bare number never refers to a pod, even though pod
-/// names end in a number. Such a number is a member id.
+/// Returns whether `name` refers to `pod`. A bare number is a member id. So it never refers to a
+/// pod, even though pod names end in a number.
 fn is_pod(pod: &str, name: &str) -> bool {
     name.contains('-') && is_called(pod, name)
 }
@@ -308,24 +317,26 @@ pub(crate) async fn elect(
     member: Option<ReplicaId>,
     accept_loss: bool,
 ) -> Result<String> {
-    // Collect the addresses of the group's members, both from the group's state and from the
-    // members' own reports. The addresses are needed only to print member names, so a failed
-    // request is ignored.
+    // The output shows member names, which are derived from the members' addresses. So collect the
+    // addresses. The group's state has an address for every member. If a member has reported its
+    // address itself, that address takes precedence. A failed request is ignored, because the names
+    // are only for printing.
     let groups = admin.controller_groups().await.unwrap_or_default();
     let mut addresses_by_id = BTreeMap::new();
-    for status in groups.into_iter().filter(|s| s.broker_name == group) {
-        addresses_by_id.extend(status.state.into_iter().flat_map(|state| state.members));
-        addresses_by_id.extend(
-            status
-                .members
-                .into_iter()
-                .map(|(id, m)| (id, m.report.addresses)),
-        );
+    for status in groups
+        .into_iter()
+        .filter(|status| status.broker_name == group)
+    {
+        if let Some(group_state) = status.state {
+            addresses_by_id.extend(group_state.members);
+        }
+        for (id, member_status) in status.members {
+            addresses_by_id.insert(id, member_status.report.addresses);
+        }
     }
 
-    // The controller's texts refer to a member as `member <id>`. `with_names` replaces each such
-    // reference with the member's name.
-    let with_names = |text: String| {
+    // The controller's texts refer to a member as `member <id>`. Show the member's name instead.
+    let replace_ids_by_names = |text: String| {
         addresses_by_id.iter().fold(text, |text, (id, addresses)| {
             text.replace(
                 &format!("member {id} "),
@@ -335,7 +346,9 @@ pub(crate) async fn elect(
     };
 
     let elected = match admin.promote(group, member, accept_loss).await {
-        Err(AdminError::Refused { remark, .. }) if !remark.is_empty() => bail!(with_names(remark)),
+        Err(AdminError::Refused { remark, .. }) if !remark.is_empty() => {
+            bail!(replace_ids_by_names(remark))
+        }
         response => response?,
     };
 
@@ -343,7 +356,7 @@ pub(crate) async fn elect(
         "member {} ({}) is the master of {group} in epoch {}",
         elected.master_broker_id, elected.master_address, elected.master_epoch
     );
-    say!("{}", with_names(line));
+    say!("{}", replace_ids_by_names(line));
     if let Some(loss) = elected.estimated_loss {
         say!("may be lost: {loss}");
     }
@@ -405,7 +418,8 @@ pub(crate) async fn transfer_leadership(
     }
 }
 
-/// Waits briefly until the name servers list `master`, so that the next command finds it.
+/// Waits briefly until the name servers list `master`, so that the user's next command finds the
+/// new master.
 async fn await_registration(admin: &AdminClient, group: &str, master: &str) {
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     while Instant::now() < deadline {

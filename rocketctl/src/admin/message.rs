@@ -60,7 +60,8 @@ async fn view(admin: &AdminClient, args: &MessageViewArgs) -> Result<()> {
         bail!("no message has the id {}", args.id)
     };
 
-    // A user who may read a message may still lack the permission to see the groups.
+    // Ignore an error here. A user who may read the message may lack the permission to see which
+    // consumer groups have consumed it.
     let groups = admin.consumption_of(&message).await.ok();
 
     let mut json = value(&message);
@@ -72,7 +73,7 @@ async fn view(admin: &AdminClient, args: &MessageViewArgs) -> Result<()> {
 }
 
 /// Looks up a message by its id. If a topic is given, searches that topic. Otherwise the id must be
-/// an offset id, and the broker named in it is asked.
+/// an offset message id, which contains a broker's address, and the lookup goes to that broker.
 async fn find_by_id(admin: &AdminClient, args: &MessageViewArgs) -> Result<Option<MessageExt>> {
     if let Some(topic) = &args.topic {
         let route = admin.require_route(topic).await?;

@@ -94,7 +94,8 @@ pub(crate) async fn address_of(global: &GlobalArgs, broker: &str) -> Result<Stri
         return Ok(broker.to_owned());
     }
     let name_servers = global.name_servers()?;
-    // A local broker is found even while it is not registered.
+    // Look in the local clusters first. That way, a local broker is found even while it is not
+    // registered with a name server.
     if let Some(address) = crate::client::local_broker_named(&name_servers, broker) {
         return Ok(address);
     }

@@ -93,7 +93,7 @@ fn size(text: &str) -> Result<u64> {
 }
 
 impl QuotaLimitArgs {
-    /// Returns `quota` with the limits that were given on the command line.
+    /// Returns `quota`, updated with the limits that were given on the command line.
     fn apply(&self, mut quota: Quota) -> Quota {
         for (kind, limit) in [
             (QuotaKind::MessagesIn, self.messages_in),
@@ -243,8 +243,8 @@ async fn change_group(
         "a consumer group does not send messages: use --messages-out or --bytes-out instead"
     );
 
-    // The request carries only the changes to the attributes (`+key`, `-key`). The request that
-    // creates a group also updates an existing one.
+    // The request carries only the changes to the attributes (`+key`, `-key`). There is no separate
+    // update request: the request that creates a group also updates an existing group.
     let mut after = group.attributes.clone();
     quota.write_attributes(&mut after);
     group.attributes = admin::attribute_patch(&group.attributes, &after);

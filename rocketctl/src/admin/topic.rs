@@ -136,7 +136,8 @@ async fn topic_names(admin: &AdminClient, args: &TopicListArgs) -> Result<Vec<St
 
     let info = admin.cluster_info().await?;
 
-    // Brokers create a topic named after each cluster and each broker group.
+    // Brokers create a topic named after each cluster and each broker group, so treat these names
+    // as internal topics too.
     let is_internal = |topic: &str| {
         info.cluster_addr_table.contains_key(topic)
             || info.broker_addr_table.contains_key(topic)

@@ -229,9 +229,9 @@ fn permissions(args: &UserCreateArgs) -> Result<Vec<PolicyEntryInfo>> {
 
 /// Returns `new_entries`, each merged with the user's existing entry for the same resource.
 ///
-/// The broker replaces an existing entry by a new entry for the same resource. The merged entry
-/// therefore keeps the existing entry's actions and source addresses. Fails if an existing entry
-/// denies access to the resource.
+/// The broker replaces an existing entry by a new entry for the same resource, so the existing
+/// actions and source addresses would be lost. To prevent that, the merged entry contains them too.
+/// Fails if an existing entry denies access to the resource.
 fn merge_permissions(
     existing_acl: Option<AclInfo>,
     new_entries: &[PolicyEntryInfo],
@@ -251,6 +251,8 @@ fn merge_permissions(
         else {
             continue;
         };
+
+        // New entries always allow access, so an entry with another decision is a denial.
         if existing_entry.decision != new_entry.decision {
             bail!(
                 "the user exists and is denied {}: remove that with `mqadmin deleteAcl` first",
@@ -311,10 +313,11 @@ async fn create(global: &GlobalArgs, args: UserCreateArgs) -> Result<()> {
     Ok(())
 }
 
-/// Prints a warning if the broker does not authenticate clients, so that its users have no effect.
+/// Prints a warning if the broker does not authenticate clients. The users that are defined on such
+/// a broker have no effect.
 pub(super) async fn warn_if_users_are_unused(admin: &AdminClient, broker: &str) {
-    // Ignore errors, because the caller may have permission to manage users but not to read the
-    // broker's configuration.
+    // Ignore an error from this request. The caller may be allowed to manage users without being
+    // allowed to read the broker's configuration.
     if let Ok(config) = admin.broker_config(broker).await
         && let Some(why) = auth_disabled_reason(&config.values)
     {

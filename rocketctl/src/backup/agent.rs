@@ -1,8 +1,9 @@
 //! The backup agent, `backup create --every`, which makes backups until it is stopped.
 //!
 //! Over HTTP, the agent serves metrics and accepts requests for named backups. It also reports
-//! whether its own broker has data. Other members of the broker group ask for this when they start
-//! with an empty volume. In addition, the agent runs the restore drills.
+//! whether its own broker has data. Other members of the broker group ask this question when they
+//! start with an empty volume. In addition, the agent runs the restore drills, which test that the
+//! backups can be restored.
 //!
 //! The agent runs beside a broker. For this reason, a failure of the object store never makes the
 //! agent exit, and an HTTP request never waits for a backup.
@@ -34,26 +35,26 @@ use tokio::sync::Notify;
 use tower_service::Service as _;
 
 use super::drill::RestoreDrillScheduler;
-use super::{BackupCreateArgs, before, now_ms, pod, report};
+use super::{BackupCreateArgs, now_ms, pod, print_outcome, timestamp_ms_ago};
 use crate::output::time;
 
 /// How often old backups are deleted if `--keep` is given.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// The delay between the request for a named backup and its start, so that the backup contains all
-/// earlier messages and offsets. A broker flushes its log at least every 10 s
-/// (`flushCommitLogThoroughInterval`) and saves offsets every 5 s.
+/// How long a named backup waits after it was requested. The wait gives earlier messages and
+/// offsets time to reach the disk, so that the backup contains them. A broker flushes its log at
+/// least every 10 s (`flushCommitLogThoroughInterval`) and saves offsets every 5 s.
 const SYNC_DELAY: Duration = Duration::from_secs(11);
 /// The delay after the first failed backup. It doubles with each further failure, up to the backup
 /// interval.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the final backup waits for the broker to exit. The broker gets its stop signal at the
-/// same time as the agent.
+/// How long a stopping agent waits for the broker to exit before it makes the final backup. The
+/// broker gets its stop signal at the same time as the agent.
 const BROKER_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout of the final backup. A restart of the broker has to wait for that backup.
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the agent checks whether the broker has exited, before the final backup.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A backup is reported as overdue after two backup intervals plus this time.
+/// Backups are reported as overdue if none has succeeded for two backup intervals plus this time.
 const OVERDUE_GRACE: Duration = Duration::from_secs(600);
 /// The file that exists in the store while a broker is using it.
 const ABORT_FILE: &str = "abort";
@@ -113,8 +114,8 @@ struct BackupAgentStatus {
     has_backups_of_other_log: bool,
     /// The URL of the repository that holds the backups.
     repository_url: String,
-    /// The end of the store's log, if the store lagged behind its backup at the last attempt. See
-    /// [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`].
+    /// The end of the store's log, if the last attempt found that log shorter than the log in the
+    /// backup. See [`backup::BackupCreateOutcome::lagging_store_end_phy_offset`].
     lagging_store_end_phy_offset: Option<u64>,
     last_attempt_at: Option<Instant>,
     named_backups: BTreeMap<String, NamedBackupRequest>,
@@ -131,9 +132,10 @@ struct NamedBackupRequest {
 }
 
 impl BackupAgentStatus {
-    /// Returns the reason if backups are overdue. Either no backup has succeeded for too long, or
-    /// no backup can succeed because the repository holds backups of a different CommitLog. The
-    /// alert rule `RocketMQBackupsFail` uses the same time limit.
+    /// If backups are overdue, returns the reason. There are two possible reasons. Either no backup
+    /// has succeeded for too long, or the repository holds backups of a different CommitLog, so
+    /// that no backup can succeed. The alert rule `RocketMQBackupsFail` uses the same time limit as
+    /// this function.
     fn overdue(&self, now_ms: i64) -> Option<String> {
         let limit_ms =
             i64::try_from((2 * self.interval + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
@@ -163,9 +165,10 @@ impl BackupAgentStatus {
 
     /// Records an attempt that ended without an error.
     ///
-    /// `lagging_end_offset` is the end of the store's log if the store lags behind its backup. Such
-    /// an attempt counts as a success only if that end has moved since the previous attempt, which
-    /// shows that the store is catching up.
+    /// `lagging_end_offset` is set if the store's log is shorter than the log in the backup, and
+    /// gives the end of the store's log. In that case, the attempt counts as a success only if the
+    /// store is catching up. The store is catching up if the end of its log has moved since the
+    /// previous attempt.
     fn record_success(&mut self, started_at_ms: i64, lagging_end_offset: Option<u64>) {
         if lagging_end_offset.is_none() || lagging_end_offset != self.lagging_store_end_phy_offset {
             self.last_success_ms = Some(started_at_ms);
@@ -198,31 +201,35 @@ impl AgentState {
         secret.verify_base64(path.as_str(), signature.as_bytes())
     }
 
-    /// Registers a request for a named backup, or returns the progress of an earlier request with
-    /// the same backup name and requester id. Returns `None` if too many requests are pending.
+    /// Registers a request for a named backup, or reports the progress of that request. The
+    /// requester polls by repeating its request, with the same `name` and the same requester id
+    /// (`params.id`).
     ///
-    /// The requester polls by repeating its request. The `backup` of the response is `None` until
-    /// the agent has made the backup.
+    /// The `backup` of the response is `None` until the agent has made the backup. Returns `None`
+    /// instead of a response if too many requests are pending.
     fn request_backup(
         &self,
         name: &str,
         params: CreateBackupQueryParams,
     ) -> Option<NamedBackupResponse> {
         let mut status = self.status.lock();
+
+        // If the request is a repetition, report its progress. The error is either a name conflict
+        // or the failure of the agent's last run.
         if let Some(entry) = status.named_backups.get(name)
             && entry.request.id == params.id
         {
-            let backup = entry.result.clone();
-            let name_taken_error = || {
-                format!(
+            let error = if entry.is_name_taken {
+                Some(format!(
                     "another backup has the name {name}: choose another one, or free it with `rocketctl backup prune --name {name}`"
-                )
+                ))
+            } else {
+                status.error.clone()
             };
-            let error = entry
-                .is_name_taken
-                .then(name_taken_error)
-                .or_else(|| status.error.clone());
-            return Some(NamedBackupResponse { backup, error });
+            return Some(NamedBackupResponse {
+                backup: entry.result.clone(),
+                error,
+            });
         }
 
         // If the table of requests is full, make room by forgetting the completed requests.
@@ -271,8 +278,8 @@ impl AgentState {
             .values()
             .filter(|entry| entry.result.is_none())
             .map(|entry| entry.requested_at + SYNC_DELAY)
-            // Skip requests that were already due at the last attempt. That attempt has failed for
-            // them, so they wait for the planned retry.
+            // Skip requests that were already due at the last backup attempt. That attempt did not
+            // fulfill them, so they wait for the planned retry.
             .filter(|due_at| {
                 status
                     .last_attempt_at
@@ -334,8 +341,8 @@ impl AgentState {
         }
     }
 
-    /// Responds to `GET /stores/NAMESPACE/POD` with whether this agent's broker has data, or with
-    /// 404 if the request is meant for another pod.
+    /// Responds to `GET /stores/NAMESPACE/POD`. The response says whether this agent's broker has
+    /// data. If the request names another pod, the response is 404.
     fn has_data(&self, namespace: &str, name: &str) -> Response {
         // The URL of a sidecar's repository ends with the namespace and the name of its pod.
         let directory = format!("/{namespace}/{name}");
@@ -518,43 +525,55 @@ impl BackupAgent {
             && let Some(retention) = self.retention
         {
             self.source
-                .prune(&self.repository.current()?, before(retention), now_ms())
+                .prune(
+                    &self.repository.current()?,
+                    timestamp_ms_ago(retention),
+                    now_ms(),
+                )
                 .await?;
             self.last_pruned_at = Some(Instant::now());
         }
         Ok(())
     }
 
-    /// Makes a backup. If requests for a named backup were due when the backup started, the backup
-    /// gets each of the requested names.
+    /// Makes a backup. Users can request a *named* backup. If such requests are due when this
+    /// backup starts, this backup fulfils them all and gets each of the requested names.
     async fn back_up(&mut self) -> Result<(), BackupError> {
         self.shared.status.lock().last_attempt_at = Some(Instant::now());
         let repository = &self.repository.current()?;
         let started_at_ms = now_ms();
-        let requests = self.shared.pending_requests();
+
+        // A request becomes due only after a delay, so that the messages sent before the request
+        // are on disk and get into the backup.
+        let due_requests: Vec<_> = self
+            .shared
+            .pending_requests()
+            .into_iter()
+            .filter(|(.., remaining_delay)| remaining_delay.is_zero())
+            .map(|(name, params, _)| (name, params))
+            .collect();
 
         let outcome = self.source.back_up(repository, started_at_ms).await?;
-        let had_error = {
+        let has_previous_attempt_failed = {
             let mut status = self.shared.status.lock();
             status.uploaded_bytes += outcome.uploaded_bytes;
             status.record_success(started_at_ms, outcome.lagging_store_end_phy_offset);
             status.error.is_some()
         };
 
-        // After an error, print a line even if nothing was uploaded, to show that backups work
-        // again.
-        report(&outcome, had_error);
+        // After a failed attempt, print a line even if nothing was uploaded, to show that backups
+        // work again.
+        print_outcome(&outcome, has_previous_attempt_failed);
 
-        // If the store's log is shorter than the log in the repository, nothing was saved. There is
-        // then no new backup to name.
-        if outcome.lagging_store_end_phy_offset.is_some() {
+        // While the broker copies its log from another broker, the store can be behind the
+        // repository. Nothing is saved then, so there is no new backup to name.
+        let is_store_behind_repository = outcome.lagging_store_end_phy_offset.is_some();
+        if is_store_behind_repository {
             return Ok(());
         }
 
-        for (name, params, remaining_delay) in requests {
-            if remaining_delay.is_zero() {
-                self.name_backup(repository, &name, &params).await?;
-            }
+        for (name, params) in due_requests {
+            self.name_backup(repository, &name, &params).await?;
         }
         Ok(())
     }
@@ -567,19 +586,19 @@ impl BackupAgent {
         name: &str,
         params: &CreateBackupQueryParams,
     ) -> Result<(), BackupError> {
-        // `named_backup` is `None` if another backup keeps the name.
+        // The result is the backup that gets the name, or `None` if the name is taken.
         let named_backup = match repository.named(name).await? {
             // The request was already fulfilled before the agent restarted.
             Some(existing) if existing.requester_id == params.id => Some(existing),
-            // Another backup holds the name and has not expired. That backup keeps the name,
-            // because without a name it could be pruned.
+            // Another backup holds the name and has not expired. Do not take the name away, because
+            // that backup could then be pruned.
             Some(existing) if existing.keep_until.is_none_or(|until| until > now_ms()) => None,
             // The name is free, or the backup that holds the name has expired.
             _ => {
                 let keep_until = params.keep_seconds.map(|s| now_ms() + i64::from(s) * 1_000);
                 Some(
                     self.source
-                        .name(repository, name, &params.id, keep_until)
+                        .name_newest_backup(repository, name, &params.id, keep_until)
                         .await?,
                 )
             }

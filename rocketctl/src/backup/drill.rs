@@ -47,8 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The percentage of the file system that a drill leaves free. With less free space, a kubelet
 /// evicts pods by default.
 const FREE_PERCENT: u64 = 15;
-/// The name of the note in the object store that holds the [`RestoreDrillHistory`].
-const NOTE: &str = "drill";
+/// The name under which the [`RestoreDrillHistory`] is saved as a note in the object store.
+const HISTORY_NOTE: &str = "drill";
 /// The name of the drill's broker, and of its only user.
 const NAME: &str = "restore-drill";
 
@@ -78,7 +78,7 @@ pub(super) async fn run(args: &RestoreDrillArgs) -> Result<()> {
 struct RestoreDrillHistory {
     /// When the last drill began.
     began: Option<i64>,
-    /// The number of drills that have started since a drill last finished.
+    /// The number of drills that have started since the most recent drill that finished.
     unfinished: u32,
     last: Option<RestoreDrillResult>,
     /// When the last successful drill ended. If no drill has succeeded yet, this is when the first
@@ -218,7 +218,7 @@ impl RestoreDrillScheduler {
 
     /// Loads the history from the object store. A corrupted history is replaced by an empty one.
     async fn load(&self, from: &BackupRepository) -> Result<(), BackupError> {
-        let mut history: RestoreDrillHistory = match from.note(NOTE).await {
+        let mut history: RestoreDrillHistory = match from.note(HISTORY_NOTE).await {
             Err(BackupError::Damaged { .. }) => RestoreDrillHistory::default(),
             result => result?.unwrap_or_default(),
         };
@@ -241,20 +241,15 @@ impl RestoreDrillScheduler {
             return Ok(Some(due_in));
         }
 
-        // The first drill waits until there is a backup with something in its log.
-        if history.began.is_none() {
-            match backup::log_manifest(repository, &RestorePoint::Newest).await {
-                Ok(newest) if newest.log.is_empty() => return Ok(None),
-                Err(error) if error.is_absence() => return Ok(None),
-                // On any other error, run the drill, which then fails and reports the error.
-                _ => {}
-            }
+        let is_first_drill = history.began.is_none();
+        if is_first_drill && has_nothing_to_restore(repository).await {
+            return Ok(None);
         }
 
         // Save the start time before the drill runs. If this process dies during the drill, its
         // successor then sees that the drill was interrupted.
         history.begin(now_ms());
-        repository.put_note(NOTE, &history).await?;
+        repository.put_note(HISTORY_NOTE, &history).await?;
 
         self.running.store(true, Ordering::Relaxed);
         let outcome = drill(repository, &self.scratch_directory).await;
@@ -269,7 +264,7 @@ impl RestoreDrillScheduler {
 
         history.end(outcome.err().map(|error| format!("{error:#}")), now_ms());
         self.history.lock().clone_from(&history);
-        repository.put_note(NOTE, &history).await?;
+        repository.put_note(HISTORY_NOTE, &history).await?;
         Ok(Some(history.due_in(self.interval, now_ms())))
     }
 }
@@ -372,6 +367,15 @@ async fn drill(repository: &BackupRepository, directory: &Path) -> Result<String
         time(restored.metadata_time_ms),
         protocol::wording::plural(message_count, "message")
     ))
+}
+
+/// Whether `repository` is known to have no backup, or only a backup with an empty log. If the
+/// check fails with an error, returns false. The drill then runs, fails, and reports that error.
+async fn has_nothing_to_restore(repository: &BackupRepository) -> bool {
+    match backup::log_manifest(repository, &RestorePoint::Newest).await {
+        Ok(newest) => newest.log.is_empty(),
+        Err(error) => error.is_backup_missing(),
+    }
 }
 
 /// Starts a broker on the restored store, checks it, and stops it. Returns the number of messages.
@@ -531,7 +535,7 @@ impl DrillBroker {
         let admin = &self.admin;
         // Without a known version of the topic table, the broker always returns its topics.
         let known_version = None;
-        let response = admin.user_topics(&broker, known_version).await?;
+        let response = admin.changed_user_topics(&broker, known_version).await?;
         let topics = response.unwrap_or_default().topic_config_table;
 
         let mut message_count = 0;

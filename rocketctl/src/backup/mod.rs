@@ -19,10 +19,10 @@ use serde::Serialize;
 
 use crate::confirm::{ConfirmArgs, MessageLoss};
 use crate::output::{OutputFormat, TextTable, format_duration, or_dash, time};
-use crate::time_args::{at, before, duration, now_ms};
+use crate::time_args::{at, duration, now_ms, timestamp_ms_ago};
 
-/// `backup list` shows the sizes of only this many of the newest backups, because each size costs a
-/// request.
+/// The number of backups for which `backup list` shows a size, starting with the newest backup. The
+/// number is limited because reading each size costs a request.
 const MAX_LISTED_SIZES: usize = 50;
 
 #[derive(Subcommand, Debug)]
@@ -160,7 +160,7 @@ fn member(text: &str) -> Result<String> {
 }
 
 /// Returns the restore point that the options `--at` and `--name` select.
-fn point(at: Option<Timestamp>, name: Option<&String>) -> RestorePoint {
+fn selected_restore_point(at: Option<Timestamp>, name: Option<&String>) -> RestorePoint {
     match name {
         Some(name) => RestorePoint::Name(name.clone()),
         None => at.map(Timestamp::as_millisecond).into(),
@@ -232,7 +232,7 @@ async fn verify(args: &BackupVerifyArgs) -> Result<()> {
 /// Runs `backup restore`, and prints how to start a broker on the restored store.
 async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     let repository = BackupRepository::open(&args.from)?.with_progress(draw_progress);
-    let restore_point = point(args.at, args.name.as_ref());
+    let restore_point = selected_restore_point(args.at, args.name.as_ref());
     let member_id = args.member.as_deref();
 
     // The error `OfGroup` means that the backup comes from a dledger group, and cannot be restored
@@ -267,12 +267,15 @@ async fn restore(args: &BackupRestoreArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `backup prune`. With `--name`, removes that name from the backup that has it, so that the
-/// backup is no longer protected. With `--keep`, then deletes the backups that are not needed to
-/// restore to a time within that period.
+/// Runs `backup prune`, which has two options:
+///
+/// - `--name` removes the given name from its backup. A name protects a backup from deletion, so
+///   that protection ends.
+/// - `--keep` gives a period that ends now. Only the backups that are needed to restore to a time
+///   in that period are kept. The others are deleted, unless they have a name.
 async fn prune(args: &BackupPruneArgs) -> Result<()> {
     let repository = BackupRepository::open(&args.from)?;
-    let cutoff_ms = args.keep.map(before);
+    let cutoff_ms = args.keep.map(timestamp_ms_ago);
 
     // Ask for confirmation of all effects before changing anything.
     let mut effects = Vec::new();
@@ -330,11 +333,11 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     let mut source = BackupSourceStore::new(args.store.clone(), args.commit_log.clone());
     let outcome = source.back_up(&repository, now_ms()).await?;
     let report_unchanged = true;
-    report(&outcome, report_unchanged);
+    print_outcome(&outcome, report_unchanged);
 
     if let Some(name) = &args.name {
-        // If the store's log ends before its existing backup does, no new backup was made, so there
-        // is nothing to name.
+        // The store's log may be shorter than the log in the newest existing backup. In that case,
+        // no new backup was made, so there is nothing to name.
         ensure!(
             outcome.lagging_store_end_phy_offset.is_none(),
             "there is no backup {name}: the broker is still copying its log, or it is a new broker that uses the backup directory of another broker"
@@ -342,18 +345,18 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
         let requester_id = ""; // No requester needs to recognize this backup later.
         let keep_until = None; // The name never expires.
         source
-            .name(&repository, name, requester_id, keep_until)
+            .name_newest_backup(&repository, name, requester_id, keep_until)
             .await?;
     }
     if let Some(keep) = args.keep {
-        let cutoff_ms = before(keep);
+        let cutoff_ms = timestamp_ms_ago(keep);
         source.prune(&repository, cutoff_ms, now_ms()).await?;
     }
     Ok(())
 }
 
-/// Fails if another backup still holds `name`. Taking the name away would let that backup be
-/// pruned.
+/// Fails if the backup `other` still has the right to `name`. If a new backup took the name,
+/// `other` would no longer be protected from pruning.
 fn ensure_name_unused(name: &str, other: &NamedBackup, url: &str, now_ms: i64) -> Result<()> {
     ensure!(
         other.keep_until.is_some_and(|until| until <= now_ms),
@@ -388,7 +391,7 @@ impl BackupListEntry {
 
 /// Prints the outcome of a backup. If nothing was uploaded, prints a line only if
 /// `report_unchanged` is set.
-fn report(outcome: &BackupCreateOutcome, report_unchanged: bool) {
+fn print_outcome(outcome: &BackupCreateOutcome, report_unchanged: bool) {
     if let Some(lost_range) = &outcome.expired_unsaved_phy_offsets {
         eprintln!(
             "warning: the broker deleted {} of its log before they were saved; make backups more often than it deletes \

@@ -20,7 +20,7 @@ use operator_core::build::{BACKUP_PORT, GROUPS_KEY, MEMBERS_KEY};
 use operator_core::names;
 use operator_executor::backup_agent;
 
-use super::{at, now_ms, point, size};
+use super::{at, now_ms, selected_restore_point, size};
 use crate::output::time;
 
 /// How long to wait for the other members of the group. After this time, the container fails. The
@@ -71,9 +71,9 @@ pub(crate) struct RestorePodFromBackupArgs {
 }
 
 impl RestorePodFromBackupArgs {
-    /// Reads the comma-separated numbers in the file `key` of the operator's ConfigMap, which is
-    /// mounted in the directory of the `--unless` file. Returns an empty list if the file does not
-    /// exist.
+    /// Reads the comma-separated numbers under `key` in the operator's ConfigMap. The ConfigMap is
+    /// mounted in the directory that contains the `--unless` file, with one file for each key.
+    /// Returns an empty list if the file for `key` does not exist.
     fn read_numbers(&self, key: &str) -> Result<Vec<i32>> {
         let path = self
             .unless
@@ -91,15 +91,7 @@ impl RestorePodFromBackupArgs {
 
     /// Asks each other member of a group once whether it has data, and combines the responses.
     async fn query_peer_data(&self, namespace: &str, group: i32) -> Result<PeerData> {
-        // The operator publishes two parallel lists: the numbers that identify the broker groups,
-        // and the member count of each group.
-        let group_numbers = self.read_numbers(GROUPS_KEY)?;
-        let member_counts = self.read_numbers(MEMBERS_KEY)?;
-        let (_, member_count) = group_numbers
-            .into_iter()
-            .zip(member_counts)
-            .find(|(number, _)| *number == group)
-            .context("the operator has not yet published the number of members of this group")?;
+        let member_count = self.published_member_count(group)?;
 
         // Only the pod with ordinal 0 runs this query, so the other members start at ordinal 1.
         // `self.members` may override their addresses, in the same order.
@@ -125,6 +117,19 @@ impl RestorePodFromBackupArgs {
         let responses = join_all(requests).await;
         Ok(responses.into_iter().max().unwrap_or(PeerData::Absent))
     }
+
+    /// Returns the number of members of `group`. The operator publishes two parallel lists: the
+    /// numbers that identify the broker groups, and the member count of each group.
+    fn published_member_count(&self, group: i32) -> Result<i32> {
+        let group_numbers = self.read_numbers(GROUPS_KEY)?;
+        let member_counts = self.read_numbers(MEMBERS_KEY)?;
+        let (_, member_count) = group_numbers
+            .into_iter()
+            .zip(member_counts)
+            .find(|(number, _)| *number == group)
+            .context("the operator has not yet published the number of members of this group")?;
+        Ok(member_count)
+    }
 }
 
 /// Whether the other members of a group have data. When the responses of several members are
@@ -139,14 +144,17 @@ enum PeerData {
     Present(String),
 }
 
-/// Restores the store of a pod, unless the pod already has one.
+/// Restores the store of a pod from a backup, unless the pod already has a store.
 ///
-/// In a master-slave group, only the first member (ordinal 0) is restored, and its slaves copy
-/// everything from it. In a dledger group, every member is restored.
+/// There are two modes:
 ///
-/// With `--when-empty`, only the first member is restored even in a dledger group. That member asks
-/// the others whether they have data, so the others must start without waiting for a restore. This
-/// also leaves the decision to a single member.
+/// - Normally, only a new cluster is restored, before its first start. In a dledger group, every
+///   member is restored. In a master-slave group, only the first member (ordinal 0) is restored,
+///   and its slaves copy everything from it.
+/// - With `--when-empty`, a group is also restored later, if none of its members has data. Only the
+///   first member is restored, even in a dledger group, so that a single member makes the decision.
+///   Also, the first member must ask the others whether they have data. They can answer only once
+///   they run, so they cannot wait for a restore themselves.
 pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());
@@ -168,13 +176,16 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
         return Ok(());
     }
 
-    let point = point(args.at, args.name.as_ref());
-    let Some(repository) = wait_for_backup(args, group, &point, has_cluster_started).await? else {
+    let point = selected_restore_point(args.at, args.name.as_ref());
+    let Some(repository) =
+        decide_backup_to_restore(args, group, &point, has_cluster_started).await?
+    else {
         return Ok(());
     };
 
-    // Write the time of the restore to a marker file. Do so before restoring, so that a crash
-    // cannot leave a restored store without its marker file.
+    // Write the time of the restore to a marker file, which shows later that this store came from a
+    // backup. Write the file before restoring, so that a crash cannot leave a restored store
+    // without its marker file.
     let marker_file = args.to.with_extension(RESTORED_EXTENSION);
     crate::state::replace(&marker_file, now_ms().to_string().as_bytes())
         .with_context(|| format!("cannot write {}", marker_file.display()))?;
@@ -189,13 +200,15 @@ pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the backup to restore for the broker group `group`. With `--when-empty`, first waits
-/// until all other members of the group have confirmed that they have no data, and fails if that
-/// takes longer than [`MEMBERS_TIMEOUT`].
+/// Returns the backup to restore for the broker group `group`.
+///
+/// With `--when-empty`, a group is restored only if none of its members has data. With that option,
+/// the function waits until all other members have confirmed that they have no data. It fails if
+/// that takes longer than [`MEMBERS_TIMEOUT`].
 ///
 /// Returns `None`, after printing the reason, if nothing should be restored: another member has
 /// data, or the group has no backup.
-async fn wait_for_backup(
+async fn decide_backup_to_restore(
     args: &RestorePodFromBackupArgs,
     group: i32,
     point: &RestorePoint,
@@ -210,42 +223,50 @@ async fn wait_for_backup(
             Some(namespace) => args.query_peer_data(namespace, group).await?,
             None => PeerData::Absent,
         };
-        if let PeerData::Present(pod) = &peer_data {
-            say!("{pod} has data, so nothing is restored");
-            return Ok(None);
-        }
+
+        // `missing_confirmation` is `Some(reason)` if it is still unknown whether some member has
+        // data.
+        let missing_confirmation = match peer_data {
+            PeerData::Present(pod) => {
+                say!("{pod} has data, so nothing is restored");
+                return Ok(None);
+            }
+            PeerData::Unknown(why) => Some(why),
+            PeerData::Absent => None,
+        };
 
         // Choose the backup only in the first iteration. Without a backup, there is nothing to
         // restore, and so no reason to wait for the other members.
         if chosen_backup.is_none() {
-            chosen_backup = choose_backup(args, group, point, has_cluster_started).await?;
-        }
-        if chosen_backup.is_none() {
-            say!(
-                "{} has no backup of broker group {group}, so this one begins empty",
-                args.cluster
-            );
-            return Ok(None);
+            let Some(backup) = choose_backup(args, group, point, has_cluster_started).await? else {
+                say!(
+                    "{} has no backup of broker group {group}, so this one begins empty",
+                    args.cluster
+                );
+                return Ok(None);
+            };
+            chosen_backup = Some(backup);
         }
 
-        // Restore only if all other members have confirmed that they have no data. Otherwise query them
-        // again, because a member that does not respond may have newer messages than the backup.
-        let PeerData::Unknown(why) = peer_data else {
-            return Ok(chosen_backup);
-        };
-        if started_at.elapsed() > MEMBERS_TIMEOUT {
-            bail!("nothing is restored until all members of the group run: {why}");
+        // A member that does not respond may have newer messages than the backup, so ask again.
+        match missing_confirmation {
+            None => return Ok(chosen_backup),
+            Some(why) if started_at.elapsed() > MEMBERS_TIMEOUT => {
+                bail!("nothing is restored until all members of the group run: {why}");
+            }
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns the most complete backup among the members of a group, or `None` if the group has none.
+/// Returns the backup from which a new cluster restores the broker group `group`. Each member of
+/// the old group may have a backup, and the most complete one is chosen. Returns `None` if the
+/// group has no backup.
 ///
 /// Before the new cluster's first start, this function also checks the other broker groups, and
 /// fails in two cases:
-/// - Another group of the new cluster cannot be restored. Failing early spares the user from
-///   deleting the data that the remaining groups would have restored.
+/// - Another group of the new cluster cannot be restored. If this were noticed only later, some
+///   groups would already be restored, and the user would have to delete their data.
 /// - The backups have messages of a group that the new cluster lacks. Those messages would
 ///   otherwise be missing unnoticed.
 async fn choose_backup(
@@ -254,24 +275,19 @@ async fn choose_backup(
     point: &RestorePoint,
     has_cluster_started: bool,
 ) -> Result<Option<BackupRepository>> {
-    // With `--when-empty`, a cluster restores from its own backups, so a new cluster normally finds
-    // none. Without that option, finding no backups means that the options are wrong.
+    // The backup directory may have no backups of the cluster. With `--when-empty`, that is normal:
+    // the cluster restores from its own backups, and a new cluster has none. Without that option,
+    // it means that the options are wrong.
     let directories = BackupRepository::open(&args.from)?.subdirectories().await?;
     let backups_by_group = match group_backups(&directories, &args.cluster) {
         Ok(backups) => backups,
         Err(_) if args.when_empty.is_some() => return Ok(None),
-        Err(error) => {
-            let clusters = if error.clusters_with_backups.is_empty() {
-                "none".to_owned()
-            } else {
-                error.clusters_with_backups.join(", ")
-            };
-            bail!(
-                "{} contains no backup of a cluster {}; it has those of {clusters}",
-                args.from,
-                args.cluster
-            )
-        }
+        Err(error) => bail!(
+            "{} contains no backup of a cluster {}; it has those of {clusters}",
+            args.from,
+            args.cluster,
+            clusters = error.cluster_list()
+        ),
     };
 
     // With `--when-empty`, ignore backups of empty stores. A new cluster makes such backups, and
@@ -279,13 +295,14 @@ async fn choose_backup(
     let best_backup_of = async |group: i32| {
         let members = backups_by_group.get(&group).cloned().unwrap_or_default();
         match args.when_empty {
-            Some(_) => backup_with_log(members, point).await,
+            Some(_) => most_complete_non_empty(members, point).await,
             None => most_complete(members, point).await,
         }
     };
     let group_backup = best_backup_of(group).await?;
 
-    // The checks below apply only before the first start, and need the operator's list of groups.
+    // The checks below apply only before the first start. They also need the list of the new
+    // cluster's groups, which the operator provides in a file.
     let cluster_groups = args.read_numbers(GROUPS_KEY)?;
     if has_cluster_started || cluster_groups.is_empty() {
         return Ok(group_backup);
@@ -301,33 +318,45 @@ async fn choose_backup(
         })?;
     }
 
-    // Every group that has messages in its backup must exist in the new cluster.
+    ensure_no_group_is_dropped(args, &backups_by_group, &cluster_groups, point).await?;
+    Ok(group_backup)
+}
+
+/// Fails if the backups contain messages of a broker group that the new cluster does not have.
+/// `cluster_groups` lists the groups of the new cluster.
+async fn ensure_no_group_is_dropped(
+    args: &RestorePodFromBackupArgs,
+    backups_by_group: &BTreeMap<i32, Vec<BackupRepository>>,
+    cluster_groups: &[i32],
+    point: &RestorePoint,
+) -> Result<()> {
     let surplus_groups = backups_by_group
         .iter()
         .rev()
         .filter(|(number, _)| !cluster_groups.contains(number));
     for (surplus_group, members) in surplus_groups {
         ensure!(
-            backup_with_log(members.clone(), point).await?.is_none(),
+            most_complete_non_empty(members.clone(), point)
+                .await?
+                .is_none(),
             "no group is started, because the backups have broker group {surplus_group}, and this cluster does not: add it with broker.groups or broker.pools. If that group was removed on purpose, you can instead move {}/{}-* away",
             args.from,
             names::broker_group(&args.cluster, *surplus_group)
         );
     }
-
-    Ok(group_backup)
+    Ok(())
 }
 
 /// Returns the most complete backup of these members, or `None` if the log in that backup is empty.
-/// Such backups occur in a new cluster, where members back up their empty stores before the group's
-/// first member has started.
-async fn backup_with_log(
+/// Empty backups occur in a new cluster: the other members of a group back up their empty stores
+/// before the first member has started.
+async fn most_complete_non_empty(
     members: Vec<BackupRepository>,
     point: &RestorePoint,
 ) -> Result<Option<BackupRepository>, BackupError> {
     let best = match most_complete(members, point).await {
         Ok(Some(best)) => best,
-        Err(error) if !error.is_absence() => return Err(error),
+        Err(error) if !error.is_backup_missing() => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
     let is_empty = backup::log_manifest(&best, point).await?.log.is_empty();
@@ -385,6 +414,17 @@ fn parse_pod_name(pod: &str) -> Option<(i32, i32)> {
 struct NoBackupsForClusterError {
     /// The names of the other clusters for which backups were found.
     clusters_with_backups: Vec<String>,
+}
+
+impl NoBackupsForClusterError {
+    /// Lists the clusters that have backups, for an error message.
+    fn cluster_list(&self) -> String {
+        if self.clusters_with_backups.is_empty() {
+            "none".to_owned()
+        } else {
+            self.clusters_with_backups.join(", ")
+        }
+    }
 }
 
 /// Groups the backup directories of `cluster` by broker group. Each directory is named after the

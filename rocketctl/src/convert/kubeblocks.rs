@@ -13,8 +13,8 @@ use super::{
 
 /// The annotation that holds additional environment variables, as a JSON object.
 const EXTRA_ENV: &str = "kubeblocks.io/extra-env";
-/// The keys that the addon writes into every broker's config file, limited to those whose values
-/// differ from our defaults.
+/// The settings that the KubeBlocks addon writes into every broker's config file. Only the settings
+/// that differ from our defaults are listed.
 const ADDON_KEYS: &str =
     "flushDiskType=SYNC_FLUSH\nautoCreateTopicEnable=false\nmaxMessageSize=5242880\n";
 
@@ -26,10 +26,12 @@ pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluste
             return None;
         }
 
-        // A *sharding* is a set of equal shards in a KubeBlocks cluster. It runs brokers if the
-        // whole cluster uses the RocketMQ addon, or if the sharding's template refers to a RocketMQ
-        // component. The API versions `v1` and `v1alpha1` name the fields differently, so both
-        // names are tried.
+        // A *sharding* is a set of equal shards in a KubeBlocks cluster. A sharding runs brokers if
+        // the whole cluster uses the RocketMQ addon, or if the sharding's template refers to a
+        // RocketMQ component.
+        //
+        // The API versions `v1` and `v1alpha1` name some fields differently, so both names are
+        // tried.
         let spec = &object["spec"];
         let is_rocketmq = |name: &Value| {
             name.as_str()

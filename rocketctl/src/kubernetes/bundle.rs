@@ -82,7 +82,8 @@ fn save_pod_logs(kubectl: &Kubectl, directory: &Path, selector: &str) -> Result<
         let arguments = ["logs", "--all-containers", "--timestamps", LINES, pod];
         save_output(kubectl, directory, &format!("{name}.log"), &arguments)?;
 
-        // This fails if the pod has never restarted, and then no file is written.
+        // Requesting the previous log fails if the pod has never restarted. In that case, no file
+        // is written.
         let previous_arguments = [&arguments[..], &["--previous"]].concat();
         if let Ok(text) = kubectl.run(&previous_arguments) {
             write(directory, &format!("{name}.previous.log"), &text)?;

@@ -27,9 +27,10 @@ pub(super) fn show(
 ) -> Result<()> {
     let text = manifest::read(file)?;
 
-    // Some validation rules, the transition rules, compare the file with the existing cluster. That
-    // cluster can be fetched only once its name has been read from the file. So check the file
-    // twice: now without an existing cluster, and again after fetching the cluster.
+    // Some validation rules, the transition rules, compare the file with the existing cluster. But
+    // the existing cluster can be fetched only after the cluster's name has been read from the
+    // file. So check the file twice: now without an existing cluster, and again after fetching the
+    // cluster.
     let file_manifest = manifest::check(file, &text, None)?;
     let name = file_manifest.cluster.name.as_str();
     ensure!(

@@ -59,7 +59,8 @@ pub(super) fn run(kubectl: &Kubectl, cluster: &RocketCluster, pod_suffix: &str) 
 /// Runs a temporary pod, prints its output, and deletes the pod. If the pod fails, its output is
 /// returned as the error.
 fn run_to_completion(kubectl: &Kubectl, pod: &str, image: &str, spec: &PodSpec) -> Result<()> {
-    // An interrupted call may have left a pod with this name.
+    // An earlier run of this command may have been interrupted, and may have left a pod with this
+    // name.
     let delete = || kubectl.run(&["delete", "pod", pod, "--ignore-not-found"]);
     delete()?;
 

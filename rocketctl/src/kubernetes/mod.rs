@@ -529,7 +529,7 @@ impl Kubectl {
     }
 }
 
-/// Finds the first pod whose name is `suffix` or ends with `-` and `suffix`.
+/// Finds the first pod whose name either equals `suffix` or ends with `-{suffix}`.
 fn find<'a>(pods: &[&'a str], suffix: &str) -> Option<&'a str> {
     let is_match = |pod: &&&str| {
         **pod == suffix

@@ -180,8 +180,8 @@ fn read_secret(kubectl: &Kubectl, name: &str, keys: [&str; 2]) -> Result<[String
     Ok([read(keys[0])?, read(keys[1])?])
 }
 
-/// Forwards a port to the first ready name server that can be reached. Any of them will do, because
-/// name servers pass requests on to the controller leader.
+/// Forwards a port to the first ready name server that can be reached. Any name server will do,
+/// because each one passes requests on to the controller leader.
 fn forward_name_server(kubectl: &Kubectl, cluster: &str) -> Result<ForwardedPort> {
     let selector = format!("{LABEL_CLUSTER}={cluster},{LABEL_COMPONENT}=namesrv");
     let mut list = kubectl.json(&["get", "pods", "-l", &selector])?;

@@ -106,7 +106,9 @@ fn read_topics(
             let admin = AdminClient::new(RemotingClient::new(config), no_name_servers);
             // Without a known version, the broker always returns its topic table.
             let known_version = None;
-            Ok(admin.user_topics(&port.address, known_version).await?)
+            Ok(admin
+                .changed_user_topics(&port.address, known_version)
+                .await?)
         })?;
 
         let summaries = table

@@ -32,8 +32,8 @@ use crate::state::{
 
 /// How often the supervisor's state file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Once a command has waited for this long, it prints why a pod is not ready yet. The delay is
-/// longer than a group's first election, so that a normal start prints no such lines.
+/// How long a command waits before it prints why a pod is not ready yet. The delay is longer than a
+/// group's first election, so that a normal start prints no such explanation.
 const EXPLAIN_WAIT_AFTER: Duration = Duration::from_secs(4);
 /// How long `down` waits for the cluster to stop.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,11 +107,12 @@ pub(crate) struct LogsArgs {
     pub(crate) cluster: Option<String>,
 }
 
-/// Starts the cluster that the manifest files describe. If the cluster is already running, applies
-/// the files to it.
+/// Starts the cluster that the manifest files describe. A *supervisor* process runs the cluster's
+/// servers. If the cluster is already running, hands the files to its supervisor.
 ///
-/// With `--detach`, this starts a background process that runs `up --supervise` on the stored
-/// manifest, and so calls this function a second time.
+/// With `--detach`, the supervisor is a background process. That process runs `up --supervise` on
+/// the stored manifest, so it executes this function too, with `args.supervise` set. Without
+/// `--detach`, this process becomes the supervisor.
 pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
     let files_have_cluster = files.has_cluster();
@@ -126,7 +127,8 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let files_label = files.label.as_path();
 
     // Check the manifest on its own first, to find out which cluster it describes.
-    let preliminary = manifest::check(files_label, &manifest_text, None)?;
+    let no_previous_resource = None;
+    let preliminary = manifest::check(files_label, &manifest_text, no_previous_resource)?;
     preliminary.check_object_problems(files_label)?;
     let directory = root.cluster(&preliminary.cluster.namespace, &preliminary.cluster.name);
 
@@ -145,15 +147,11 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     if !args.supervise {
         // Files without a RocketCluster only add topics, groups or users to an existing cluster. In
         // that case, do not repeat the warnings that the cluster already had.
-        let old_warnings: &[String] = match &old_manifest {
+        let known_warnings: &[String] = match &old_manifest {
             Some(old_manifest) if !files_have_cluster => &old_manifest.warnings,
             _ => &[],
         };
-        for warning in &manifest.warnings {
-            if !old_warnings.contains(warning) {
-                eprintln!("warning: {}: {warning}", files_label.display());
-            }
-        }
+        print_new_warnings(files_label, &manifest.warnings, known_warnings);
     }
 
     std::fs::create_dir_all(&directory.path)
@@ -163,7 +161,7 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     // manifest to that supervisor.
     let Some(lock) = directory.lock()? else {
         warn_about_console_changes(args, &manifest, old_manifest.as_ref());
-        return update(
+        return update_running_cluster(
             &directory,
             args,
             files_label,
@@ -191,12 +189,20 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
 
         // The background process takes the lock itself.
         drop(lock);
-        return detach(root, &directory, args, console_address);
+        return spawn_background_supervisor(root, &directory, args, console_address);
     }
 
     prepare(root, &directory, &manifest, args.single_address)?;
     directory.replace("cluster.yaml", manifest_text.as_bytes())?;
     run_supervisor(&directory, args, lock, manifest, console)
+}
+
+fn print_new_warnings(files_label: &Path, warnings: &[String], known_warnings: &[String]) {
+    for warning in warnings {
+        if !known_warnings.contains(warning) {
+            eprintln!("warning: {}: {warning}", files_label.display());
+        }
+    }
 }
 
 /// Warns about console settings that cannot take effect while the cluster is running.
@@ -298,7 +304,7 @@ fn show_console(console: ConsoleServer, name_servers: &[String]) -> Result<()> {
 ///
 /// `new` is the parsed form of `manifest_text`, and `old` is the last applied manifest.
 /// `files_label` names the user's files in messages.
-fn update(
+fn update_running_cluster(
     directory: &LocalClusterDir,
     args: &UpArgs,
     files_label: &Path,
@@ -351,9 +357,13 @@ fn update(
         )
     })?;
 
-    // The supervisor was started by an earlier command, so it is not a child of this process.
-    let supervisor_child = None;
-    wait_until_ready(directory, supervisor_child, Some(&state), args.timeout)?;
+    wait_until_ready(
+        directory,
+        AwaitedChange::Update {
+            previous_state: &state,
+        },
+        args.timeout,
+    )?;
     print_applied_objects(new, old);
     Ok(())
 }
@@ -397,7 +407,7 @@ fn print_applied_objects(new: &ClusterManifest, old: Option<&ClusterManifest>) {
 /// Starts the supervisor as a background process, and waits until the cluster is ready. The process
 /// runs `up --supervise` on the stored manifest. It also serves the console if `console_address` is
 /// given.
-fn detach(
+fn spawn_background_supervisor(
     root: &LocalClustersRootDir,
     directory: &LocalClusterDir,
     args: &UpArgs,
@@ -439,34 +449,46 @@ fn detach(
         .spawn()
         .context("cannot start the supervisor")?;
 
-    let previous_state = None;
-    wait_until_ready(directory, Some(supervisor), previous_state, args.timeout)?;
+    wait_until_ready(directory, AwaitedChange::Start { supervisor }, args.timeout)?;
     if let Some(address) = console_address {
         say!("console: http://{address}/");
     }
     Ok(())
 }
 
-/// Prints the progress from the state file until the cluster is ready. Fails if the supervisor
-/// reports a problem or exits, or if the time limit expires.
-///
-/// A caller that has started the cluster passes the new process as `supervisor`. A caller that has
-/// updated a running cluster passes the state before the update as `previous_state`. States up to
-/// the revision of `previous_state` are then ignored.
+/// The change of a cluster whose completion a command waits for.
+enum AwaitedChange<'a> {
+    /// This command has started the cluster, so the supervisor is its child process.
+    Start { supervisor: Child },
+    /// This command has updated a running cluster. Only a state with a higher revision than
+    /// `previous_state` can reflect the update.
+    Update {
+        previous_state: &'a LocalClusterState,
+    },
+}
+
+/// Prints the progress from the supervisor's state file until the cluster is ready. Fails if the
+/// supervisor reports a problem or exits, or if the time limit expires.
 fn wait_until_ready(
     directory: &LocalClusterDir,
-    mut supervisor: Option<Child>,
-    previous_state: Option<&LocalClusterState>,
+    mut change: AwaitedChange<'_>,
     timeout_seconds: Option<u64>,
 ) -> Result<()> {
     let step_time_limit = timeout_seconds.map_or(READY_TIMEOUT, Duration::from_secs);
     let mut waiting_for = None;
     let mut step_started_at = Instant::now();
-    let (mut progress, first_revision) = if let Some(state) = previous_state {
-        (ProgressPrinter::after(state), state.revision + 1)
-    } else {
-        let is_silent = false;
-        (ProgressPrinter::new(step_started_at, is_silent), 1)
+
+    // The state's revision grows with each change that the supervisor applies. States before
+    // `first_revision` do not include the awaited change, and are ignored.
+    let (mut progress, first_revision) = match &change {
+        AwaitedChange::Start { .. } => {
+            let is_silent = false;
+            (ProgressPrinter::new(step_started_at, is_silent), 1)
+        }
+        AwaitedChange::Update { previous_state } => (
+            ProgressPrinter::after(previous_state),
+            previous_state.revision + 1,
+        ),
     };
     progress.detached = true;
 
@@ -492,32 +514,19 @@ fn wait_until_ready(
             // A broker group that is being removed waits until consumers have read its messages.
             // Only an explicit `--timeout` limits that wait. Without the option, keep restarting
             // the clock.
-            match &state.scale_in {
-                Some(_) if timeout_seconds.is_none() => step_started_at = Instant::now(),
-                Some(reason) if step_started_at.elapsed() > step_time_limit => {
+            if let Some(reason) = &state.scale_in {
+                if timeout_seconds.is_none() {
+                    step_started_at = Instant::now();
+                } else if step_started_at.elapsed() > step_time_limit {
                     bail!(
                         "{reason}. The removal continues in the background; apply the old file to keep the group"
-                    )
+                    );
                 }
-                _ => {}
             }
             waiting_for = state.waiting_for;
         }
 
-        // Stop waiting if the supervisor is gone. A child process reports its exit status. For any
-        // other supervisor, `is_running` checks the cluster's lock.
-        if let Some(exit_status) = supervisor
-            .as_mut()
-            .and_then(|child| child.try_wait().ok().flatten())
-        {
-            bail!(
-                "the supervisor ended ({exit_status}); see {}",
-                directory.logs().join("supervisor.log").display()
-            );
-        }
-        if supervisor.is_none() && !directory.is_running() {
-            bail!("{} was stopped before it became ready", directory.title());
-        }
+        ensure_supervisor_is_running(directory, &mut change)?;
         if step_started_at.elapsed() > step_time_limit {
             bail!(
                 "{} is not ready after {}{}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
@@ -531,6 +540,30 @@ fn wait_until_ready(
 
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Fails if the supervisor is no longer running. If the supervisor is a child of this process, this
+/// checks its exit status. Otherwise, this checks whether the cluster's lock is still held.
+fn ensure_supervisor_is_running(
+    directory: &LocalClusterDir,
+    change: &mut AwaitedChange<'_>,
+) -> Result<()> {
+    match change {
+        AwaitedChange::Start { supervisor } => {
+            if let Ok(Some(exit_status)) = supervisor.try_wait() {
+                bail!(
+                    "the supervisor ended ({exit_status}); see {}",
+                    directory.logs().join("supervisor.log").display()
+                );
+            }
+        }
+        AwaitedChange::Update { .. } => {
+            if !directory.is_running() {
+                bail!("{} was stopped before it became ready", directory.title());
+            }
+        }
+    }
+    Ok(())
 }
 
 fn signal(pid: u32, signal: Signal) -> Result<()> {
@@ -673,7 +706,8 @@ async fn load_status(directory: LocalClusterDir) -> StatusReport {
 }
 
 impl StatusReport {
-    /// The supervisor's state as JSON, with each broker's reported role merged into its pod.
+    /// The supervisor's state as JSON. The entry of each broker pod also includes the role that the
+    /// broker reports.
     fn to_json(&self) -> serde_json::Value {
         let mut state = serde_json::json!(self.state);
         for pod in state["pods"].as_array_mut().into_iter().flatten() {
@@ -874,21 +908,10 @@ impl ProgressPrinter {
         let has_restarted =
             last_printed.revision != pod.revision || last_printed.restarts != pod.restarts;
         let is_new_phase = last_printed.phase != Some(pod.phase);
+        let is_first_seen = last_printed.phase.is_none();
 
         if pod.phase == LocalPodPhase::Ready && (is_new_phase || has_restarted) {
-            let startup_time = pod
-                .ready_after_ms
-                .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
-                .unwrap_or_default();
-            let event = match pod.configured_role {
-                None => "ready",
-                Some(ConfiguredBrokerRole::Slave) => "registered as slave",
-                Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => "registered",
-            };
-            print_line(
-                &coloured("✓", Colour::Green),
-                &format!("{event}{startup_time}"),
-            );
+            print_line(&coloured("✓", Colour::Green), &ready_text(pod));
         }
 
         if pod.phase == LocalPodPhase::BackOff && (is_new_phase || has_restarted) {
@@ -899,7 +922,7 @@ impl ProgressPrinter {
         }
 
         // A pod that is already stopped when it is first seen needs no line.
-        if pod.phase == LocalPodPhase::Stopped && is_new_phase && last_printed.phase.is_some() {
+        if pod.phase == LocalPodPhase::Stopped && is_new_phase && !is_first_seen {
             print_line(&coloured("✓", Colour::Green), "stopped");
         }
 
@@ -1105,4 +1128,18 @@ fn print_lines(prefix: &str, text: &str) {
     for line in text.lines() {
         say!("{prefix}{line}");
     }
+}
+
+/// Describes how `pod` has become ready, for example `registered as slave in 2s`.
+fn ready_text(pod: &LocalPodState) -> String {
+    let startup_time = pod
+        .ready_after_ms
+        .map(|ms| format!(" in {}", format_duration(Duration::from_millis(ms))))
+        .unwrap_or_default();
+    let event = match pod.configured_role {
+        None => "ready",
+        Some(ConfiguredBrokerRole::Slave) => "registered as slave",
+        Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => "registered",
+    };
+    format!("{event}{startup_time}")
 }

@@ -100,10 +100,12 @@ impl LocalPodSpec {
     }
 
     /// Whether a process that was started with this spec can keep running when its spec becomes
-    /// `other`. The specs may differ in dynamic keys and in the members of the DLedger group,
-    /// because both can be changed at runtime. The specs may also differ in the init container,
-    /// because that container has already run.
-    pub(crate) fn needs_no_restart(&self, other: &Self) -> bool {
+    /// `other`.
+    ///
+    /// The specs may differ in their dynamic keys and in the members of the DLedger group, because
+    /// a running broker can change these. The specs may also differ in the init container, because
+    /// that container has already run.
+    pub(crate) fn can_update_in_place_to(&self, other: &Self) -> bool {
         self.static_part() == other.static_part()
     }
 
@@ -140,7 +142,7 @@ struct PlacedPod<'a> {
     labels: BTreeMap<String, String>,
     stateful_set: &'a StatefulSet,
     ip: IpAddr,
-    loopback_address_index: u8,
+    address_slot: u8,
     program: LocalPodProgramKind,
 }
 
@@ -158,12 +160,7 @@ pub(crate) fn plan(
     let mut name_servers = Vec::new();
     for pod in &all_pods {
         if pod.program == LocalPodProgramKind::NameServer {
-            let port = port_named(
-                container(pod)?,
-                "remoting",
-                addresses,
-                pod.loopback_address_index,
-            )?;
+            let port = local_port(container(pod)?, "remoting", addresses, pod.address_slot)?;
             name_servers.push(SocketAddr::new(pod.ip, port));
         }
     }
@@ -236,7 +233,7 @@ fn place_pods<'a>(
                 labels,
                 stateful_set,
                 ip: addresses.ip(slot),
-                loopback_address_index: slot,
+                address_slot: slot,
                 program,
             });
         }
@@ -286,8 +283,8 @@ fn container<'a>(pod: &PlacedPod<'a>) -> Result<&'a Container> {
 }
 
 /// The local port for the container port with this name. `slot` is the pod's
-/// `loopback_address_index`.
-fn port_named(
+/// `address_slot`.
+fn local_port(
     container: &Container,
     name: &str,
     addresses: &PodAddressAllocator,
@@ -335,13 +332,13 @@ fn local_address(
         .iter()
         .position(|p| p.container_port == port)
         .context("the pod has no such port")?;
-    let local_port = addresses.port(pod.loopback_address_index, index, u16::try_from(port)?);
-    Ok(SocketAddr::new(pod.ip, local_port))
+    let port = addresses.port(pod.address_slot, index, u16::try_from(port)?);
+    Ok(SocketAddr::new(pod.ip, port))
 }
 
 /// Parses the members of a DLedger group, written as `id-host:port` separated by `;`, into a map
 /// from ID to address.
-fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
+fn parse_dledger_peers(peers: &str) -> Result<BTreeMap<String, String>> {
     peers
         .split(';')
         .map(str::trim)
@@ -355,7 +352,7 @@ fn members_of(peers: &str) -> Result<BTreeMap<String, String>> {
         .collect()
 }
 
-/// The reverse of [`members_of`].
+/// The reverse of [`parse_dledger_peers`].
 fn peer_list(members: &BTreeMap<String, String>) -> String {
     let peers = members
         .iter()
@@ -363,13 +360,13 @@ fn peer_list(members: &BTreeMap<String, String>) -> String {
     Vec::from_iter(peers).join(";")
 }
 
-/// Like [`members_of`], but translates each member's address to its local address.
-fn local_members(
+/// Like [`parse_dledger_peers`], but translates each member's address to its local address.
+fn local_dledger_peers(
     peers: &str,
     placed: &[PlacedPod<'_>],
     addresses: &PodAddressAllocator,
 ) -> Result<BTreeMap<String, String>> {
-    let mut members = members_of(peers)?;
+    let mut members = parse_dledger_peers(peers)?;
     for target in members.values_mut() {
         *target = local_address(target, placed, addresses)?.to_string();
     }
@@ -378,6 +375,9 @@ fn local_members(
 
 /// Translates one Kubernetes pod into the spec of a local process, with local paths, addresses and
 /// ports.
+///
+/// On the local machine, either each pod has a loopback address of its own, or all pods share one
+/// address and differ only in their ports. `addresses` says which.
 ///
 /// `all_pods` and `name_servers` are used to resolve references to other pods. `directory` is the
 /// cluster's data directory.
@@ -402,7 +402,7 @@ fn make_pod(
         .args
         .iter()
         .flatten()
-        .map(|argument| map_argument(&expand(argument, &env), &mounts))
+        .map(|argument| localize_argument(&expand(argument, &env), &mounts))
         .collect();
     let files = config_map_files(pod, spec, objects, &mounts, directory)?;
     let directories = mounts.values().cloned().collect();
@@ -414,37 +414,37 @@ fn make_pod(
         .with_context(|| format!("the configuration of {}", pod.name))?;
     let config = config.as_ref();
 
-    let slot = pod.loopback_address_index;
-    let http_port = port_named(container, probe_port(container), addresses, slot)?;
-    let remoting_port = port_named(container, "remoting", addresses, slot)?;
-    let grpc_port = port_named(container, "grpc", addresses, slot).ok();
+    // The pod's slot is a number that determines its local address and ports.
+    let slot = pod.address_slot;
+    let http_port = local_port(container, probe_port(container), addresses, slot)?;
+    let remoting_port = local_port(container, "remoting", addresses, slot)?;
+    let grpc_port = local_port(container, "grpc", addresses, slot).ok();
     add_local_env(&mut env, pod, directory);
 
-    // Start with the DLedger members as configured, under their host names. That suffices if each
-    // pod has its own address, because the generated hosts file then resolves these names.
+    // Read the members of the pod's DLedger group, if any. If each pod has its own address, the
+    // configured host names work unchanged, because a generated hosts file resolves them.
     let peers_setting = config.and_then(|config| config.get(PEERS));
     let peers_error_context = || format!("{PEERS} of {}", pod.name);
     let mut dledger_peers = match peers_setting {
-        Some(text) => members_of(text).with_context(peers_error_context)?,
+        Some(text) => parse_dledger_peers(text).with_context(peers_error_context)?,
         None => BTreeMap::new(),
     };
 
-    // If all pods share one address instead, they differ only in their ports. The hosts file cannot
-    // map a name to a port, so all settings that refer to other pods are overridden with local
-    // addresses.
-    if matches!(addresses.network, LoopbackNetwork::Shared { .. }) {
+    // With a shared address, a host name no longer identifies a pod. So override the pod's own
+    // ports, and replace all references to other pods with their local addresses and ports.
+    let shares_address = matches!(addresses.network, LoopbackNetwork::Shared { .. });
+    if shares_address {
         env.insert("ROCKETMQ_LISTEN_PORT".to_owned(), remoting_port.to_string());
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http_port.to_string());
         override_controller_addresses(&mut env, config, all_pods, addresses)?;
-
-        if is_broker {
-            override_broker_ports(&mut env, pod, container, addresses)?;
-            override_broker_addresses(&mut env, config, all_pods, addresses, name_servers)?;
-            if let Some(text) = peers_setting {
-                dledger_peers =
-                    local_members(text, all_pods, addresses).with_context(peers_error_context)?;
-                env.insert(environment_name(PEERS), peer_list(&dledger_peers));
-            }
+    }
+    if shares_address && is_broker {
+        override_broker_ports(&mut env, pod, container, addresses)?;
+        override_broker_addresses(&mut env, config, all_pods, addresses, name_servers)?;
+        if let Some(text) = peers_setting {
+            dledger_peers =
+                local_dledger_peers(text, all_pods, addresses).with_context(peers_error_context)?;
+            env.insert(environment_name(PEERS), peer_list(&dledger_peers));
         }
     }
 
@@ -453,6 +453,8 @@ fn make_pod(
     } else {
         None
     };
+
+    // A pod may have two helper containers, which restore and back up its data.
     let helper_planner = backup::HelperPlanner {
         pod,
         all_pods,
@@ -518,13 +520,14 @@ fn config_map_files(
         };
 
         for (file_name, text) in config_map.data.iter().flatten() {
-            // The ConfigMap of a broker group has one file for each member, and a member needs only
-            // its own file. A pod that has no file of its own gets all files.
-            let needs_file = objects.config_of(&pod.name).is_none()
-                || *file_name == format!("{}.conf", pod.name);
+            // A pod's *own file* is `<pod name>.conf`. The ConfigMap of a broker group has such a
+            // file for each member. A pod that has an own file gets only that file. Any other pod
+            // gets all files.
+            let has_own_file = objects.config_of(&pod.name).is_some();
+            let needs_file = !has_own_file || *file_name == format!("{}.conf", pod.name);
             if needs_file {
                 let path = pod_directory.join(&volume.name).join(file_name);
-                files.insert(path, map_values(text, mounts));
+                files.insert(path, localize_properties(text, mounts));
             }
         }
     }
@@ -555,7 +558,7 @@ fn override_controller_addresses(
     addresses: &PodAddressAllocator,
 ) -> Result<()> {
     if let Some(text) = config.and_then(|config| config.get(CONTROLLER_PEERS)) {
-        let peers = local_members(text, all_pods, addresses).context(CONTROLLER_PEERS)?;
+        let peers = local_dledger_peers(text, all_pods, addresses).context(CONTROLLER_PEERS)?;
         env.insert(environment_name(CONTROLLER_PEERS), peer_list(&peers));
     }
 
@@ -584,14 +587,14 @@ fn override_broker_ports(
     container: &Container,
     addresses: &PodAddressAllocator,
 ) -> Result<()> {
-    let slot = pod.loopback_address_index;
-    if let Ok(port) = port_named(container, "ha", addresses, slot) {
+    let slot = pod.address_slot;
+    if let Ok(port) = local_port(container, "ha", addresses, slot) {
         env.insert(environment_name("haListenPort"), port.to_string());
     }
     if let Some(port) = env.get_mut(&environment_name("backupSidecarPort")) {
         *port = backup::sidecar_port(addresses, pod)?.to_string();
     }
-    if let Ok(port) = port_named(container, "grpc", addresses, slot) {
+    if let Ok(port) = local_port(container, "grpc", addresses, slot) {
         env.insert(environment_name("grpcServerPort"), port.to_string());
     }
     Ok(())
@@ -777,7 +780,7 @@ fn maps_to_dir(volume: &Volume) -> bool {
 }
 
 /// Translates a path inside a mount to its local path. Any other text is returned unchanged.
-fn map_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
+fn localize_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     // Iterate in reverse order, so that the longest matching mount path is found first. This
     // matters for nested mounts.
     for (mount, directory) in mounts.iter().rev() {
@@ -793,22 +796,24 @@ fn map_path(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     text.to_owned()
 }
 
-/// Like [`map_path`], for a command-line argument, which may have the form `-Dkey=path`.
-fn map_argument(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
+/// Like [`localize_path`], for a command-line argument, which may have the form `-Dkey=path`.
+fn localize_argument(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     match text.split_once('=') {
-        Some((key, path)) if path.starts_with('/') => format!("{key}={}", map_path(path, mounts)),
-        _ => map_path(text, mounts),
+        Some((key, path)) if path.starts_with('/') => {
+            format!("{key}={}", localize_path(path, mounts))
+        }
+        _ => localize_path(text, mounts),
     }
 }
 
-/// Applies [`map_path`] to the values of a properties file.
-fn map_values(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
+/// Applies [`localize_path`] to the values of a properties file.
+fn localize_properties(text: &str, mounts: &BTreeMap<String, PathBuf>) -> String {
     let mut out = String::with_capacity(text.len());
     for line in text.lines() {
         match line.split_once('=') {
             Some((key, value)) if value.trim_start().starts_with('/') => {
                 // A local path may contain characters that must be escaped.
-                let mapped = map_path(value.trim(), mounts);
+                let mapped = localize_path(value.trim(), mounts);
                 out.push_str(config::properties::write([(key.trim(), mapped.as_str())]).trim_end());
             }
             _ => out.push_str(line),
@@ -1024,7 +1029,7 @@ mod tests {
             ("n0-nobody", "the address has no port"),
             ("nobody", "a member has no id; expected id-host:port"),
         ] {
-            let e = local_members(wrong, &[], &addresses).unwrap_err();
+            let e = local_dledger_peers(wrong, &[], &addresses).unwrap_err();
             assert_eq!(e.to_string(), why);
         }
     }
@@ -1055,12 +1060,12 @@ mod tests {
             ("/data".to_owned(), PathBuf::from("/h/data")),
             ("/data/in".to_owned(), PathBuf::from("/h/in")),
         ]);
-        assert_eq!(map_path("/data", &mounts), "/h/data");
-        assert_eq!(map_path("/data/store", &mounts), "/h/data/store");
-        assert_eq!(map_path("/data/in/x", &mounts), "/h/in/x");
-        assert_eq!(map_path("/database", &mounts), "/database");
+        assert_eq!(localize_path("/data", &mounts), "/h/data");
+        assert_eq!(localize_path("/data/store", &mounts), "/h/data/store");
+        assert_eq!(localize_path("/data/in/x", &mounts), "/h/in/x");
+        assert_eq!(localize_path("/database", &mounts), "/database");
         assert_eq!(
-            map_values("a=1\nroot=/data/x\n", &mounts),
+            localize_properties("a=1\nroot=/data/x\n", &mounts),
             "a=1\nroot=/h/data/x\n"
         );
     }
@@ -1073,8 +1078,8 @@ mod tests {
             OWN,
         );
         assert_eq!(before.pods[0], after.pods[0]);
-        assert!(before.pods[0].needs_no_restart(&after.pods[0]));
-        assert!(!before.pods[1].needs_no_restart(&after.pods[1]));
+        assert!(before.pods[0].can_update_in_place_to(&after.pods[0]));
+        assert!(!before.pods[1].can_update_in_place_to(&after.pods[1]));
 
         for network in [OWN, LoopbackNetwork::Shared { first_port: 20_000 }] {
             let members = |count: i32| {
@@ -1086,7 +1091,7 @@ mod tests {
             let three = members(3);
             let five = members(5);
             assert_ne!(three, five);
-            assert!(three.needs_no_restart(&five));
+            assert!(three.can_update_in_place_to(&five));
             assert_eq!(
                 (three.dledger_peers.len(), five.dledger_peers.len()),
                 (3, 5)

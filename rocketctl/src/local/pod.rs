@@ -42,8 +42,8 @@ const LOG_TAIL: u64 = 4 * 1024;
 
 #[derive(Clone, Debug)]
 pub(crate) enum DesiredPodState {
-    /// Run the pod with this spec. A new `revision` restarts the process, whereas a new `pod` alone
-    /// only takes effect at the next start.
+    /// Run the pod with the spec `pod`. If `revision` has changed, the process is restarted. If
+    /// only `pod` has changed, the new spec takes effect at the next start.
     Run {
         pod: Arc<LocalPodSpec>,
         revision: u64,
@@ -56,8 +56,9 @@ pub(crate) enum DesiredPodState {
 /// Keeps a pod in the state that the channel `desired` asks for. Returns when the desired state is
 /// no longer `Run`, or when the channel's sender is dropped.
 ///
-/// Each iteration of the loop starts the pod's processes once. A new revision of the pod restarts
-/// the processes immediately. After a crash, they are restarted after a backoff.
+/// Each iteration of the loop starts the pod's processes once. If the desired state has a new
+/// `revision`, the processes are restarted immediately. After a crash, they are restarted after a
+/// backoff.
 pub(crate) async fn supervise(
     name: String,
     mut desired: watch::Receiver<DesiredPodState>,
@@ -77,7 +78,7 @@ pub(crate) async fn supervise(
             biased;
             start_result = start(&pod) => start_result,
             () = wait_for_desired_change(revision, &mut desired) => {
-                // An error means that the sender was dropped.
+                // The wait also ends if the sender was dropped, in which case `has_changed` fails.
                 if desired.has_changed().is_err() {
                     break;
                 }
@@ -85,21 +86,18 @@ pub(crate) async fn supervise(
             }
         };
 
-        let failure_reason = match start_result {
+        let outcome = match start_result {
             Ok((server, sidecar)) => {
-                let crash_reason =
-                    run_processes(server, sidecar, &pod, revision, &mut desired, &status_store)
-                        .await;
-                let Some(failure_reason) = crash_reason else {
-                    // The processes did not crash, but were stopped because the desired state has
-                    // changed. The next iteration reads the new state, and either restarts them or
-                    // exits.
-                    backoff = INITIAL_BACKOFF;
-                    continue;
-                };
-                failure_reason
+                run_processes(server, sidecar, &pod, revision, &mut desired, &status_store).await
             }
-            Err(e) => format!("{e:#}"),
+            Err(e) => RunOutcome::Failed(format!("{e:#}")),
+        };
+        let failure_reason = match outcome {
+            RunOutcome::Failed(reason) => reason,
+            RunOutcome::DesiredStateChanged => {
+                backoff = INITIAL_BACKOFF;
+                continue;
+            }
         };
 
         // A process has crashed or failed to start: back off, then try again. If the pod has run
@@ -134,9 +132,17 @@ pub(crate) async fn supervise(
     });
 }
 
-/// Monitors a started server and its sidecar, and stops both when one of them exits or when the
-/// desired state changes. An exit counts as a crash, and its description is returned. Returns
-/// `None` if the desired state has changed.
+/// How one run of a pod's processes has ended.
+enum RunOutcome {
+    /// The processes were stopped on request.
+    DesiredStateChanged,
+    /// A process has exited or could not be started, for this reason.
+    Failed(String),
+}
+
+/// Monitors a started server and its sidecar. Stops both processes when one of them exits or when
+/// the desired state changes. `revision` is the version of the pod's spec with which they were
+/// started.
 async fn run_processes(
     mut server: Child,
     mut sidecar: Option<Child>,
@@ -144,7 +150,7 @@ async fn run_processes(
     revision: u64,
     desired: &mut watch::Receiver<DesiredPodState>,
     status_store: &LocalClusterStateStore,
-) -> Option<String> {
+) -> RunOutcome {
     status_store.update(&pod.name, |p| {
         p.phase = LocalPodPhase::Starting;
         p.live = false;
@@ -157,8 +163,9 @@ async fn run_processes(
         p.address = pod.address.to_string();
     });
 
-    // `monitor` returns the server's exit status, or `None` if the desired state has changed. The
-    // second branch is disabled if the pod has no sidecar.
+    // `crash_reason` says why a process has exited. It is `None` if the desired state has changed
+    // instead, in which case `monitor` returns `None`. The second branch is disabled if the pod has
+    // no sidecar.
     let crash_reason = tokio::select! {
         exit = monitor(&mut server, pod, revision, desired, status_store) => {
             exit.map(|status| describe(status, &pod.log))
@@ -185,7 +192,7 @@ async fn run_processes(
         };
         stop(sidecar, grace, desired).await;
     }
-    crash_reason
+    crash_reason.map_or(RunOutcome::DesiredStateChanged, RunOutcome::Failed)
 }
 
 fn now_ms() -> i64 {
@@ -253,12 +260,13 @@ fn spawn(args: &[String], env: &BTreeMap<String, String>, log: &Path) -> Result<
 
     // The child inherits the environment of this process, except for RocketMQ settings from the
     // user's shell. Those settings would override the pod's configuration.
-    let inherited = std::env::vars_os().filter(|(key, _)| {
-        let key = key.to_string_lossy();
-        !key.starts_with("ROCKETMQ_")
-            && key != "NAMESRV_ADDR"
-            && !config::system_properties::VARIABLES.contains(&&*key)
-    });
+    let is_rocketmq_setting = |key: &str| {
+        key.starts_with("ROCKETMQ_")
+            || key == "NAMESRV_ADDR"
+            || config::system_properties::VARIABLES.contains(&key)
+    };
+    let inherited =
+        std::env::vars_os().filter(|(key, _)| !is_rocketmq_setting(&key.to_string_lossy()));
 
     command
         .args(args)
@@ -357,8 +365,7 @@ fn mark_ready(name: &str, since_start: Duration, status_store: &LocalClusterStat
     });
 }
 
-/// Records a failed readiness probe. A pod that has never been ready keeps the state of a starting
-/// pod.
+/// Records a failed readiness probe. A pod that has never been ready stays in the phase `Starting`.
 fn mark_not_ready(name: &str, error: HttpError, status_store: &LocalClusterStateStore) {
     status_store.update(name, |p| {
         p.phase = match p.ready_after_ms {

@@ -9,13 +9,14 @@ use admin::{AdminClient, ReplicaRoleInfo, apply_dledger_status, master_slave_rol
 use futures::future::join_all;
 use remoting::{ClientConfig, RemotingClient};
 
-/// The timeout of each request. A broker that takes longer is shown without its report.
+/// The timeout of each request. If a broker takes longer to respond, it is shown without the
+/// details that it would have reported.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 fn admin(name_servers: &str) -> AdminClient {
     let config = ClientConfig {
         connect_timeout: TIMEOUT,
-        ..crate::client::client(name_servers)
+        ..crate::client::client_config(name_servers)
     };
     AdminClient::new(RemotingClient::new(config), name_servers).with_timeout(TIMEOUT)
 }

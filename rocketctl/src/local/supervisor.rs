@@ -30,7 +30,8 @@ use crate::state::{
 struct LocalPodHandle {
     desired: watch::Sender<DesiredPodState>,
     pod: Arc<LocalPodSpec>,
-    /// The pod's spec at its last start, without later changes of dynamic keys.
+    /// The spec with which the pod was last started. It does not include later changes to dynamic
+    /// config keys.
     spec_at_start: Arc<LocalPodSpec>,
     /// The revision that the pod should run. It is ahead of [`LocalPodState::revision`] while a
     /// restart is pending.
@@ -45,8 +46,8 @@ impl LocalPodHandle {
         self.update(pod);
     }
 
-    /// Sets the spec for the pod's next start. This restarts the pod only if `revision` has
-    /// changed.
+    /// Sets the spec that the pod will use at its next start. The pod is restarted only if
+    /// `self.revision` has changed as well.
     fn update(&mut self, pod: &Arc<LocalPodSpec>) {
         self.pod = pod.clone();
         self.desired.send_replace(DesiredPodState::Run {
@@ -62,15 +63,17 @@ pub(crate) struct Supervisor {
     pods: BTreeMap<String, LocalPodHandle>,
     /// The last applied objects, as an API server would have them.
     applied_objects: DesiredKubeObjects,
-    /// The pods that `applied_objects` ask for. The name servers come first.
+    /// The pods that should run according to `applied_objects`. The name servers come first.
     desired_pods: Vec<Arc<LocalPodSpec>>,
-    /// The last applied RocketCluster, against which the transition rules are checked.
+    /// The RocketCluster that was applied last. The CRD's transition rules compare a new manifest
+    /// with this one.
     applied_resource: Option<Value>,
     _lock: SupervisorLock,
 }
 
-/// Checks that the final state of a manifest can be reached, without changing anything. The steps
-/// toward that state restart servers, so the first step must not begin if the last step would fail.
+/// Checks, without changing anything, that a manifest can be applied completely. Applying a
+/// manifest takes several steps that restart servers, so the first step must not begin if the last
+/// step would fail.
 pub(super) fn check(
     directory: &LocalClusterDir,
     manifest: &ClusterManifest,
@@ -153,13 +156,7 @@ impl Supervisor {
             // a signal arrives while the manifest is still being applied, leaving this block drops
             // the future `applying`, which cancels that work.
             let signal = {
-                let applying = async {
-                    if let Some(manifest) = pending_manifest.take()
-                        && let Err(error) = self.apply(&manifest).await
-                    {
-                        self.report_failure(&error);
-                    }
-                };
+                let applying = self.apply_pending(pending_manifest.take());
                 tokio::pin!(applying);
                 let mut is_applied = false;
                 loop {
@@ -179,6 +176,15 @@ impl Supervisor {
 
         self.stop(&mut signals, &mut show).await;
         Ok(())
+    }
+
+    /// Applies the pending manifest, if there is one, and reports a failure.
+    async fn apply_pending(&mut self, pending_manifest: Option<ClusterManifest>) {
+        if let Some(manifest) = pending_manifest
+            && let Err(error) = self.apply(&manifest).await
+        {
+            self.report_failure(&error);
+        }
     }
 
     /// Rereads the stored manifest. If the manifest is invalid, the cluster stays as it is, and the
@@ -292,22 +298,9 @@ impl Supervisor {
             .change(|s| s.phase = LocalClusterPhase::Stopping);
 
         for stage in 0..=LAST_TO_STOP {
-            // Tell all pods of this stage to stop.
-            let mut stopping: Vec<(String, LocalPodHandle)> = Vec::new();
-            let names: Vec<String> = self
-                .pods
-                .iter()
-                .filter(|(_, handle)| shutdown_stage(&handle.pod) == stage)
-                .map(|(name, _)| name.clone())
-                .collect();
-            for name in names {
-                if let Some(handle) = self.pods.remove(&name) {
-                    handle.desired.send_replace(DesiredPodState::Stop);
-                    stopping.push((name, handle));
-                }
-            }
+            let mut stopping = self.begin_shutdown_stage(stage);
 
-            // Wait for their tasks to end before the next stage begins.
+            // Wait for the tasks of these pods to end before the next stage begins.
             let mut state_changes = self.status_store.subscribe();
             for (name, handle) in &mut stopping {
                 loop {
@@ -328,13 +321,33 @@ impl Supervisor {
             show(&self.status_store.state());
         }
     }
+
+    /// Tells all pods of a shutdown stage to stop. Removes them from `pods`, and returns them with
+    /// their names.
+    fn begin_shutdown_stage(&mut self, stage: u8) -> Vec<(String, LocalPodHandle)> {
+        let names: Vec<String> = self
+            .pods
+            .iter()
+            .filter(|(_, handle)| shutdown_stage(&handle.pod) == stage)
+            .map(|(name, _)| name.clone())
+            .collect();
+
+        let mut stopping = Vec::new();
+        for name in names {
+            if let Some(handle) = self.pods.remove(&name) {
+                handle.desired.send_replace(DesiredPodState::Stop);
+                stopping.push((name, handle));
+            }
+        }
+        stopping
+    }
 }
 
 const LAST_TO_STOP: u8 = 2;
 
 /// Returns the stage of the shutdown in which a pod stops. Pods of the same stage stop
-/// concurrently. If a group elects its master, all its members are in the same stage, because the
-/// master may change at any moment.
+/// concurrently. In a broker group with elections, any member may become the master at any moment,
+/// so all members are in the same stage.
 fn shutdown_stage(pod: &LocalPodSpec) -> u8 {
     match pod.configured_role {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,

@@ -51,8 +51,8 @@ impl ManifestMetadata {
     }
 
     /// Returns the declared users and the cluster's initial user, with their passwords from
-    /// `secrets`. A cluster without access control has no passwords, so no users are returned for
-    /// it.
+    /// `secrets`. Returns no users if the cluster has no access control, because there are no
+    /// passwords in that case.
     fn users_with_passwords(
         &self,
         secrets: &KubeSecretsByName,
@@ -94,10 +94,11 @@ async fn apply_kind(
     removals: &BTreeSet<String>,
 ) -> Result<()> {
     let cluster_admin = admin(name_servers);
-    let master_addresses = cluster_admin.masters(None).await?;
+    let cluster_filter = None;
+    let master_addresses = cluster_admin.masters(cluster_filter).await?;
 
-    // The operator's functions take a `Result` for each master's address. Here every address is
-    // known.
+    // The operator's functions take for each broker group either its master's address, or the
+    // reason why it has no master. Here every address is known.
     let masters: BTreeMap<_, _> = master_addresses
         .iter()
         .map(|(name, address)| (name.as_str(), Ok(address.as_str())))
@@ -116,9 +117,10 @@ async fn apply_kind(
         brokers.push(broker);
     }
 
-    // In Kubernetes, the operator records which broker groups host an ordered topic. A local
-    // cluster has no such records, so `placements` starts empty. An ordered topic then stays on the
-    // brokers that have it, unless `rebalanceTopics` lists it.
+    // An ordered topic must stay on the same broker groups. In Kubernetes, the operator records
+    // these groups in `placements`. A local cluster has no such records, so `placements` starts
+    // empty. The topic then stays on the groups that have it now, unless the spec lists the topic
+    // in `rebalanceTopics`.
     let rebalanced = Vec::from_iter(cluster.broker.rebalance_topics.clone());
     let placements = &mut BTreeMap::new();
     topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);

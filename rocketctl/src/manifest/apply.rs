@@ -72,8 +72,8 @@ impl ManifestFiles {
             .with_context(|| path.display().to_string())
     }
 
-    /// Finds the running cluster that the objects refer to, for files that contain no
-    /// RocketCluster.
+    /// Finds the running cluster that the objects in these files refer to. This is needed if the
+    /// files contain no RocketCluster.
     fn referenced_cluster(&self, root: &LocalClustersRootDir) -> Result<LocalClusterDir> {
         ensure!(
             self.objects.iter().any(can_be_added),
@@ -151,8 +151,8 @@ fn is_cluster(object: &Value) -> bool {
     object["kind"] == "RocketCluster"
 }
 
-/// Whether `object` can be applied without its RocketCluster: a Secret, topic, consumer group or
-/// user. A local cluster ignores all other kinds.
+/// Whether `object` can be applied without its RocketCluster. That is the case for a Secret, a
+/// topic, a consumer group and a user. A local cluster ignores all other kinds.
 fn can_be_added(object: &Value) -> bool {
     let kind = object["kind"].as_str().unwrap_or_default();
     kind == "Secret" || METADATA_KINDS.contains(&kind)
@@ -165,8 +165,8 @@ fn identity<'a>(object: &'a Value, default_namespace: &'a str) -> (&'a Value, &'
     (&object["kind"], namespace, &metadata["name"])
 }
 
-/// Serializes each object as a YAML document, and joins the documents with `---`. They use JSON
-/// syntax, which every YAML version reads the same way.
+/// Serializes each object as a YAML document, and joins the documents with `---`. The documents use
+/// JSON syntax, which every YAML version reads the same way.
 fn to_yaml_stream(objects: &[Value]) -> String {
     Vec::from_iter(objects.iter().map(|object| format!("{object:#}"))).join(SEPARATOR)
 }

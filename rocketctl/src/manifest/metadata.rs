@@ -28,8 +28,8 @@ pub(super) fn tenant_secret(namespace: &str, name: &str) -> String {
 }
 
 impl ManifestMetadata {
-    /// Reads the validated objects that belong to `cluster`. Adds a message to `problems` for each
-    /// object that belongs to another cluster or exceeds the limits of its namespace.
+    /// Reads the validated objects that belong to `cluster`. If an object belongs to another
+    /// cluster, or exceeds the limits of its namespace, a message is added to `problems`.
     pub(crate) fn from_objects(
         cluster: &RocketCluster,
         objects: &[Value],
@@ -37,8 +37,8 @@ impl ManifestMetadata {
     ) -> Result<Self, ManifestProblems> {
         let mut users = declarations::<RocketUser>(cluster, objects, problems)?;
 
-        // The Secrets of tenants are stored under qualified names, so change the Secret references
-        // of each tenant's user to the qualified names.
+        // The Secrets of tenants are stored under qualified names that include the namespace. So if
+        // a user belongs to a tenant, rewrite the user's Secret references to those names.
         for user in users.iter_mut().filter(|user| user.is_tenant) {
             let source = user
                 .password_secret

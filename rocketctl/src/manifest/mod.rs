@@ -47,29 +47,31 @@ impl ManifestProblems {
 
 /// A validated manifest: one RocketCluster, and the objects that accompany it.
 pub(crate) struct ClusterManifest {
-    /// The RocketCluster as JSON. The CEL transition rules compare the next version of the manifest
-    /// with this value.
+    /// The RocketCluster as JSON. When the manifest changes, the CEL transition rules use this
+    /// value as the old object.
     pub(crate) resource: Value,
     pub(crate) cluster: ValidatedClusterSpec,
     /// The console's settings. Locally, the console runs inside `rocketctl up` rather than as a
     /// pod.
     pub(crate) console: Option<ValidatedConsoleSpec>,
-    /// Topics, consumer groups and users of the same file.
+    /// The topics, consumer groups and users that the manifest declares.
     pub(crate) metadata_objects: ManifestMetadata,
-    /// Secrets of the same file.
+    /// The Secrets that the manifest declares.
     pub(crate) secrets: KubeSecretsByName,
-    /// Problems of the objects other than the RocketCluster, for example that their cluster or
-    /// Secret is not in the file. These problems are errors only for a local cluster, because on
-    /// Kubernetes the missing object may already exist.
+    /// The problems that were found in the manifest's objects other than the RocketCluster. For
+    /// example, an object may refer to a cluster or Secret that is not in the file. These problems
+    /// are errors only for a local cluster, because on Kubernetes the missing cluster or Secret may
+    /// already exist.
     object_problems: Vec<String>,
     /// Warnings about settings that have no effect or need attention, such as unknown config keys.
     pub(crate) warnings: Vec<String>,
 }
 
 impl ClusterManifest {
-    /// Fails if a topic, consumer group or user cannot be applied, for example because its cluster
-    /// is not in the file. Skipping the object instead would be unsafe: a local cluster deletes the
-    /// users that its manifest no longer declares.
+    /// Fails if a topic, consumer group or user cannot be applied, for example because it refers to
+    /// a cluster that is not in the file. Skipping such an object would be unsafe. A skipped user
+    /// would look undeclared, and a local cluster deletes the users that its manifest no longer
+    /// declares.
     pub(crate) fn check_object_problems(&self, path: &Path) -> Result<()> {
         if self.object_problems.is_empty() {
             Ok(())
@@ -271,8 +273,9 @@ fn normalize_cluster(resource: &mut Value) -> Result<(), ManifestProblems> {
     Ok(())
 }
 
-/// Validates the objects that accompany the RocketCluster in a manifest. Returns two collections:
-/// the topics, consumer groups and users, and the Secrets. Objects of other kinds are ignored.
+/// Validates the objects that accompany the RocketCluster in a manifest. Returns two collections.
+/// The first holds the topics, consumer groups and users, and the second holds the Secrets. Objects
+/// of other kinds are ignored.
 ///
 /// A topic, consumer group or user without a namespace gets `cluster_namespace`.
 fn read_other_objects(
@@ -285,49 +288,66 @@ fn read_other_objects(
     for mut object in objects {
         let kind = object["kind"].as_str().unwrap_or_default().to_owned();
         if kind == "Secret" {
-            // A Secret outside the cluster's namespace belongs to a tenant of the cluster. Prefix
-            // the Secret's name with its namespace, so that it cannot collide with the cluster's
-            // own Secrets.
-            let tenant_namespace = object["metadata"]["namespace"]
-                .as_str()
-                .filter(|namespace| cluster_namespace != namespace)
-                .map(str::to_owned);
-            let (mut name, data) = secrets::parse_secret(object)
-                .map_err(|problem| ManifestProblems::one(format!("Secret: {problem}")))?;
-            if let Some(tenant_namespace) = tenant_namespace {
-                name = metadata::tenant_secret(&tenant_namespace, &name);
-            }
-            secrets.insert(name, data);
-            continue;
+            add_secret(&mut secrets, object, cluster_namespace)?;
+        } else if METADATA_KINDS.contains(&kind.as_str()) {
+            prepare_metadata_resource(&mut object, &kind, cluster_namespace)?;
+            metadata_resources.push(object);
         }
-        if !METADATA_KINDS.contains(&kind.as_str()) {
-            continue;
-        }
-
-        strip_nulls(&mut object);
-        let name = object["metadata"]["name"].as_str().unwrap_or_default();
-        let kind_and_name = format!("{kind} {name}");
-        let old_object = None;
-        validate_against_crd(&object, old_object).map_err(|problems| {
-            ManifestProblems::all(problems.0.iter().map(|p| format!("{kind_and_name}: {p}")))
-        })?;
-
-        if let Some(metadata) = object["metadata"].as_object_mut() {
-            metadata
-                .entry("namespace")
-                .or_insert_with(|| cluster_namespace.clone());
-        }
-        metadata_resources.push(object);
     }
 
     Ok((metadata_resources, secrets))
+}
+
+/// Parses a Secret, and adds it to `secrets`.
+fn add_secret(
+    secrets: &mut KubeSecretsByName,
+    object: Value,
+    cluster_namespace: &Value,
+) -> Result<(), ManifestProblems> {
+    // A Secret outside the cluster's namespace belongs to a tenant of the cluster. Prefix the
+    // Secret's name with its namespace, so that it cannot collide with the cluster's own Secrets.
+    let tenant_namespace = object["metadata"]["namespace"]
+        .as_str()
+        .filter(|namespace| cluster_namespace != namespace)
+        .map(str::to_owned);
+    let (mut name, data) = secrets::parse_secret(object)
+        .map_err(|problem| ManifestProblems::one(format!("Secret: {problem}")))?;
+    if let Some(tenant_namespace) = tenant_namespace {
+        name = metadata::tenant_secret(&tenant_namespace, &name);
+    }
+    secrets.insert(name, data);
+    Ok(())
+}
+
+/// Validates a topic, consumer group or user, and gives it `cluster_namespace` if it has no
+/// namespace.
+fn prepare_metadata_resource(
+    object: &mut Value,
+    kind: &str,
+    cluster_namespace: &Value,
+) -> Result<(), ManifestProblems> {
+    strip_nulls(object);
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    let kind_and_name = format!("{kind} {name}");
+    let old_object = None;
+    validate_against_crd(object, old_object).map_err(|problems| {
+        ManifestProblems::all(problems.0.iter().map(|p| format!("{kind_and_name}: {p}")))
+    })?;
+
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        metadata
+            .entry("namespace")
+            .or_insert_with(|| cluster_namespace.clone());
+    }
+    Ok(())
 }
 
 /// Removes the settings that work only on Kubernetes. Adds a warning for each removed setting that
 /// the user wrote. Also warns about S3 buckets, because a local cluster uses directories in their
 /// place.
 fn remove_kubernetes_settings(cluster: &mut ValidatedClusterSpec, warnings: &mut Vec<String>) {
-    // A file from `kubectl get` has a UID, which would make the planner expect volume claims.
+    // A manifest that was saved from `kubectl get` has a UID. Remove it, because a UID would make
+    // the planner expect volume claims.
     cluster.uid = None;
 
     if !cluster.listeners.is_empty() {
@@ -493,7 +513,8 @@ fn check_shape(schema: &Value, value: &Value, path: &str, problems: &mut Vec<Str
         return;
     }
 
-    // After a wrong type or enum value, further checks would only add noise.
+    // If the value has the wrong type or is not in the enum, report only that problem. Further
+    // checks would only add noise.
     if let Some(problem) = type_problem(schema, value).or_else(|| enum_problem(schema, value)) {
         problems.push(prefixed(path, &problem));
         return;

@@ -74,8 +74,8 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>, YamlError> {
 
 struct YamlReader<I> {
     events: I,
-    /// For each anchor ID, the anchored value and its size. The size counts the value itself and
-    /// all values nested in it.
+    /// Maps each anchor ID to the anchored value and the size of that value. The size is a count of
+    /// values: the anchored value itself, plus all values nested in it.
     anchors: HashMap<usize, (Value, usize)>,
     /// The number of values read so far, which is limited to [`MAX_VALUES`].
     value_count: usize,
@@ -102,6 +102,9 @@ where
 
     /// Converts the node that begins with `event` to JSON, and consumes the events of its children.
     /// `depth` is the number of lists and maps around the node.
+    ///
+    /// The size of the result is limited: `self.value_count` counts all values, and an alias counts
+    /// as all the values that it repeats.
     fn read_value(
         &mut self,
         event: Event<'t>,
@@ -117,7 +120,7 @@ where
 
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let value = scalar(&text, style, tag.as_deref());
+                let value = scalar_to_json(&text, style, tag.as_deref());
                 (value.map_err(|e| e.at(line))?, anchor)
             }
             Event::Alias(anchor) => {
@@ -213,10 +216,14 @@ fn merge(fields: &mut Map<String, Value>, value: Value) -> Result<(), YamlNodeEr
 /// - With `!!null`, `!!bool`, `!!int` or `!!float`, the type is inferred and must match the tag.
 /// - `!!binary` is rejected.
 /// - With any other tag, the scalar is a string.
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, YamlNodeError> {
+fn scalar_to_json(
+    text: &str,
+    style: ScalarStyle,
+    tag: Option<&Tag>,
+) -> Result<Value, YamlNodeError> {
     let Some(tag) = tag else {
         return if style == ScalarStyle::Plain {
-            plain(text)
+            infer_plain_scalar(text)
         } else {
             Ok(text.into())
         };
@@ -228,7 +235,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, Ya
         _ => return Ok(text.into()),
     };
 
-    let value = plain(text)?;
+    let value = infer_plain_scalar(text)?;
     let matches_tag = match expected_type {
         "null" => value.is_null(),
         "bool" => value.is_boolean(),
@@ -247,7 +254,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, Ya
 
 /// Resolves an unquoted scalar to null, a boolean, a number or a string. Fails for infinity and
 /// NaN, which JSON cannot express.
-fn plain(text: &str) -> Result<Value, YamlNodeError> {
+fn infer_plain_scalar(text: &str) -> Result<Value, YamlNodeError> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Ok(Value::Null),
         "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
@@ -316,7 +323,7 @@ fn parse_integer(text: &str) -> Option<i128> {
         .filter(|(digits, _)| !digits.is_empty())
         .unwrap_or((&lower, 10));
 
-    // `from_str_radix` would accept a second sign.
+    // Reject a second sign here, because `from_str_radix` would accept it.
     if !digits.bytes().all(|b| b.is_ascii_alphanumeric()) {
         return None;
     }

@@ -532,7 +532,9 @@ async fn add_topic_rows(
     let groups = groups_of(call, &route, topic).await?;
     let shows_topic = !only_active || in_day_count > 0;
     if groups.is_empty() && shows_topic {
-        let (no_group, no_lag, no_out_tps) = ("", 0, "");
+        let no_group = "";
+        let no_lag = 0;
+        let no_out_tps = "";
         listing.row([
             json!(topic),
             json!(no_group),

@@ -441,9 +441,9 @@ const GROUPS: TableLayout = TableLayout {
 
 /// Returns the offsets of a group in `topic`, or in all topics if no topic is given.
 ///
-/// Fails if no broker knows the group. If the group has no offsets, the result is empty only for a
-/// group that is online and in clustering mode. For an offline or broadcasting group without
-/// offsets, the call fails.
+/// Fails if no broker knows the group. If the group has no offsets, the result depends on its
+/// consumers. For a group that is online in clustering mode, the result is empty. For a group that
+/// is offline or broadcasts, the call fails.
 pub(super) async fn consume_stats(
     call: &CommandContext,
     group: &str,
@@ -487,9 +487,9 @@ async fn show_progress(call: CommandContext) -> Result<()> {
         let lag =
             offsets.broker_offset - offsets.consumer_offset - offsets.filtered_count.unwrap_or(0);
 
-        // In-flight messages have been pulled, but not committed. Unlike the lag, their count
-        // includes the messages that the filter excludes. So if the broker reports such messages,
-        // cap the count at the lag.
+        // In-flight messages have been pulled, but not committed. This count includes the messages
+        // that the filter excludes, so it could exceed the lag. Therefore cap it at the lag if the
+        // broker reports excluded messages.
         let mut inflight = offsets.pull_offset.unwrap_or_default() - offsets.consumer_offset;
         if offsets.filtered_count.is_some() {
             inflight = inflight.min(lag);
@@ -1065,8 +1065,8 @@ async fn show_all_producers(call: CommandContext) -> Result<()> {
     })
 }
 
-/// Prints the groups that lag, once a minute. Apache's tool writes the same information to its log
-/// file.
+/// Once a minute, prints the consumer groups that lag behind. Apache's tool writes the same
+/// information to its log file.
 async fn monitor(call: CommandContext) -> Result<()> {
     const INTERVAL: Duration = Duration::from_secs(60);
     repeat(Some(INTERVAL.as_secs()), async || {

@@ -99,7 +99,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     ),
 ];
 
-/// A client for the name servers that `--controllerAddress` names.
+/// Creates an admin client for the name servers whose addresses are given in `--controllerAddress`.
 fn controller(call: &CommandContext) -> AdminClient {
     AdminClient::new(call.admin.client().clone(), call.require(CONTROLLER.long))
 }

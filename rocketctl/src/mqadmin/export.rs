@@ -125,26 +125,7 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         };
     }
 
-    // For a cluster, merge the topics and groups of all masters. If several masters have the same
-    // topic or group, their queue counts are added up. The other settings come from the last of
-    // these masters.
-    let mut all_topics: BTreeMap<String, TopicConfig> = BTreeMap::new();
-    let mut all_groups: BTreeMap<String, SubscriptionGroupConfig> = BTreeMap::new();
-    for address in call.admin.masters(call.get("clusterName")).await?.values() {
-        for (name, mut topic) in user_topics(&call, address, includes_retry_and_dlq).await? {
-            if let Some(previous) = all_topics.get(&name) {
-                topic.read_queue_nums += previous.read_queue_nums;
-                topic.write_queue_nums += previous.write_queue_nums;
-            }
-            all_topics.insert(name, topic);
-        }
-        for (name, mut group) in user_groups(&call, address).await? {
-            group.retry_queue_nums += all_groups
-                .get(&name)
-                .map_or(0, |previous| previous.retry_queue_nums);
-            all_groups.insert(name, group);
-        }
-    }
+    let (all_topics, all_groups) = merged_cluster_metadata(&call, includes_retry_and_dlq).await?;
 
     // `--topic` or `--subscriptionGroup` alone selects one table. With neither option, or with
     // both, the document has both tables.
@@ -164,6 +145,37 @@ async fn export_metadata(call: CommandContext) -> Result<()> {
         _ => "metadata",
     };
     write(&call, file_name, &document)
+}
+
+/// Returns the topics and the consumer groups of all masters of the cluster, by name.
+///
+/// If several masters have the same topic or group, their queue counts are added up. The other
+/// settings come from the last of these masters.
+async fn merged_cluster_metadata(
+    call: &CommandContext,
+    includes_retry_and_dlq: bool,
+) -> Result<(
+    BTreeMap<String, TopicConfig>,
+    BTreeMap<String, SubscriptionGroupConfig>,
+)> {
+    let mut all_topics: BTreeMap<String, TopicConfig> = BTreeMap::new();
+    let mut all_groups: BTreeMap<String, SubscriptionGroupConfig> = BTreeMap::new();
+    for address in call.admin.masters(call.get("clusterName")).await?.values() {
+        for (name, mut topic) in user_topics(call, address, includes_retry_and_dlq).await? {
+            if let Some(previous) = all_topics.get(&name) {
+                topic.read_queue_nums += previous.read_queue_nums;
+                topic.write_queue_nums += previous.write_queue_nums;
+            }
+            all_topics.insert(name, topic);
+        }
+        for (name, mut group) in user_groups(call, address).await? {
+            if let Some(previous) = all_groups.get(&name) {
+                group.retry_queue_nums += previous.retry_queue_nums;
+            }
+            all_groups.insert(name, group);
+        }
+    }
+    Ok((all_topics, all_groups))
 }
 
 /// `exportConfigs`: writes the main settings of each master, and the number of servers in the
@@ -273,8 +285,9 @@ struct BrokerTraffic {
 }
 
 impl BrokerTraffic {
-    /// Takes the traffic of normal messages from `stats`, and asks the broker for the traffic of
-    /// transactional and delayed messages.
+    /// Collects the traffic of the broker at `address`. The traffic of normal messages is taken
+    /// from `stats`. The traffic of transactional and delayed messages is requested from the
+    /// broker.
     async fn fetch(
         call: &CommandContext,
         address: &str,
@@ -312,13 +325,13 @@ async fn topic_traffic(call: &CommandContext, address: &str, topic: &str) -> Res
         .broker_stats(address, "TOPIC_PUT_NUMS", topic)
         .await?;
 
-    // A recently started broker has no sum for the day yet, so fall back to that of the hour.
+    // A recently started broker has no daily total yet, so fall back to the hourly total.
     let day_count = stats.stats_day.sum.max(stats.stats_hour.sum);
     Ok((stats.stats_minute.tps, day_count))
 }
 
-/// Returns the distinct `language%version` pairs of the consumers that are connected to a broker
-/// and belong to `groups`.
+/// Returns the distinct `language%version` pairs of the consumers in `groups` that are connected to
+/// the broker at `address`.
 async fn client_versions(
     call: &CommandContext,
     address: &str,

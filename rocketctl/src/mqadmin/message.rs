@@ -383,8 +383,8 @@ fn require_utf8(charset: Option<&str>) -> Result<()> {
     }
 }
 
-/// Fetches the route of `topic`. If `--cluster` is given, its value is used as the topic name
-/// instead. Not every command has that option.
+/// Fetches the route of `topic`. If the command has the option `--cluster` and the option is given,
+/// fetches the route for the cluster's name instead.
 async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
     let route_topic_option = call.matches.try_get_one::<String>("cluster").ok().flatten();
     let route_topic = route_topic_option.map_or(topic, |name| name.trim());
@@ -532,7 +532,7 @@ async fn query_by_key(call: CommandContext) -> Result<()> {
     };
 
     // With `--keyType` or `--lastKey`, the results come in pages. The table then has an extra
-    // column with each message's index key.
+    // column with each message's *index key*, which marks the message's place in the results.
     let is_paged = call.get("keyType").is_some() || query.previous_page_last_key.is_some();
     let mut messages = if is_paged {
         query_pages(&call, &route, &query).await?
@@ -855,45 +855,56 @@ async fn print_topic(call: CommandContext) -> Result<()> {
     let route_topic = call.get("lmqParentTopic").unwrap_or(topic);
     let route = call.admin.require_route(route_topic).await?;
 
-    // Text is printed batch by batch, whereas JSON and YAML are collected and printed at the end.
-    let prints_text = call.output == crate::output::OutputFormat::Table;
-    let mut json_messages = Vec::new();
-    for (queue, address) in read_queues(&route, topic) {
-        let mut range = QueueReadRange::new(&call, queue, address).await?;
-        if prints_text {
+    let queues = read_queues(&route, topic);
+    if call.output == crate::output::OutputFormat::Table {
+        // Text is printed batch by batch.
+        for (queue, address) in queues {
+            let range = QueueReadRange::new(&call, queue, address).await?;
             say!(
                 "minOffset={}, maxOffset={}, {}",
                 range.start_offset,
                 range.end_offset,
                 java::queue(&range.queue)
             );
-        }
-
-        while range.start_offset < range.end_offset {
-            let (mut messages, status) = range.pull(&call, BATCH).await?;
-            messages.retain(|message| matches_tags(call.get("subExpression"), message));
-            if prints_text {
-                print_batch(&range, &messages, status, prints_body);
-            } else {
-                json_messages.extend(messages.iter().map(as_json));
-            }
-
-            // With these statuses, further pulls would find nothing in this queue.
-            if matches!(status, "NO_NEW_MSG" | "OFFSET_ILLEGAL") {
-                break;
-            }
-        }
-
-        if prints_text {
+            for_each_batch(&call, range, |range, messages, status| {
+                print_batch(range, messages, status, prints_body);
+            })
+            .await?;
             say!("{}", "-".repeat(56));
         }
+        return Ok(());
     }
 
-    if prints_text {
-        Ok(())
-    } else {
-        call.output.print(&json_messages)
+    // JSON and YAML are collected, and printed at the end.
+    let mut json_messages = Vec::new();
+    for (queue, address) in queues {
+        let range = QueueReadRange::new(&call, queue, address).await?;
+        for_each_batch(&call, range, |_, messages, _| {
+            json_messages.extend(messages.iter().map(as_json));
+        })
+        .await?;
     }
+    call.output.print(&json_messages)
+}
+
+/// Pulls all of `range`. After each pull, calls `on_batch` with the remaining range, the messages
+/// that match `--subExpression`, and the status of the pull.
+async fn for_each_batch(
+    call: &CommandContext,
+    mut range: QueueReadRange,
+    mut on_batch: impl FnMut(&QueueReadRange, &[MessageExt], &str),
+) -> Result<()> {
+    while range.start_offset < range.end_offset {
+        let (mut messages, status) = range.pull(call, BATCH).await?;
+        messages.retain(|message| matches_tags(call.get("subExpression"), message));
+        on_batch(&range, &messages, status);
+
+        // With these statuses, further pulls would find nothing in this queue.
+        if matches!(status, "NO_NEW_MSG" | "OFFSET_ILLEGAL") {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Prints the messages of one pull that have passed the tag filter. If there are no such messages,
@@ -1011,8 +1022,8 @@ async fn consume(call: CommandContext) -> Result<()> {
 
         let mut range = QueueReadRange::new(&call, queue, address).await?;
 
-        // Start at `--offset`. That option is allowed only with a single queue, so if the offset is
-        // past the end of the range, there is no other queue left to read.
+        // Start at `--offset`. If that offset is past the end of the range, the command is
+        // finished, because `--offset` is allowed only with a single queue.
         if let Some(offset) = offset {
             if offset > range.end_offset {
                 say!(
@@ -1024,8 +1035,8 @@ async fn consume(call: CommandContext) -> Result<()> {
             range.start_offset = range.start_offset.max(offset);
         }
 
-        // Shorten the range to the number of messages that may still be printed. `consume_range`
-        // includes `end_offset`, hence the `- 1`.
+        // Shorten the range to the number of messages that may still be printed. The message at
+        // `end_offset` is printed too, hence the `- 1`.
         if range.end_offset - range.start_offset > remaining_count {
             match queue_id {
                 Some(_) => say!("The oldler {remaining_count} message will be provided"),
@@ -1037,14 +1048,14 @@ async fn consume(call: CommandContext) -> Result<()> {
             range.end_offset = range.start_offset + remaining_count - 1;
         }
 
-        remaining_count -= consume_range(&call, range).await?;
+        remaining_count -= print_range_inclusive(&call, range).await?;
     }
     Ok(())
 }
 
 /// Prints the messages of `range`, up to and including its `end_offset`. Returns the number of
 /// messages.
-async fn consume_range(call: &CommandContext, mut range: QueueReadRange) -> Result<i64> {
+async fn print_range_inclusive(call: &CommandContext, mut range: QueueReadRange) -> Result<i64> {
     let queue = java::queue(&range.queue);
     let mut message_count = 0;
     while range.start_offset <= range.end_offset {

@@ -2,8 +2,8 @@
 //! output matches that of `mqadmin` 5.3, because scripts parse it. Unlike Apache's tool,
 //! `rocketctl` reports an error in one sentence and with an exit code.
 //!
-//! Each file has a table of its commands: name, options and function. To add a command, add a row
-//! and the function.
+//! Each file of this module has a table of its commands. A row holds a command's name, its options,
+//! and the function that implements it. To add a command, add a row and write that function.
 
 mod accounts;
 mod broker;
@@ -42,7 +42,7 @@ struct CommandSpec {
     name: &'static str,
     about: &'static str,
     options: &'static [OptionSpec],
-    /// Long names of options of which at least one must be given.
+    /// The long names of some options. At least one of these options must be given.
     requires_one_of: &'static [&'static str],
     /// Whether the command has a result that `--output json` can show.
     has_json_output: bool,
@@ -50,7 +50,8 @@ struct CommandSpec {
 }
 
 impl CommandSpec {
-    /// A command that prints only text. Most such commands change something.
+    /// Defines a command that prints only text, not JSON or YAML. Most such commands change
+    /// something in the cluster.
     const fn action(
         name: &'static str,
         about: &'static str,
@@ -87,7 +88,7 @@ impl CommandSpec {
     }
 }
 
-/// An option with the same names as in Apache's tool.
+/// An option of a command. It has the same short and long name as in Apache's `mqadmin`.
 struct OptionSpec {
     short: Option<char>,
     long: &'static str,
@@ -134,7 +135,7 @@ const fn opt(
 const BROKER: OptionSpec = value('b', "brokerAddr", "Broker address, host:port");
 const CLUSTER: OptionSpec = value('c', "clusterName", "Every master of this cluster");
 const TOPIC: OptionSpec = required('t', "topic", "Topic name");
-/// The `-c` option, with which a command finds its brokers in the route of another topic. The
+/// The `-c` option. It names another topic, whose route the command uses to find the brokers. The
 /// option is needed for light queues (as used by rocketmq-mqtt), because they have no route of
 /// their own.
 const ROUTE_TOPIC: OptionSpec = value(
@@ -240,8 +241,8 @@ impl CommandContext {
         self.get(long).map(|text| text.eq_ignore_ascii_case("true"))
     }
 
-    /// The value of a time option in milliseconds since 1970. See [`java::parse_time`] for the
-    /// forms.
+    /// Returns the value of a time option in milliseconds since 1970. See [`java::parse_time`] for
+    /// the accepted formats.
     fn time(&self, long: &str) -> Result<Option<i64>> {
         self.get(long).map(java::parse_time).transpose()
     }
@@ -399,18 +400,22 @@ fn normalize_args(args: &[OsString]) -> Vec<OsString> {
             *arg = "--brokerName".into();
         }
 
-        // Add the second dash to `-name` or `-name=value`, if `name` is a long option.
-        let with_two_dashes = arg.to_str().and_then(|text| {
-            let name = text.strip_prefix('-')?.split('=').next()?;
-            let is_long_option =
-                name == "namesrvAddr" || command.options.iter().any(|o| o.long == name);
-            (name.len() > 1 && is_long_option).then(|| format!("-{text}"))
-        });
-        if let Some(with_two_dashes) = with_two_dashes {
-            *arg = with_two_dashes.into();
+        if let Some(text) = arg.to_str()
+            && is_long_option_with_one_dash(command, text)
+        {
+            *arg = format!("-{text}").into();
         }
     }
     args
+}
+
+/// Whether `arg` is `-name` or `-name=value`, where `name` is a long option of `command`.
+fn is_long_option_with_one_dash(command: &CommandSpec, arg: &str) -> bool {
+    let Some(option) = arg.strip_prefix('-') else {
+        return false;
+    };
+    let name = option.split_once('=').map_or(option, |(name, _value)| name);
+    name.len() > 1 && (name == "namesrvAddr" || command.options.iter().any(|o| o.long == name))
 }
 
 /// A valid command line.
@@ -457,7 +462,7 @@ fn unsupported_reason(command_name: &str) -> Option<&'static str> {
 pub(crate) fn run(parsed: ParsedCommand) -> Result<()> {
     let ParsedCommand { command, matches } = parsed;
     let global = GlobalArgs::from_arg_matches(&matches)?;
-    crate::client::connect_as(global.credential_sources()?);
+    crate::client::set_credential_sources(global.credential_sources()?);
 
     // Commands for a single broker need no name server. So a failure to find a name server address
     // is not returned yet: the error stays in `name_servers_result`.
@@ -470,14 +475,10 @@ pub(crate) fn run(parsed: ParsedCommand) -> Result<()> {
     };
 
     let result = crate::client::block_on(async {
-        // The client's credentials depend on which cluster it talks to. Identify the cluster by the
-        // broker or controller that the options name, or else by the name servers.
-        let named_server = [BROKER.long, controller::CONTROLLER.long]
-            .into_iter()
-            .find_map(|option| matches.try_get_one::<String>(option).ok().flatten());
         let name_servers = name_servers_result.as_deref().unwrap_or_default();
-        let cluster_address = named_server.map_or(name_servers, |address| address.trim());
-        let config = crate::client::client(cluster_address);
+        // The client's credentials depend on which cluster it talks to.
+        let cluster_address = server_named_by_options(&matches).unwrap_or(name_servers);
+        let config = crate::client::client_config(cluster_address);
         let admin = AdminClient::new(RemotingClient::new(config), name_servers);
         (command.run)(CommandContext {
             matches,
@@ -499,6 +500,14 @@ pub(crate) fn run(parsed: ParsedCommand) -> Result<()> {
         name_servers_result?;
     }
     result
+}
+
+/// Returns the address of the broker or controller that is given in the options, if there is one.
+fn server_named_by_options(matches: &ArgMatches) -> Option<&str> {
+    [BROKER.long, controller::CONTROLLER.long]
+        .into_iter()
+        .find_map(|option| matches.try_get_one::<String>(option).ok().flatten())
+        .map(|address| address.trim())
 }
 
 #[cfg(test)]

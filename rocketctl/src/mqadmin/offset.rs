@@ -76,8 +76,8 @@ const BROKER_RESET: TableLayout = TableLayout {
 /// The layout of the output table for an offset reset that this tool performed itself. `$last` is
 /// the title of the last column.
 ///
-/// Older brokers reset only groups that are online. For other groups the tool calculates and
-/// commits the offsets.
+/// Older brokers can reset only consumer groups that are online. For an offline group, this tool
+/// calculates the offsets and commits them.
 macro_rules! offline_layout {
     ($last:literal) => {
         TableLayout {
@@ -100,8 +100,14 @@ const RESET: TableLayout = offline_layout!("#resetOffset");
 /// The table of `skipAccumulatedMessage` for an offline group.
 const SKIPPED: TableLayout = offline_layout!("#rollbackOffset");
 
-/// Resets the offsets of a group to `target`. Returns the table of new offsets, and whether the
-/// brokers performed the reset.
+/// Who has performed an offset reset.
+enum ResetPerformer {
+    Brokers,
+    AdminClient,
+}
+
+/// Resets the offsets of a group to `target`. Returns the table of new offsets, and who performed
+/// the reset.
 ///
 /// Older brokers do not reset an offline group, so the admin client commits the offsets itself. If
 /// the admin client has reset all queues, the table uses `offline_layout`, which also shows the old
@@ -110,20 +116,17 @@ async fn reset(
     call: &CommandContext,
     target: OffsetResetTarget,
     offline_layout: &'static TableLayout,
-) -> Result<(ResultTable, bool)> {
+) -> Result<(ResultTable, ResetPerformer)> {
     let group = call.require("group");
     let topic = call.require("topic");
     let force = call.parse_bool("force").unwrap_or(true);
 
-    // With `--cluster`, the brokers are taken from the route of the topic with that name, instead
-    // of the route of `topic`.
+    // Despite its name, `--cluster` takes a topic. If the option is given, the brokers are taken
+    // from the route of that topic.
     let route_topic = call.get("cluster").unwrap_or(topic);
     let mut route = call.admin.require_route(route_topic).await?;
 
-    // Keep only the broker given with `--broker`. The command `skipAccumulatedMessage` also calls
-    // this function, but does not define that option. `try_get_one` then returns an error, and all
-    // brokers are kept.
-    if let Ok(Some(selected_address)) = call.matches.try_get_one::<String>("broker") {
+    if let Some(selected_address) = selected_broker_address(call) {
         let addresses = route_brokers(&route);
         route
             .broker_datas
@@ -133,30 +136,32 @@ async fn reset(
         bail!("no broker with the topic {topic} can be asked");
     }
 
-    let mut queue_resets = Vec::new();
-    for (_, outcome) in call
+    let outcomes_by_broker = call
         .admin
         .reset_offsets(&route, group, topic, target, force)
-        .await
-    {
+        .await;
+    let mut queue_resets = Vec::new();
+    for (_, outcome) in outcomes_by_broker {
         queue_resets.extend(outcome?);
     }
 
     // Only a queue that the admin client reset itself has `offline_old_and_target_offsets`.
-    let is_reset_by_broker = queue_resets.is_empty()
-        || queue_resets
+    let is_reset_by_client = !queue_resets.is_empty()
+        && queue_resets
             .iter()
-            .any(|reset| reset.offline_old_and_target_offsets.is_none());
-    let mut listing = ResultTable::new(if is_reset_by_broker {
-        &BROKER_RESET
+            .all(|reset| reset.offline_old_and_target_offsets.is_some());
+    let (layout, performer) = if is_reset_by_client {
+        (offline_layout, ResetPerformer::AdminClient)
     } else {
-        offline_layout
-    });
+        (&BROKER_RESET, ResetPerformer::Brokers)
+    };
+
+    let mut listing = ResultTable::new(layout);
     for reset in queue_resets {
         let broker_name = json!(reset.queue.broker_name);
         let queue_id = json!(reset.queue.queue_id);
         match reset.offline_old_and_target_offsets {
-            Some((old, target_offset)) if !is_reset_by_broker => listing.row([
+            Some((old, target_offset)) if is_reset_by_client => listing.row([
                 broker_name,
                 queue_id,
                 json!(old.broker_offset),
@@ -167,7 +172,13 @@ async fn reset(
             _ => listing.row([broker_name, queue_id, json!(reset.new_consumer_offset)]),
         }
     }
-    Ok((listing, is_reset_by_broker))
+    Ok((listing, performer))
+}
+
+/// Returns the value of `--broker`. Unlike `call.get`, this also works for
+/// `skipAccumulatedMessage`, which does not define that option.
+fn selected_broker_address(call: &CommandContext) -> Option<&String> {
+    call.matches.try_get_one("broker").ok().flatten()
 }
 
 /// `resetOffsetByTime`: resets a consumer group to the offsets at `--timestamp`. This covers all
@@ -191,13 +202,12 @@ async fn reset_by_time(call: CommandContext) -> Result<()> {
         -1 => OffsetResetTarget::End,
         ms => OffsetResetTarget::Time(ms),
     };
-    let (listing, is_reset_by_broker) = reset(&call, target, &RESET).await?;
+    let (listing, performer) = reset(&call, target, &RESET).await?;
 
-    // The wording of Apache's tool depends on whether the brokers or the tool performed the reset.
-    let (prefix, group_label) = if is_reset_by_broker {
-        ("start reset consumer offset by specified,", "group")
-    } else {
-        ("reset consumer offset by specified", "consumerGroup")
+    // The wording of Apache's tool depends on who performed the reset.
+    let (prefix, group_label) = match performer {
+        ResetPerformer::Brokers => ("start reset consumer offset by specified,", "group"),
+        ResetPerformer::AdminClient => ("reset consumer offset by specified", "consumerGroup"),
     };
     call.output.show(&listing.json(), || {
         say!("{prefix} {group_label}[{group}], topic[{topic}], force[{force}], timestamp(string)[{time_text}], timestamp(long)[{time_ms}]");

@@ -241,46 +241,62 @@ async fn update_perm(call: CommandContext) -> Result<()> {
     let topic = call.require("topic");
     let perm: i32 = call.require_number("perm")?;
     let route = call.admin.require_route(topic).await?;
-    let is_single_broker = call.get("brokerAddr").is_some();
+    let masters = call.masters("brokerAddr", "clusterName").await?;
 
-    for address in call.masters("brokerAddr", "clusterName").await? {
-        let queue_data = route
-            .broker_datas
-            .iter()
-            .find(|data| data.broker_addrs.get(&MASTER_ID) == Some(&address))
-            .and_then(|data| queues_on(&route, &data.broker_name));
-        let Some(queue_data) = queue_data else {
-            // With `--clusterName`, skip the masters that do not have the topic. With
-            // `--brokerAddr`, the named broker must have it.
-            if !is_single_broker {
-                continue;
-            }
+    if let Some(address) = call.get("brokerAddr") {
+        let Some(queue_data) = queues_on_master(&route, address) else {
             bail!("{address} is no master with the topic {topic}");
         };
-
-        if is_single_broker && queue_data.perm == perm {
+        if queue_data.perm == perm {
             say!("new perm equals to the old one!");
             return Ok(());
         }
 
-        // `create_topic` replaces all settings of the topic, so copy the current settings from the
-        // route.
-        let config = TopicConfig {
-            topic_sys_flag: queue_data.topic_sys_flag,
-            write_queue_nums: queue_data.write_queue_nums,
-            ..TopicConfig::new(topic, queue_data.read_queue_nums, perm)
-        };
-        call.admin.create_topic(&address, &config).await?;
-        say!(
-            "update topic perm from {} to {perm} in {address} success.",
-            queue_data.perm
-        );
-        if is_single_broker {
-            let no_attributes = "";
-            say!("{}.", java::topic(&config, no_attributes));
+        let config = set_perm_on_master(&call, address, topic, queue_data, perm).await?;
+        let no_attributes = "";
+        say!("{}.", java::topic(&config, no_attributes));
+    } else {
+        for address in &masters {
+            if let Some(queue_data) = queues_on_master(&route, address) {
+                set_perm_on_master(&call, address, topic, queue_data, perm).await?;
+            }
         }
     }
     Ok(())
+}
+
+/// Returns the queue data that `route` has for the master at `address`. Returns `None` if no master
+/// with that address has the topic.
+fn queues_on_master<'a>(route: &'a TopicRouteData, address: &str) -> Option<&'a QueueData> {
+    let broker = route.broker_datas.iter().find(|data| {
+        data.broker_addrs
+            .get(&MASTER_ID)
+            .is_some_and(|master| master == address)
+    })?;
+    queues_on(route, &broker.broker_name)
+}
+
+/// Changes the permission of `topic` on one master, and prints the change. `queue_data` holds the
+/// topic's current settings on that master. Returns the new settings.
+async fn set_perm_on_master(
+    call: &CommandContext,
+    address: &str,
+    topic: &str,
+    queue_data: &QueueData,
+    perm: i32,
+) -> Result<TopicConfig> {
+    // `create_topic` replaces all settings of the topic, so copy the current ones.
+    let config = TopicConfig {
+        topic_sys_flag: queue_data.topic_sys_flag,
+        write_queue_nums: queue_data.write_queue_nums,
+        ..TopicConfig::new(topic, queue_data.read_queue_nums, perm)
+    };
+    call.admin.create_topic(address, &config).await?;
+    say!(
+        "update topic perm from {} to {perm} in {address} success.",
+        queue_data.perm
+    );
+    Ok(config)
 }
 
 /// The queue counts and the permission that a topic has on one broker.

@@ -1,5 +1,5 @@
-//! The files of a local cluster. The cluster's supervisor uses them to share its state with the
-//! other commands.
+//! The files of a local cluster. The cluster's supervisor uses these files to share its state with
+//! the other `rocketctl` commands.
 //!
 //! The directory `<data>/<namespace>/<name>/` contains:
 //!
@@ -188,9 +188,9 @@ impl LocalClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// Returns the existing broker groups by number, or `None` if they have not been stored yet.
-    /// Each number maps to the reason why the group is closed to new messages, or to `None` if the
-    /// group is open.
+    /// Returns the existing broker groups by number, or `None` if they have not been stored yet. If
+    /// a group is closed to new messages, its value in the map is the reason. If a group is open,
+    /// its value is `None`.
     pub(crate) fn groups(&self) -> Result<Option<BTreeMap<i32, Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }
@@ -332,8 +332,8 @@ pub(crate) struct LocalClusterState {
     #[serde(rename = "supervisor")]
     pub(crate) supervisor_pid: u32,
     pub(crate) phase: LocalClusterPhase,
-    /// The number of the last applied manifest. `up` waits until this reaches the number of the
-    /// manifest that it submitted.
+    /// The revision number of the last applied manifest. After `up` has submitted a manifest, it
+    /// waits until this field reaches that manifest's number.
     pub(crate) revision: u64,
     /// Why the last manifest could not be applied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -447,7 +447,7 @@ pub(crate) enum ConfiguredBrokerRole {
     Elected,
 }
 
-/// The name servers for a command without -n: those of the running local cluster.
+/// Returns the name servers of the running local cluster. A command uses them if `-n` is not given.
 pub(crate) fn local_name_servers(
     root: &LocalClustersRootDir,
     cluster: Option<&str>,

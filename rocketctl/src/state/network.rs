@@ -1,6 +1,6 @@
-//! Addresses for pods. On Linux all of 127.0.0.0/8 is local, so each cluster gets a /24 network,
-//! and each pod an address in it with the standard ports. On systems with a single loopback address
-//! (macOS) each pod gets ports of its own.
+//! Assigns addresses to the pods of local clusters. On Linux, all of 127.0.0.0/8 is local. So each
+//! cluster gets a /24 network, and each pod gets an address in that network and uses the standard
+//! ports. On systems with a single loopback address (macOS), each pod gets its own ports instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -11,20 +11,21 @@ use serde::{Deserialize, Serialize};
 /// The highest value that the last octet of a pod's address can have. If a cluster has its own /24
 /// network, this is also the highest slot that a pod can get.
 const LAST_HOST: u8 = 254;
-/// The slot of the first name server. Brokers begin at a higher slot, so that additional name
-/// servers get slots next to the first.
+/// The slot of the first name server. A slot is the number that determines a pod's address or
+/// ports. Brokers begin at a higher slot, so that all name servers get consecutive slots.
 pub(crate) const FIRST_NAME_SERVER: u8 = 1;
 /// The slot of the first broker.
 pub(crate) const FIRST_BROKER: u8 = 11;
 /// The ports of a broker, in this order: clients, VIP channel, replication, probes, elections.
 const BROKER_PORTS: [u16; 5] = [10_911, 10_909, 10_912, 10_913, 40_911];
 /// The first port for clusters that share a single address. Each cluster gets a block of ports, and
-/// each pod ten ports of that block.
+/// each pod gets ten ports of that block.
 const FIRST_PORT: u16 = 20_000;
 const PORTS_PER_CLUSTER: u16 = 1_000;
 const PORTS_PER_POD: u16 = 10;
 
-/// The network of a cluster. It is stored on disk, because message ids contain addresses.
+/// The loopback network of a cluster. It is stored on disk and reused, because message ids contain
+/// the addresses of brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(crate) enum LoopbackNetwork {
@@ -80,9 +81,9 @@ impl PodAddressAllocator {
         }
     }
 
-    /// Returns the port on which the pod in `slot` listens, for the container port with this
-    /// `index`. If the cluster has its own network, the result is `standard_port`. On a shared
-    /// address, the result is one of the ports that are reserved for the slot.
+    /// Returns the port that the pod in `slot` uses for its container port number `index`. If the
+    /// cluster has its own network, the result is `standard_port`. On a shared address, the result
+    /// is one of the ports that are reserved for the slot.
     pub(crate) fn port(&self, slot: u8, index: usize, standard_port: u16) -> u16 {
         match self.network {
             LoopbackNetwork::Own { .. } => standard_port,
@@ -98,11 +99,12 @@ pub(crate) fn has_loopback_range() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).is_ok()
 }
 
-/// Finds a network that is not in `used_networks`, and in which `can_bind` accepts the addresses of
-/// the first name server and the first broker.
+/// Finds a free network for a cluster. The network must not be in `used_networks`. In addition,
+/// `can_bind` must accept the addresses that the first name server and the first broker would have
+/// in that network.
 ///
 /// `has_many_addresses` is the result of [`has_loopback_range`]. If it is true, a /24 network is
-/// preferred. The same `seed` always tries the /24 networks in the same order.
+/// preferred. With the same `seed`, the /24 networks are always tried in the same order.
 pub(crate) fn choose(
     seed: &str,
     used_networks: &BTreeSet<LoopbackNetwork>,
@@ -136,8 +138,8 @@ fn own_networks(seed: &str) -> impl Iterator<Item = LoopbackNetwork> {
     // the broadcast address.
     const NETWORK_COUNT: u32 = 254 * 256;
 
-    // Hash the seed with FNV-1a, so that different clusters begin at different networks, but each
-    // cluster always at the same one.
+    // Hash the seed with FNV-1a. Different clusters then begin their search at different networks,
+    // and a given cluster always begins at the same network.
     let hash = seed.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
     });

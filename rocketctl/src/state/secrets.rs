@@ -128,12 +128,12 @@ impl LocalSecretStore<'_> {
             Some(data) => data,
             None => make()?,
         };
-        self.keep(name, data)
+        self.store_secret(name, data)
     }
 
     /// Adds a Secret to `resolved_secrets`, and writes it to disk unless this is a dry run. Returns
     /// `data`.
-    fn keep(&mut self, name: &str, data: SecretData) -> Result<SecretData> {
+    fn store_secret(&mut self, name: &str, data: SecretData) -> Result<SecretData> {
         if self.writes_files {
             self.write(name, &data)?;
         }
@@ -159,11 +159,13 @@ impl LocalSecretStore<'_> {
         })?;
         security::check_certificate(&data).map_err(|why| unusable(secret_name, &why))?;
 
-        // A change of certificates takes several steps. In the last step, the servers verify their
-        // peers and trust a single CA. Verify the certificate against its CA only in that step,
-        // because earlier steps still use the old Secret, which may have expired. A bad new
-        // certificate is still caught early: the last step is tried as a dry run before the change
-        // begins.
+        // A cluster changes its certificate in several steps, and this function runs for each step.
+        // In the last step, the servers verify their peers and trust a single CA. Verify the
+        // certificate against its CA only in that step, because the earlier steps still use the old
+        // Secret, whose certificate may have expired.
+        //
+        // A bad new certificate is still caught early, because the last step is tried as a dry run
+        // before the change begins.
         let is_last_step = cluster
             .security
             .tls
@@ -179,7 +181,7 @@ impl LocalSecretStore<'_> {
                 .map_err(|error| unusable(secret_name, &error))?;
         }
 
-        self.keep(secret_name, data).map(drop)
+        self.store_secret(secret_name, data).map(drop)
     }
 
     /// Issues the servers' certificate from the cluster's own CA, if the certificate is missing or
@@ -202,7 +204,7 @@ impl LocalSecretStore<'_> {
             .and_then(|text| remoting::tls::expires(text));
         match expiry {
             Some(expires_at) if !security::needs_renewal(expires_at, now) => Ok(()),
-            _ => self.keep(name, issue()?).map(drop),
+            _ => self.store_secret(name, issue()?).map(drop),
         }
     }
 
@@ -221,8 +223,9 @@ impl LocalSecretStore<'_> {
         let admin = self.ensure_user(&admin_secret, security::ADMIN)?;
         validate_secret(&admin_secret, &admin)?;
 
-        // The brokers authenticate to each other as an internal user. During a password rotation
-        // there are two such users, one for each generation of the password.
+        // The brokers authenticate to each other as an internal user. A password rotation replaces
+        // that user by one of a new *generation*. During the rotation, the brokers sign with one
+        // generation and also accept a second one, so both need a Secret.
         let rotation = cluster.security.password_rotation;
         for generation in [Some(rotation.signs_with), rotation.also_accepts]
             .into_iter()
@@ -234,7 +237,7 @@ impl LocalSecretStore<'_> {
 
             // The brokers' Secret also holds configuration values with credentials, such as the
             // administrator's.
-            self.keep(&name, security::broker_secret_data(&broker_user, &admin))?;
+            self.store_secret(&name, security::broker_secret_data(&broker_user, &admin))?;
         }
 
         for (secret, user) in users {
@@ -318,9 +321,9 @@ pub(crate) fn user_secret_names(
         .collect()
 }
 
-/// Returns the users that have a Secret on disk but no RocketUser object in the manifest any more.
-/// The result maps Secret names to user names. `current_secrets` are the names of the Secrets that
-/// are still in use.
+/// Returns the users that were removed from the manifest: their Secret is still on disk, but their
+/// RocketUser object is gone. The result maps Secret names to user names. `current_secrets` are the
+/// names of the Secrets that are still in use.
 pub(crate) fn removed_users(
     cluster: &Path,
     current_secrets: &BTreeSet<String>,
@@ -411,7 +414,7 @@ impl LocalCredentialPaths {
 
     /// Fills in what `config` lacks to connect to this cluster: the credentials and the TLS
     /// context. Values that `config` already has are kept.
-    pub(crate) fn complete(&self, config: &mut ClientConfig) -> Result<()> {
+    pub(crate) fn fill_in_client_config(&self, config: &mut ClientConfig) -> Result<()> {
         let read_file = |directory: &Path, key: &str| {
             let path = directory.join(key);
             std::fs::read_to_string(&path)
@@ -430,18 +433,18 @@ impl LocalCredentialPaths {
         }
 
         if let (None, Some(directory)) = (&config.tls, &self.tls) {
-            // If the servers are to be verified, trust the current CA. During a change of CA, also
-            // trust the extra CA. `None` turns the verification off.
-            let trusted_cas = self.verifies_servers.then(|| {
+            // Trust the current CA and, during a change of CA, also the extra CA.
+            let read_trusted_cas = || {
                 std::iter::once(directory)
                     .chain(&self.extra_ca)
                     .map(|directory| Ok(read_file(directory, security::CA_CERTIFICATE)? + "\n"))
                     .collect::<Result<String>>()
-            });
+            };
             config.tls = Some(TlsContext::from_pem(&ClientTlsPemBundle {
                 certificate: read_file(directory, security::CERTIFICATE)?,
                 key: read_file(directory, security::PRIVATE_KEY)?,
-                ca_certificate: trusted_cas.transpose()?,
+                // `None` turns the verification of servers off.
+                ca_certificate: self.verifies_servers.then(read_trusted_cas).transpose()?,
             })?);
         }
         Ok(())

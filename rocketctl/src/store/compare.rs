@@ -1,5 +1,6 @@
 //! The commands `rocketctl store inspect` and `compare`. They check whether a stopped member of a
-//! group has every message that the other members have, so that it may become the next master.
+//! group may become the next master. To qualify, the member must have every message that the other
+//! members have.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -43,8 +44,8 @@ impl StoreLocationArgs {
 pub(super) struct CommitLogSummary {
     min_phy_offset: u64,
     max_phy_offset: u64,
-    /// The checksum of the last record. It distinguishes diverged logs that have the same length:
-    /// the last records of such logs differ at least in their store time.
+    /// The checksum of the last record. It distinguishes two logs that have diverged but have the
+    /// same length. The last records of two such logs differ at least in their store time.
     last_record_crc: u32,
 }
 

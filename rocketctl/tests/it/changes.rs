@@ -165,8 +165,8 @@ fn topic_create_keeps_unspecified_settings_on_each_broker() {
     assert_eq!(c.shapes("new"), [[8, 8, 2]; 2]);
     c.ok("topic create wide --write-queues 12");
     assert_eq!(c.shapes("wide"), [[12, 12, 6]; 2]);
-    // If one broker lacks the topic, `topic create` adds the topic there with the settings that it
-    // has on the other broker.
+    // If only one broker has the topic, `topic create` adds the topic to the other broker, and
+    // copies the settings from the broker that has it.
     c.ok("mqadmin updateTopic -b $B -t half -r 3 -w 3 -a +message.type=DELAY");
     let printed = c.ok("topic create half --perm rw");
     assert!(printed.contains(&c.addresses()[1]), "{printed}");
@@ -297,7 +297,7 @@ fn without_a_terminal_hiding_messages_needs_the_yes_flag_but_deleting_does_not()
     );
     for line in [
         "consumer reset billing -t orders --to latest --execute",
-        // This group has no offsets yet.
+        // The group `idle` has no offsets yet.
         "consumer reset idle -t orders --to latest --execute -o json",
         // This command raises the number of queues on one broker, and lowers it on the other.
         "topic create orders -q 3",
@@ -474,7 +474,8 @@ fn a_command_fails_if_one_broker_does_not_answer() {
     }
     assert_eq!(c.shapes("orders"), [[2, 2, 6]; 2]);
 
-    // The broker disappears from the route before its queue has been read.
+    // `broker-c` disappears from the route before `consume` has read that broker's queue. The
+    // command must then fail.
     let consume = "consume -t orders --from-first";
     let mut consume = c.with_args(consume, |args| c.fixture.command(args));
     let mut consumer = consume.stderr(Stdio::piped()).spawn().unwrap();
@@ -542,8 +543,8 @@ fn unacknowledged_send_fails_and_is_not_retried() {
     let error = text(&send.stdout(writer).output().unwrap().stderr);
     assert!(error.contains("2 of 4 messages"), "{error}");
 
-    // The offset of a dead letter selects the queue to which it is resent. So half of the dead
-    // letters go to the failing broker.
+    // When a dead letter is resent, its offset selects the destination queue. So half of the 16
+    // dead letters go to the failing broker.
     let letters = "send -t %DLQ%billing -m x -c 16 -p RETRY_TOPIC=orders";
     c.fails(letters, "SLAVE_NOT_AVAILABLE");
     c.fails("dead-letter resend billing --all --to-topic", "8 of 16");

@@ -1,4 +1,4 @@
-//! The console's view of a group with failover, and of a message's trace.
+//! Tests how the console shows a group with failover, and how it shows the trace of a message.
 
 use std::net::SocketAddr;
 

@@ -269,7 +269,8 @@ fn the_sidecar_reports_backups_of_another_log_and_leaves_them_alone() {
     drop(back_up(&f, &pod));
     fs::remove_dir_all(mount(&f, &pod, "data")).unwrap();
     store_message(&f, &spec, "new");
-    // The operator copies the sidecar's response into the cluster's `Degraded` condition.
+    // Check the text of the sidecar's response, because the operator copies that text into the
+    // cluster's `Degraded` condition.
     let report = format!("bucket/default/{POD} contains the backup of another log");
     ContainerProcess::start(&f, &pod, BACKUP).expect("GET /backups", "", &report);
     assert_eq!(restore(&f, &spec), ["old"]);

@@ -48,8 +48,8 @@ fn disaster(f: &LocalClusterFixture) {
     fs::remove_dir_all(f.data().join("default")).unwrap();
 }
 
-/// Starts the cluster without waiting for readiness. Then waits until the first broker refuses to
-/// start, and gives `reason` as the cause.
+/// Starts the cluster without waiting for readiness. Then waits until the first broker logs that it
+/// refuses to start because of `reason`.
 fn expect_refusal(f: &LocalClusterFixture, spec: &Value, reason: &str) {
     let file = f.file(&spec.to_string());
     f.run(&["up", "-d", "-f", file.to_str().unwrap(), "--timeout", "1"]);
@@ -106,7 +106,8 @@ fn same_manifest_restores_three_groups_with_their_users() {
     send(&f, "saved", 12);
     let before = users();
     f.ok(&["down"]);
-    // Only the brokers' Secret is kept.
+    // Keep the Secret with the brokers' internal credentials through the disaster. All other
+    // Secrets are lost.
     let secrets = f.data().join("default/demo/secrets");
     let internal = secrets.join("demo-rocketmq-internal");
     let kept = f.directory.path().join("kept");
@@ -154,9 +155,9 @@ fn a_group_with_failover_is_restored_only_if_no_member_has_data() {
     restore_only_if_no_member_has_data(failover);
 }
 
-/// Waits until each member of the first group has a backup that passes a restore drill with this
-/// many messages. The wait is needed because a send does not wait for all members, and a member
-/// backs up only the messages that it knows to be committed.
+/// Waits until each member of the first group has a backup from which a restore drill recovers
+/// `messages` messages. The wait is needed because a send does not wait for all members, and a
+/// member backs up only the messages that it knows to be committed.
 fn await_backups(f: &LocalClusterFixture, messages: usize) {
     let scratch = f.directory.path().to_str().unwrap();
     let members = fs::read_dir(f.data().join("default/demo")).unwrap();
@@ -262,7 +263,8 @@ fn corrupted_backup_object_fails_the_restore_drill() {
     assert!(log.unwrap().contains("serves 12 messages"));
 
     eventually_blocking("a failed drill", || {
-        // A later backup may replace the last part of the log.
+        // Damage the backed-up log again on every attempt, because a later backup may replace the
+        // last part of that log.
         for time in fs::read_dir(backups(&f, "demo-broker-0-0").join("objects")).unwrap() {
             for part in fs::read_dir(time.unwrap().path().join("commitlog"))
                 .into_iter()
@@ -278,8 +280,9 @@ fn corrupted_backup_object_fails_the_restore_drill() {
     assert_eq!(f.bodies("orders").len(), 12);
 }
 
-/// The S3 server rejects every request. The test checks only whether the sidecar trusts the
-/// server's certificate and sends a request, and which keys sign that request.
+/// The fake S3 server in this test rejects every request. The test checks only that the sidecar
+/// trusts the server's certificate and sends a request, and that the expected keys sign that
+/// request.
 #[tokio::test]
 async fn running_sidecar_picks_up_a_private_ca_and_rotated_keys() {
     let f = LocalClusterFixture::new();

@@ -64,8 +64,9 @@ fn promote_pod(f: &LocalClusterFixture, spec: &Value, pod: &str) -> Output {
         answer(arguments, json!({"data": data}).to_string());
     }
 
-    // Let a shell write the script. If this process wrote it, a child process of another test could
-    // inherit the open file. A file that is open for writing cannot be executed.
+    // Let a shell write the script. If this process wrote the script, a child process of another
+    // test could inherit the open file. Running the script would then fail, because a file that is
+    // open for writing cannot be executed.
     let kubectl = directory.path().join("kubectl");
     let install = ["-c", r#"printf %s "$1" > "$0" && chmod +x "$0""#];
     let installed = Command::new("sh")

@@ -34,7 +34,7 @@ fn setting_that_breaks_startup_is_rolled_back_and_a_good_one_passes_the_send_che
     };
     let before = checks();
     f.up(&file("SYNC_FLUSH", ""), &[]);
-    // Expect two send checks: one before the restart and one after it. A group is checked after a
-    // restart only if it passed the check before the restart.
+    // Expect two send checks: one before the restart and one after it. The second check runs only
+    // if the broker group has passed the first.
     assert!(checks() >= before + 2);
 }

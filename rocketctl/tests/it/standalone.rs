@@ -124,7 +124,8 @@ fn standalone_serves_through_mapped_ports_and_keeps_its_messages() {
     let before = broker.connections();
     run(&f, &names, "send -t orders -m first");
     assert!(broker.connections() > before);
-    // With this setting, gRPC clients get routes with the address to which they connected.
+    // With `useEndpointPortFromRequest`, the routes that a gRPC client gets contain the address to
+    // which that client has connected.
     let config = run(&f, &names, "broker config -k useEndpointPortFromRequest");
     assert!(config.contains("true"), "{config}");
 
@@ -184,8 +185,9 @@ fn standalone_exits_if_it_cannot_create_a_topic() {
     assert_eq!(server.lines.iter().next(), None);
 }
 
-/// Runs the commands of upstream's quick start for 5.x, and then those of the usual Testcontainers
-/// class. `mqshutdown` is left out, because it would stop the brokers of other tests.
+/// Runs the commands of upstream's quick start for 5.x, and then the commands that a typical
+/// Testcontainers class runs. `mqshutdown` is left out, because it would stop the brokers of other
+/// tests.
 #[test]
 fn the_commands_for_upstreams_image_run() {
     let f = LocalClusterFixture::new();

@@ -27,7 +27,8 @@ fn only_the_most_recent_member_of_a_java_group_is_converted() {
     });
 
     let to = path("new");
-    // The member `n2` has the most entries, but they are from an old term.
+    // The member `n2` has the most entries, but they are from an old term. So the conversion must
+    // succeed only for the store of `n0`.
     for id in ["n2", "n1", "n0"] {
         let conf = path(id);
         let mut args = vec!["store", "convert-dledger", "-c", &conf, "--to", &to];

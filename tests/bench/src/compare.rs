@@ -183,7 +183,8 @@ impl BenchScenario {
     }
 }
 
-/// The name used in the markers that enclose the summary in the Markdown file.
+/// The name of the summary section in the Markdown file. The section's start and end markers
+/// contain this name.
 const SUMMARY: &str = "summary";
 /// Marks a row that was measured while upstream's broker was still warming up.
 const NOT_WARM: &str = " †";
@@ -201,7 +202,8 @@ pub(super) const WARMING_RUN: f64 = 3.0;
 /// The window size for detecting the end of the warm-up. The latest `WARM_RUNS` runs are compared
 /// with the `WARM_RUNS` runs before them.
 const WARM_RUNS: usize = 4;
-/// Upstream counts as warm once its speed has increased by less than this fraction.
+/// Upstream's broker counts as warm once its CPU time per message falls by no more than this
+/// fraction from one window of runs to the next.
 const WARMUP_TOLERANCE: f64 = 0.02;
 
 /// The fraction of the disk that must be free to compare brokers. Upstream's broker deletes files
@@ -300,8 +302,8 @@ pub(super) struct ComparedBenchMetric {
     more_is_better: bool,
     /// The minimum ratio that meets the target, if there is a target.
     bar: Option<f64>,
-    /// Set if the metric is a delivery latency: the offered rate in sends per second, and the
-    /// percentile.
+    /// The position of the metric in the delivery chart: the offered rate in sends per second, and
+    /// the percentile. This is set only if the metric is a delivery latency.
     delivery_chart_point: Option<(u32, u8)>,
 }
 
@@ -710,14 +712,15 @@ impl BenchContext<'_> {
             .collect())
     }
 
-    /// Puts load on upstream's broker until the broker stops getting faster. Returns whether it
-    /// stopped within the time limit, and a summary.
+    /// Puts load on upstream's broker until the broker stops getting faster. Returns whether the
+    /// broker has warmed up within the time limit, and a text that summarizes the warm-up.
     pub(super) fn warm(&self, run: impl Fn() -> Result<BenchLoadReport>) -> Result<(bool, String)> {
         let mut costs = Vec::new();
         let mut seconds = 0.0;
         loop {
-            // The CPU time per message is a better measure than the throughput, because other
-            // programs use the machine, too. A cold JVM may complete no message in a run.
+            // Judge the warm-up by the CPU time per message. The throughput would be less reliable,
+            // because other programs also use the machine. A run may yield no value, because a cold
+            // JVM may complete no message.
             let report = run()?;
             costs.extend(report.broker_cpu_us_per_message);
             seconds += WARMING_RUN;
@@ -774,7 +777,8 @@ impl BenchContext<'_> {
     }
 }
 
-/// The date, the commit that is checked out in the current directory, and the machine.
+/// Describes this benchmark run by the date, the Git commit of the current directory, and the
+/// machine.
 fn describe_run() -> String {
     let commit = Command::new("git")
         .args(["describe", "--always", "--dirty", "--exclude=*"])

@@ -21,7 +21,7 @@ const PAGE_LOADS: usize = 5;
 /// How long simulated browsers keep pages open while the requests to the brokers are counted.
 const WATCHED: Duration = Duration::from_secs(60);
 
-/// Measures the row `console`.
+/// Runs the benchmark for the row `console` of the results.
 pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let dir = bench.dir.join("ours");
     for broker in 0..BROKERS {
@@ -123,7 +123,7 @@ pub(super) fn measure(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// The topics of a broker, as it stores them.
+/// Returns the topic table of one broker, in the format in which the broker stores it.
 fn topics(broker: usize) -> Value {
     let names = (0..TOPICS)
         .filter(|topic| (0..COPIES).any(|copy| (topic + copy) % BROKERS == broker))

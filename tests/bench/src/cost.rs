@@ -60,7 +60,8 @@ pub(super) enum PerMessageCostMetric {
 }
 
 impl PerMessageCostMetric {
-    /// Returns the highest count that passes. It is a few per cent above the usual measurement.
+    /// Returns the highest value of this metric that passes the check. The threshold is a few per
+    /// cent above the usual measurement.
     fn threshold(self) -> f64 {
         match self {
             Self::Send => 11_000.0,
@@ -75,8 +76,8 @@ impl PerMessageCostMetric {
             // No hand-off between threads is expected. The margin allows for threads that wake up
             // periodically.
             Self::HandOffs => 0.02,
-            // This count varies, because the scheduler decides whether a second thread is woken for
-            // the two pulls.
+            // The number of system calls varies, because the scheduler decides whether a second
+            // thread is woken to answer the two waiting pulls.
             Self::DeliveryCalls => 11.0,
         }
     }
@@ -140,8 +141,8 @@ const CONF: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\n";
 /// Settings that leave so little memory for recent messages that most pulls read from files.
 const SMALL_MEMORY: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ntailRingBytes=1048576\nmaxMessageSize=65536\n";
-/// Settings that keep retention from running. A retention pass visits every queue, which would add
-/// to some measurements but not to others.
+/// Settings that keep retention from running. A retention pass visits every queue. It would run
+/// during some measurements but not during others, and so distort the counts.
 const NO_RETENTION: &str =
     "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\ncleanResourceInterval=3600000\n";
 const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenablePropertyFilter=true\n";
@@ -149,9 +150,10 @@ const FILTER: &str = "flushDiskType=ASYNC_FLUSH\nworkerThreads=2\nenableProperty
 const WAITING: u32 = 10_000;
 /// How long the suspended long polls would wait for a message.
 const WAIT: Duration = Duration::from_secs(3_600);
-/// How often a count is measured before it is reported as too high. Repeating is safe, because
-/// noise can only increase a count. Noise comes from the broker's other work, or from how many
-/// responses share a write.
+/// The maximum number of times that a count is measured. The count is reported as too high only if
+/// every measurement is too high. Repeating is safe, because noise can only increase a count. The
+/// noise comes from the broker's other work, and from the varying number of responses that share a
+/// write.
 const TRIES: usize = 3;
 /// The number of messages to pull. With [`CONF`], all of them are still in the broker's memory.
 const TO_PULL: u64 = 8_000;
@@ -160,8 +162,8 @@ const WARM_UP_MESSAGES: u64 = 1_000;
 /// connections has the same share in the result on slow and fast machines.
 const MEASURED_SENDS: u64 = 10_000;
 const MEASURED_PULLS: u64 = 100_000;
-/// The number of gRPC messages in a measurement. It is lower than [`TO_PULL`], because a group
-/// receives each message only once.
+/// The number of gRPC messages in a measurement. It must be lower than [`TO_PULL`], the number of
+/// stored messages, because a consumer group can receive each message only once.
 const MEASURED_GRPC_MESSAGES: u64 = 6_000;
 /// How long a tracer may take to write its result.
 const TRACE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -201,12 +203,13 @@ fn warm(servers: &BenchCluster) -> Result<Option<TcpStream>> {
 fn warm_with_pulls(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     warm(servers)?;
     scenarios::make_topic(servers, "Waiting", WAITING)?;
-    load::waiting_pulls(servers.broker, "Waiting", WAITING, WAIT).map(Some)
+    load::start_long_polls(servers.broker, "Waiting", WAITING, WAIT).map(Some)
 }
 
-/// Creates the same queues as [`warm_with_pulls`], but without the suspended pulls. Both sides of
-/// the comparison need the queues, because the periodic work on queues adds to the cost per send,
-/// more so on a slower machine.
+/// Creates the same queues as [`warm_with_pulls`], but without the suspended pulls. This is the
+/// baseline for measuring what suspended pulls add to the cost of a send. The baseline needs the
+/// same queues, because the periodic work on queues also adds to that cost, especially on a slow
+/// machine.
 fn warm_with_queues(servers: &BenchCluster) -> Result<Option<TcpStream>> {
     drop(warm_with_pulls(servers)?);
     warm(servers)
@@ -216,8 +219,9 @@ fn measured_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 64, MEASURED_SENDS)
 }
 
-/// Sends one message at a time. With many connections, the scheduler would determine how many sends
-/// share a write. That would change the count by more than the difference that is to be measured.
+/// Sends one message at a time, over a single connection. With many connections, the scheduler
+/// would determine how many sends share a write. The resulting noise would be larger than the
+/// difference in cost that is to be measured.
 fn measured_single_sends(servers: &BenchCluster) -> Result<u64> {
     sends(servers, 1, MEASURED_SENDS)
 }
@@ -389,7 +393,8 @@ fn calls(
     Ok((all, calls(&text, "futex").unwrap_or(0.0), messages))
 }
 
-/// Waits for the file that a tracer writes when its program has ended.
+/// Waits until the tracer has written its result to `file`, which it does after the traced program
+/// has ended. Returns the result as parsed by `read`.
 fn written<T>(file: &Path, read: impl Fn(&str) -> Option<T>) -> Result<T> {
     let end = Instant::now() + TRACE_OUTPUT_TIMEOUT;
     loop {

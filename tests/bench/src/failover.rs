@@ -1,5 +1,6 @@
-//! The failover benchmarks. They measure how long Apache's Java clients with default settings wait
-//! when their master is killed or stopped, and what overhead elections add while nothing fails.
+//! The failover benchmarks. They measure how long Apache's Java clients wait when their master is
+//! killed or stopped. The clients use their default settings. The benchmarks also measure the
+//! overhead of elections while nothing fails.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
@@ -22,7 +23,8 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const ROUTE_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The time between the end of a master's process and its restart.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// If the clients do not continue within this time, the measurement fails.
+/// The time limit for the clients to resume sending and consuming. If they take longer, the
+/// measurement fails.
 const LIMIT: Duration = Duration::from_secs(180);
 /// A master and a slave in sync mode. The master continues alone if the slave fails
 /// (`dataDurability: Preferred`).
@@ -161,8 +163,8 @@ fn longest(seconds: impl Iterator<Item = f64>) -> f64 {
     seconds.fold(0.0, f64::max)
 }
 
-/// The median and the longest client gaps over all master changes of one broker implementation, in
-/// seconds.
+/// The median and the longest interruption that the clients observed, in seconds. The values cover
+/// all master changes that were measured for one broker implementation.
 struct FailoverResult {
     producer_median: f64,
     producer_longest: f64,
@@ -188,8 +190,8 @@ fn change_masters(
     let mut all = Vec::new();
 
     for n in 0..count {
-        // The gap may depend on the time until the clients' next route poll, so spread the master
-        // changes evenly over the poll interval.
+        // How long the clients are interrupted may depend on the time until their next route poll.
+        // So spread the master changes evenly over the poll interval.
         let phase = ROUTE_POLL_INTERVAL * (2 * n + 1) / (2 * count);
         let now = Instant::now();
         thread::sleep(next_time(started + phase, now) - now);

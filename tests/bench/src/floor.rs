@@ -3,7 +3,8 @@
 //! to the log and one write per connection. It has no index, checksums, consumer offsets or
 //! retention, and trusts its clients. Most of its CPU cost comes from wake-ups in the kernel.
 //!
-//! With replicas, a message is acknowledged once the first replica has written it too.
+//! If the server has replicas, it acknowledges a message once any one replica has also written the
+//! message.
 
 mod grpc;
 
@@ -23,13 +24,13 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 /// the topic and the properties.
 const RECORD_HEAD: usize = 88;
 const RECORD_TAIL: usize = 120;
-/// The number of records that a queue keeps in memory. A consumer that lags further misses
-/// messages.
+/// The number of records that a queue keeps in memory. A consumer that lags by more records than
+/// this misses messages.
 const KEPT_RECORDS: usize = 64;
 const READ_BUFFER: usize = 1 << 20;
 const MAX_EVENTS: usize = 64;
-/// The token that identifies events of the listening socket. The tokens of clients count up from 0,
-/// and those of replicas from `FIRST_REPLICA`.
+/// The token that identifies events of the listening socket. Client tokens count up from 0, and
+/// replica tokens count up from `FIRST_REPLICA`.
 const LISTENER: u64 = u64::MAX;
 const FIRST_REPLICA: u64 = 1 << 32;
 
@@ -147,7 +148,8 @@ fn run_master(listener: &TcpListener, log: &File, replicas: &[SocketAddr]) -> Re
                     output: Vec::new(),
                 });
             } else if let Some(replica) = id.checked_sub(FIRST_REPLICA) {
-                // Each report is one small write, so it is never split.
+                // A replica sends each report of its end offset in one small write, so a read never
+                // returns a partial report.
                 let mut reports = [0; 1024];
                 let count = replicas[replica as usize].read(&mut reports)?;
                 let last = reports[..count]

@@ -27,7 +27,8 @@ const PARENT: &str = "Sessions";
 const GROUP: &str = "bench";
 const MANY_TOPICS: u64 = 1_000_000;
 const CONSUMED_TOPICS: u64 = 100_000;
-/// The number of messages in a measured round. Upstream needs up to a millisecond for each.
+/// The number of messages in a measured round. Apache's broker needs up to a millisecond per
+/// message.
 const ROUND_MESSAGES: u64 = 20_000;
 const CLIENTS: u64 = 1_000;
 /// The prefix of the lite topics' names. Six digits follow it.
@@ -244,9 +245,12 @@ pub(super) fn many(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     ])
 }
 
-/// Warms up with a backlog of one message in each lite topic. Then, in each of `rounds` rounds,
-/// sends to some of the lite topics while their consumers wait. Returns the median CPU time per
-/// message in µs, from send to acknowledgement, and the anonymous memory in MiB.
+/// Measures the cost of delivering messages from lite topics. As a warm-up, consumers first read a
+/// backlog of one message in each lite topic. Then each of the `rounds` rounds sends to some of the
+/// lite topics while their consumers wait.
+///
+/// Returns the broker's median CPU time per message in µs, from send to acknowledgement, and the
+/// broker's anonymous memory in MiB.
 async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
     let producer = LiteClient::new(servers);
     let pid = servers.broker_pid();
@@ -291,8 +295,8 @@ async fn deliver(servers: &BenchCluster, rounds: usize) -> Result<(f64, f64)> {
             servers.side
         );
 
-        // Apache's broker can overlook a message until its next periodic scan, so it only has to
-        // deliver 90 % of the messages.
+        // Apache's broker can overlook a message until its next periodic scan. So require only 90 %
+        // of the messages from that broker.
         let least = match servers.side {
             BrokerImplementation::Original => expected * 9 / 10,
             _ => expected,

@@ -31,11 +31,11 @@ const CHART_RATES: [u32; 4] = [1_000, 3_000, 6_000, 10_000];
 /// The offered rates for gRPC, in sends a second. At the higher rate, the load generator needs most
 /// of a core.
 const GRPC_RATES: [u32; 2] = [1_000, 3_000];
-/// The target with replicas: our broker may use at most 0.7 times the CPU time of the earlier
-/// build.
+/// The target for the benchmarks with replicas: our broker may use at most 0.7 times as much CPU
+/// time as the earlier build of our broker that it is compared with.
 const LEAST_RATIO_WITH_REPLICAS: f64 = 1.0 / 0.7;
-/// The target in comparison with the floor server: our broker may cost at most 25% more than that
-/// server.
+/// The target for the comparison with the floor server, which is a minimal server that does only
+/// the work that any broker must do. Our broker may cost at most 25% more than that server.
 const LEAST_RATIO_TO_FLOOR: f64 = 1.0 / 1.25;
 
 /// Returns the load of the `pubsub` rows. Without a `rate`, one message is in flight at a time.
@@ -95,9 +95,9 @@ fn compare(
     };
 
     if other.side == BrokerImplementation::Original {
-        // Warm up the JVM explicitly. At a fixed rate, the JIT compiler takes all spare CPU time. A
-        // cold JVM therefore shows a constant cost per message, and would be mistaken for a warm
-        // one.
+        // Warm up the JVM explicitly. At a fixed send rate, the JIT compiler of a cold JVM uses all
+        // spare CPU time. The CPU time per message then stays constant, so a cold JVM would be
+        // mistaken for a warm one.
         load::run(&BenchWorkload {
             duration: Duration::from_secs_f64(bench.args.warmup),
             ..load(other, rates[0])

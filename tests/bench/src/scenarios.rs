@@ -23,7 +23,7 @@ use super::servers::{self, BenchCluster, BenchDeploymentMode, BrokerImplementati
 
 pub(super) const ASYNC: &str = "flushDiskType=ASYNC_FLUSH\n";
 pub(super) const SYNC: &str = "flushDiskType=SYNC_FLUSH\n";
-/// The number of starts that are measured. The median is printed.
+/// How many times the benchmark starts a broker to measure its startup. The median is printed.
 const STARTS: usize = 5;
 pub(super) const MIB: f64 = 1048576.0;
 
@@ -34,8 +34,8 @@ pub(super) fn sends(servers: &BenchCluster, connections: usize, window: usize) -
     }
 }
 
-/// Measures the rows `send` and `earlier-send`. Each load starts with new, empty stores, so that
-/// the benchmark needs less disk space.
+/// Measures the rows `send` and `earlier-send` of the comparison table. Each workload starts with
+/// new, empty stores, so that the benchmark needs less disk space.
 pub(super) fn send(
     bench: &BenchContext<'_>,
     side: BrokerImplementation,
@@ -74,8 +74,9 @@ pub(super) fn send(
     Ok(lines)
 }
 
-/// Measures the row `tail-latency`. Upstream's sustained rate is defined as the rate that upstream
-/// reaches in a closed loop on 64 connections (64x1).
+/// Measures the row `tail-latency` of the comparison table. Both brokers get messages at 80% of
+/// upstream's sustained rate. The sustained rate is the rate that upstream reaches on 64
+/// connections that each have one request in flight (64x1, a closed loop).
 pub(super) fn tail_latency(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     let start = |side| bench.start(side, BenchDeploymentMode::Alone, ASYNC);
     let original = start(BrokerImplementation::Original)?;
@@ -202,8 +203,8 @@ pub(super) fn pull(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )
 }
 
-/// An expression with three terms. The broker has to evaluate all of them for each message of
-/// [`filtered`].
+/// An SQL92 expression with three terms. For each message of a [`filtered`] workload, the broker
+/// has to evaluate all three terms.
 pub(super) const THREE_TERMS: &str = "color = 'red' AND size > 3 AND number = 7";
 
 /// Changes a load so that one in a thousand of its messages matches [`THREE_TERMS`].
@@ -349,10 +350,10 @@ fn readable(servers: &BenchCluster, topic: &str, messages: u64) -> Result<Durati
     })
 }
 
-/// The topic of the rows that measure 5.x clients.
+/// The topic for the benchmarks that measure 5.x clients, which pop their messages.
 const POPPED: &str = "Popped";
-/// Settings that let requests wait longer for a thread. By default upstream rejects a request after
-/// 200 ms, which happens on a busy machine.
+/// Broker settings that let a request wait longer for a thread. By default, upstream rejects a
+/// request that has waited for 200 ms. On a busy machine, requests do wait that long.
 const LONG_QUEUE_WAIT_CONF: &str = "flushDiskType=ASYNC_FLUSH\nwaitTimeMillsInSendQueue=10000\n";
 
 /// The row `grpc`.
@@ -422,8 +423,8 @@ pub(super) fn pop(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     )
 }
 
-/// Compares the brokers with consumers that pop. Each run uses a new consumer group, which reads
-/// the same messages from the beginning.
+/// Compares the two broker implementations, using consumers that pop. Each run uses a new consumer
+/// group, which reads the same messages from the beginning.
 fn popping(
     bench: &BenchContext<'_>,
     label: &str,
@@ -582,7 +583,7 @@ pub(super) fn signed(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         user.access_key, user.secret_key
     );
 
-    // Upstream looks for the file in its home directory.
+    // Upstream looks for `plain_acl.yml` under its home directory.
     let directory = bench.dir.join("original/b0/home/conf");
     fs::create_dir_all(&directory)?;
     fs::write(directory.join("plain_acl.yml"), accounts)?;
@@ -678,7 +679,7 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
             ),
             BenchResultRow::at_most(what("additional RSS"), additional, "MiB", 100.0),
             BenchResultRow::at_most(what("CPU time of a change"), cpu, "s", 1.0),
-            BenchResultRow::reported(what("until the change counts"), changed, "s"),
+            BenchResultRow::reported(what("until the change takes effect"), changed, "s"),
         ]);
         Ok(())
     };
@@ -748,8 +749,8 @@ pub(super) fn access(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
     Ok(lines)
 }
 
-/// Changes the accounts, and returns the seconds until the broker accepts a new account. Also
-/// returns the CPU time that the broker uses meanwhile.
+/// Runs `change`, which changes the broker's accounts. Returns the seconds until the broker accepts
+/// the new account `user`, and the CPU time that the broker uses meanwhile.
 fn measure_acl_reload(
     servers: &BenchCluster,
     user: &str,
@@ -833,7 +834,8 @@ pub(super) fn restart(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
 
         let mut times = Vec::new();
         for _ in 0..3 {
-            // Adds messages that the last recovery has not read.
+            // Send more messages, so that the next recovery has messages that no earlier recovery
+            // has read.
             run_until(&load, 10_000)?;
             ours.kill()?;
             times.push(ours.restart()?.as_secs_f64());
@@ -872,7 +874,7 @@ pub(super) fn queues(bench: &BenchContext<'_>) -> Result<Vec<BenchResultRow>> {
         })
     };
 
-    // Writes to each queue once, so that its files exist.
+    // Write to each queue once, so that the queue's files exist before the measurement.
     run("Many", MANY, 2.0)?;
     let mut growth = Vec::new();
     let mut few = Vec::new();

@@ -24,8 +24,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// because a former master forwards requests for up to half a minute before it exits.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The POM that lists upstream's servers. The POMs are embedded in the program, so that the command
-/// also works outside a checkout.
+/// The Maven POM that lists upstream's servers. This POM and the proxy's POM are embedded in the
+/// program, so that the benchmark also works outside a checkout of the repository.
 const POM: &str = include_str!("../java/pom.xml");
 const PROXY_POM: &str = include_str!("../java/proxy.xml");
 const DEFAULT_CLIENTS: &str = include_str!("../java/DefaultClients.java");
@@ -51,7 +51,8 @@ const GROUP_PORT: u16 = 30;
 /// Upstream's main classes.
 const NAME_SERVER_CLASS: &str = "org.apache.rocketmq.namesrv.NamesrvStartup";
 const BROKER_CLASS: &str = "org.apache.rocketmq.broker.BrokerStartup";
-/// The OpenSSL binding that Netty 4.1.65 in upstream 4.9.7 can use instead of Java's TLS.
+/// The OpenSSL binding for Netty 4.1.65, the Netty version in upstream 4.9.7. With this binding,
+/// upstream uses OpenSSL instead of Java's TLS.
 const OPENSSL: &str = "io.netty:netty-tcnative-boringssl-static:2.0.39.Final";
 /// The file with the TLS settings in a broker's directory.
 const TLS_FILE: &str = "tls.properties";
@@ -105,7 +106,8 @@ pub(super) enum BenchDeploymentMode {
     /// One broker with lite topics. The upstream side uses version 5.5.0, the first that supports
     /// them.
     Lite,
-    /// This many masters, each with its own broker name. Only our side supports it.
+    /// This many masters, each with its own broker name. The benchmark supports this mode only for
+    /// our servers.
     Masters(usize),
     /// A master with one slave. With `sync`, sends wait for the slave.
     Slave {
@@ -212,8 +214,8 @@ impl BenchCluster {
         self.brokers[self.at].id()
     }
 
-    /// Process ids of all brokers. With replication, the cost of a message is the sum over all of
-    /// them.
+    /// Returns the process ids of all brokers. With replication, the cost of a message must be
+    /// summed over all these processes.
     pub(super) fn broker_pids(&self) -> Vec<u32> {
         self.brokers.iter().map(Child::id).collect()
     }
@@ -258,9 +260,10 @@ impl BenchCluster {
         self.dir.join(format!("b{}", self.at)).join("store")
     }
 
-    /// Pauses or resumes all server processes of this side. While the other side is measured,
-    /// paused processes use no CPU but stay warm. This does nothing in controller mode and in our
-    /// dledger group, because a pause would cause an election.
+    /// Pauses or resumes all server processes of this side of the comparison. While the other side
+    /// is measured, the paused processes use no CPU but stay warmed up. This function does nothing
+    /// in controller mode and for our dledger group, because pausing the servers would cause an
+    /// election.
     pub(super) fn freeze(&self, frozen: bool) -> Result<()> {
         let is_ours = self.side != BrokerImplementation::Original;
         if self.mode.has_controller() || is_ours && self.mode == BenchDeploymentMode::Dledger {
@@ -323,8 +326,8 @@ impl BenchCluster {
     /// members are in sync with it. Records that master as the broker that accepts sends, and
     /// returns its epoch.
     ///
-    /// Trial sends cannot identify the master, because our other brokers forward sends to the
-    /// master.
+    /// Trial sends cannot identify the master. Our slaves and followers accept sends too, and
+    /// forward them to the master.
     pub(super) fn wait_for_election(&mut self, least_epoch: u64) -> Result<u64> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -702,7 +705,7 @@ pub(super) fn start_under(
                 listens(([127, 0, 0, 1], port).into())
                     && listens(([127, 0, 0, 1], port + GRPC_PORT).into())
             }
-            // No master can be elected until more members have started, so only check that this
+            // No master can be elected until more members have started. So check only that this
             // member's port is open.
             (BrokerImplementation::Original, _)
             | (_, BenchDeploymentMode::Dledger | BenchDeploymentMode::Controller { .. }) => {
@@ -901,7 +904,8 @@ fn maven(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// The command for upstream's proxy and broker in one process. The broker has the port `port`.
+/// Returns the command that runs upstream's proxy and broker in one process. The broker listens on
+/// `port`.
 fn proxy(jars: &Path, home: &Path, heap: &str, port: u16, name_server: u16) -> Result<Command> {
     let settings = home.join("proxy.json");
     fs::write(
@@ -968,8 +972,8 @@ fn with_openssl(jars: &Path, home: &Path, heap: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Returns the command for an upstream server with this heap size, which stores its data in `dir`.
-/// `more` is an additional directory with jars.
+/// Returns the command that runs an upstream server with the heap size `heap`. The server stores
+/// its data in `dir`. `more` is an additional directory with jars.
 fn java(
     jars: &Path,
     dir: &Path,

@@ -19,7 +19,7 @@ pub(super) const CHART: &str = "images/performance.svg";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct SavedBenchResults(Vec<BenchScenarioResult>);
 
-/// The results of one benchmark scenario, as far as the summary needs them.
+/// The results of one benchmark scenario, reduced to the values that the summary needs.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct BenchScenarioResult {
     pub(super) scenario: String,
@@ -32,7 +32,8 @@ pub(super) struct BenchScenarioResult {
     pub(super) missed: Vec<String>,
 }
 
-/// Our throughput divided by upstream's, both in messages per second, over all pairs of runs.
+/// The ratio of our throughput to upstream's throughput, summarized over all pairs of runs. Both
+/// throughputs are measured in messages per second.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ThroughputRatio {
     pub(super) load: String,
@@ -44,7 +45,8 @@ pub(super) struct ThroughputRatio {
     pub(super) warm: bool,
 }
 
-/// A percentile of the time from a send to its delivery, as the median of all runs.
+/// One percentile of the time from a send to its delivery. The percentile is measured in each run,
+/// and the median of all runs is used.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct DeliveryTime {

@@ -168,8 +168,9 @@ fn run_signed_scenarios(
 
 /// Runs commands of Apache's tool as the administrator, and returns the output of each.
 ///
-/// On a busy machine, loading classes can take longer than the tool's fixed timeout of 5 s. So the
-/// read-only command `warm_up` runs first to load them, and is allowed to time out.
+/// On a busy machine, loading the tool's Java classes can take longer than its fixed timeout of 5
+/// s. So the read-only command `warm_up` runs first, only to load the classes. That command is
+/// allowed to time out.
 fn run_mqadmin(
     cx: &TestContext,
     version: &str,

@@ -11,8 +11,8 @@ use crate::programs;
 use crate::sandbox::Process;
 
 const QUEUES: i32 = 8;
-/// The test fails if a benchmark program has printed this many reports without making progress that
-/// is free of failures.
+/// The maximum number of reports to wait for. The test fails if none of these reports shows that
+/// the benchmark program makes progress without failures.
 const MAX_REPORTS: usize = 30;
 
 struct Benchmark {
@@ -78,9 +78,9 @@ pub(crate) async fn create_topic(cluster: &Cluster, name: &str) {
 }
 
 impl Benchmark {
-    /// Waits until messages flow without failures. On a slow core, sends may exceed the program's
-    /// timeout of 3 s while the JVM warms up. In that case, it is enough that nothing has failed
-    /// since the previous report.
+    /// Waits until the benchmark program reports that messages flow without failures. On a slow CPU
+    /// core, sends may exceed the program's timeout of 3 s while the JVM warms up. So earlier
+    /// failures are tolerated, provided that nothing has failed since the previous report.
     fn assert_works(&self, cx: &TestContext, process: &mut Process) {
         let class = self.class;
         let progress = Regex::new(self.progress_pattern).unwrap();

@@ -19,7 +19,8 @@ pub(crate) const CLUSTER_NAME: &str = "clients";
 pub(crate) const SMALL_COMMIT_LOG_FILE_BYTES: u32 = 64 << 20;
 const DLEDGER_MEMBERS: u8 = 3;
 
-/// Runs a request of [`Cluster::admin`].
+/// Blocks until `request` has completed. Use this for requests that are made with
+/// [`Cluster::admin`].
 pub(crate) fn block_on<T>(request: impl Future<Output = T>) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     RUNTIME.block_on(request)
@@ -273,8 +274,8 @@ impl Cluster {
         self.brokers.iter().map(BrokerSpec::endpoint)
     }
 
-    /// Returns the command that runs a mode of `Main.java` against this cluster, with its files in
-    /// `sandbox`.
+    /// Returns the command that runs the test client `Main.java` in one of its modes against this
+    /// cluster. The client keeps its files in `sandbox`.
     pub(crate) fn java_client(
         &self,
         sandbox: &Sandbox,

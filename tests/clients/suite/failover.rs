@@ -15,8 +15,8 @@ const KILLED_FILE: &str = "killed";
 /// A killed member of a dledger group is down for at most this long.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs remoting clients against a dledger group. The group then loses its master. Finally, a
-/// dledger group takes over from an Apache DLedger group.
+/// Runs three scenarios. First, remoting clients use a dledger group. Second, that group loses its
+/// master. Third, one of our dledger groups takes over from an Apache DLedger group.
 pub(crate) fn dledger(cx: &TestContext) {
     let sandbox = &cx.sandbox;
     let mut cluster = Cluster::ours(sandbox);

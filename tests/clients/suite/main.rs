@@ -82,8 +82,8 @@ fn long_tests() -> Vec<Test> {
         .into()
 }
 
-/// Returns the tests in which each client runs all its scenarios with long timeouts, and later one
-/// scenario with its default timeouts.
+/// Returns two tests for each client. The first runs all of the client's scenarios with long
+/// timeouts. The second runs one scenario with the client's default timeouts.
 fn client_tests() -> Vec<Test> {
     let both_timeouts = |client: &'static str| {
         [
@@ -160,8 +160,8 @@ fn grpc_tests() -> Vec<Test> {
     tests.map(Test::only_ours).into()
 }
 
-/// Returns the tests of the example programs in the docs. They run alone, because they use their
-/// clients' default timeouts.
+/// Returns the tests of the example programs in the docs. No other test runs at the same time as
+/// these tests, because the examples use their clients' default timeouts.
 fn example_tests() -> Vec<Test> {
     let tests = [
         Test::new("example-java", examples::java).needs(["java-5.3.3"]),

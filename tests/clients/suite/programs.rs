@@ -131,7 +131,8 @@ pub(crate) fn node(package: &str) -> Command {
     command
 }
 
-/// Drives the gRPC clients of four languages through `fifo`, `lite` or `retries`.
+/// Returns the command that runs a scenario with the gRPC clients of four languages. `scenario` is
+/// `fifo`, `lite` or `retries`.
 pub(crate) fn grpc_agents(scenario: &str) -> Command {
     let mut command = Command::new("python3");
     command

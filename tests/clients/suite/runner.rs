@@ -40,7 +40,8 @@ struct Arguments {
 /// When a test runs. Tests start in the order of the variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Schedule {
-    /// The test takes minutes, so it starts first. Otherwise it would run alone at the end.
+    /// The test takes minutes, so it starts first. Otherwise it would still be running after all
+    /// other tests have finished.
     First,
     Normal,
     /// The test saturates the shared cluster, so it waits for the normal tests.
@@ -80,7 +81,7 @@ impl Test {
         }
     }
 
-    /// Declares the packages of `install.sh` that the test needs.
+    /// Declares which of the packages that `install.sh` installs are needed by this test.
     pub(crate) fn needs<const N: usize>(mut self, packages: [&str; N]) -> Self {
         self.packages.extend(packages.map(str::to_owned));
         self
@@ -179,7 +180,7 @@ fn prepare(tests: &[Test]) -> BTreeSet<String> {
         LazyLock::force(&setup::UPSTREAM_SUITE);
     }
 
-    // An earlier run may have had the same process id.
+    // The run directory may be left over from an earlier run that had the same process id.
     if run_directory().exists() {
         fs::remove_dir_all(run_directory()).unwrap();
     }

@@ -190,8 +190,9 @@ impl Sandbox {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Like [`harness::eventually`], but waits as long as the run makes progress: many JVMs on a
-    /// slow core can exceed a fixed timeout.
+    /// Like [`harness::eventually`], but keeps waiting as long as the test run makes progress. A
+    /// fixed timeout would not work, because many JVMs on a slow core can take longer than
+    /// expected.
     pub(crate) fn wait_for<O: PollOutcome>(
         &self,
         what: &str,

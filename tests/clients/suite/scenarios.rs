@@ -10,8 +10,8 @@ use crate::settings::{Implementation, SETTINGS};
 const BINARY_HEADER_SCENARIOS: &str =
     "sync,async,batch,pull,tags,delay-levels,query-by-id-and-key,offset-search,refusals";
 
-/// The scenarios that are also run in a namespace. In these scenarios, the client reads names that
-/// the broker sends.
+/// The scenarios that are also run in a namespace. They are the scenarios in which the client reads
+/// the names of topics or groups from the broker's responses.
 const NAMESPACE_SCENARIOS: &str = "retry-to-dlq,ordered,transactions,pop,lite-pull,light-queues,request-reply,batch,query-by-id-and-key";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,8 +66,8 @@ pub(crate) fn binary_headers(cx: &TestContext, version: &str) {
     cx.run_client(java(cx, version, &options, "b").args(["--only", only]));
 }
 
-/// Java's remoting client and Python's gRPC client pass their scenarios in a namespace, and create
-/// nothing outside of it.
+/// Checks that Java's remoting client and Python's gRPC client pass their scenarios when they use a
+/// namespace. The clients must create nothing outside that namespace.
 pub(crate) fn namespaces(cx: &TestContext) {
     let ours = Implementation::Ours;
     let key = "enableNamespaceV2";
@@ -115,13 +115,14 @@ pub(crate) fn framework(cx: &TestContext, package: &str) {
     cx.run_client(command.arg(&cluster.name_server).args(cluster.endpoints()));
 }
 
-/// The gRPC producers of four languages put each message group into the same queue.
+/// Checks that the gRPC producers in four languages all choose the same queue for a given message
+/// group.
 pub(crate) fn message_groups(cx: &TestContext) {
     cx.run_client(programs::grpc_agents("fifo").args(cx.shared_cluster().endpoints()));
 }
 
-/// Checks that the gRPC push consumers recover from a listener that fails for ten seconds, in
-/// normal and in ordered groups.
+/// Checks that the gRPC push consumers recover after their message listener has failed for ten
+/// seconds. The test covers normal and ordered consumer groups.
 pub(crate) fn retries(cx: &TestContext) {
     cx.run_client(programs::grpc_agents("retries").args(cx.shared_cluster().endpoints()));
 }

@@ -74,7 +74,8 @@ fn is_ready(pod: &Pod) -> bool {
         .any(|condition| condition.status == "True")
 }
 
-/// The objects of one kind, without what Kubernetes has added.
+/// Returns the objects of one kind that belong to the cluster `model`, without the fields that
+/// Kubernetes has added to them.
 async fn objects<K>(client: &Client, model: &str) -> Result<Vec<Value>>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>

@@ -176,7 +176,8 @@ impl FakeNodes {
         let file = data.get(&format!("{name}.conf")).cloned();
         let file = file.with_context(|| format!("{map} has no file for {name}"))?;
 
-        // Keys that a running broker reports although its file does not have them.
+        // Start with the default values that a running broker reports even if its config file does
+        // not set them.
         let mut values: BTreeMap<String, String> = [
             ("fileReservedTime", "72"),
             ("slaveReadEnable", "false"),

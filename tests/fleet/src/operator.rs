@@ -12,7 +12,7 @@ use crate::measurements::Args;
 
 pub(crate) struct OperatorProcess {
     child: Child,
-    /// Where the API server writes one line for each request of the operator.
+    /// The file to which the API server writes one line for each request of the operator.
     requests: PathBuf,
 }
 

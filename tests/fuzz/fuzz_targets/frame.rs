@@ -1,5 +1,5 @@
-//! Checks that any frame that can be decoded gives the same command after it is encoded and decoded
-//! again.
+//! Checks the round trip of frames. If a frame decodes to a command, then encoding that command and
+//! decoding the result must give the same command.
 #![cfg_attr(fuzzing, no_main)]
 #![allow(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 

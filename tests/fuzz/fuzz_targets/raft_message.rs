@@ -1,5 +1,5 @@
-//! A Raft message, a membership change or a saved state survives a round trip through encoding and
-//! decoding.
+//! Checks that Raft messages, membership changes and saved states survive a round trip through
+//! encoding and decoding.
 #![cfg_attr(fuzzing, no_main)]
 
 use broker_raft::entry::{HardState, RaftMembershipChange};

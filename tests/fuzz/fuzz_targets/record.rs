@@ -1,6 +1,7 @@
-//! Checks that parsing a record and encoding it again gives the original bytes. There are two
-//! exceptions: a record that has the magic number for long topics but a short topic, and a record
-//! whose host has a port of more than 16 bits.
+//! Checks that parsing a record and encoding it again gives the original bytes. Two kinds of record
+//! are exempt:
+//! - A record that has a short topic, but uses the magic number for long topics.
+//! - A record with a host address whose port does not fit in 16 bits.
 #![cfg_attr(fuzzing, no_main)]
 #![allow(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 

@@ -4,8 +4,8 @@
 #[cfg(fuzzing)]
 pub use libfuzzer_sys::fuzz_target;
 
-/// Defines a `main` that runs the target on the content of each file named on the command line.
-/// It fails if a file cannot be read.
+/// Defines a `main` function that runs the fuzz target on the content of each file named on the
+/// command line. The program fails if a file cannot be read.
 #[cfg(not(fuzzing))]
 #[macro_export]
 macro_rules! fuzz_target {

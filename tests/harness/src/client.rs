@@ -16,18 +16,19 @@ use serde_json::Value;
 
 use crate::wait::{TIMEOUT, eventually};
 
-/// A client for admin requests that waits for [`TIMEOUT`]. `name_servers` may be empty.
+/// Returns a client for admin requests, with [`TIMEOUT`] as its request timeout. `name_servers` may
+/// be empty.
 pub fn admin_client(name_servers: impl Into<String>) -> AdminClient {
     admin_client_on(RemotingClient::default(), name_servers)
 }
 
-/// [`admin_client`] with the connections and credentials of `client`.
+/// Like [`admin_client`], but uses the connections and credentials of `client`.
 pub fn admin_client_on(client: RemotingClient, name_servers: impl Into<String>) -> AdminClient {
     AdminClient::new(client, name_servers).with_timeout(TIMEOUT)
 }
 
-/// A client with its own connection. It records the requests that the broker sends to it, and
-/// responds to them with `answers`.
+/// A client with its own connection, which records the requests that the broker sends to it. Call
+/// `answers` to set how the client responds to those requests.
 pub struct RecordingClient {
     pub remoting: RemotingClient,
     address: String,
@@ -91,7 +92,7 @@ impl RecordingClient {
             .unwrap()
     }
 
-    /// Returns `None` if no response arrives within `limit`.
+    /// Sends a request and returns the response, or `None` if no response arrives within `limit`.
     pub async fn try_send(
         &self,
         request: RemotingCommand,
@@ -231,9 +232,9 @@ pub fn request(code: i32, fields: &[(&str, &str)]) -> RemotingCommand {
         })
 }
 
-/// Makes sure that the request gets a response. A broker reports a failed CONSUMER_SEND_MSG_BACK
-/// only if another broker has forwarded the request, so this function marks such a request as
-/// forwarded. The mark does not affect authorization.
+/// Makes sure that the broker responds to `request`. If a CONSUMER_SEND_MSG_BACK request fails, a
+/// broker responds only if another broker has forwarded that request. So this function marks such a
+/// request as forwarded. The mark does not affect authorization.
 pub fn always_answered(mut request: RemotingCommand) -> RemotingCommand {
     const FLAG_FORWARDED: i32 = 1 << 8;
     if request.code == code::CONSUMER_SEND_MSG_BACK {
@@ -246,8 +247,8 @@ pub fn json_body(response: &RemotingCommand) -> Value {
     json::parse(&response.body).unwrap()
 }
 
-/// Builds a SEND_MESSAGE_V2 request. If the topic does not exist, the broker creates it with this
-/// number of queues.
+/// Builds a SEND_MESSAGE_V2 request. If the topic does not exist, the broker creates the topic with
+/// `queues` queues.
 pub fn send_request(
     topic: &str,
     queue_id: i32,
@@ -273,7 +274,8 @@ pub fn send_request(
         .with_body(body.to_vec())
 }
 
-/// Builds a PULL_MESSAGE request for up to 32 messages, which waits this long if there are none.
+/// Builds a PULL_MESSAGE request for up to 32 messages. If there is no message at `queue_offset`
+/// yet, the broker holds the request for up to `suspend_ms`.
 pub fn pull_request(
     group: &str,
     topic: &str,

@@ -9,8 +9,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::wait::TIMEOUT;
 
 /// The `electionTimeoutMs` for tests in which no member hangs or is partitioned. It is longer than
-/// any stall of a busy machine. The long timeout does not delay the detection of a process that
-/// exits, which is noticed at once.
+/// any stall of a busy machine. The long timeout does not slow down these tests, because a member's
+/// exit is noticed at once.
 pub const LONG_ELECTION_TIMEOUT_MS: i32 = TIMEOUT.as_millis() as i32 / 3;
 
 /// How long a member of a group waits for the other members.
@@ -49,8 +49,9 @@ impl GroupTimeouts {
 /// A permit to run a broker group. It is released when dropped.
 pub type GroupPermit = SemaphorePermit<'static>;
 
-/// Waits for a permit to run a broker group. A group keeps a core busy, so the number of concurrent
-/// groups is limited to the number of cores plus one, however many threads the test program has.
+/// Waits for a permit to run a broker group. A group keeps a CPU core busy, so the number of
+/// permits is the number of cores plus one. This limit does not depend on the number of test
+/// threads.
 pub async fn group_permit() -> GroupPermit {
     static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
         Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) + 1)

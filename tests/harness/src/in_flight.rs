@@ -26,7 +26,8 @@ const RETRY_TOPIC: &str = "%RETRY%retriers";
 /// acknowledge.
 pub struct InFlightLoad {
     admin: AdminClient,
-    /// A client with its own connections, on which masters send their transaction checks.
+    /// The producer's client. It has its own connections, because masters send transaction checks
+    /// over the producer's connection.
     producer: AdminClient,
     topic: String,
     has_timer_messages: bool,
@@ -123,10 +124,10 @@ impl InFlightLoad {
         ))
     }
 
-    /// Commits a transaction. If Apache's master has already checked the transaction, our master
-    /// rejects the commit, and accepts only the response to a transaction check of its own. In that
-    /// case, this function registers the producer with a heartbeat, so that the producer receives
-    /// that check.
+    /// Commits a transaction. The commit can fail after a takeover: if Apache's master has already
+    /// checked the transaction, our master accepts only the response to a transaction check of its
+    /// own. This function then registers the producer with a heartbeat, so that the producer
+    /// receives that check.
     async fn commit(&self, master: &str, commit: RemotingCommand) -> Result<(), AdminError> {
         match self.admin.call(master, commit).await {
             Err(AdminError::Refused { remark, .. }) if remark.contains("replaced by a copy") => {
@@ -152,8 +153,8 @@ impl InFlightLoad {
             state.sends
         };
 
-        // Commit an offset before the send, because a master that rejects sends still accepts
-        // offset commits.
+        // Commit an offset first, so that the commit happens even if the send fails. A master that
+        // rejects sends still accepts offset commits.
         let topic = &self.topic;
         let offset = (n % 3).cast_signed();
         let commit = self

@@ -1,8 +1,8 @@
 //! Helpers that the integration tests share: in-process servers, requests, waiting for conditions,
 //! and network faults.
 //!
-//! A test waits for a condition with [`eventually`]. It may assert an upper bound on a duration
-//! only if it runs on simulated time. Helpers panic instead of returning errors.
+//! Tests use [`eventually`] to wait for a condition. A test may assert an upper bound on a duration
+//! only if the test runs on simulated time. Helpers panic instead of returning errors.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::environment::is_simulated;
 
-/// The range from which ports are chosen. It is below the ephemeral ports of outgoing connections,
-/// so that a restarted broker finds its ports free. It is above the first two port blocks of
-/// `rocketctl up --single-address`, which may be unused now but needed later.
+/// The range from which ports are chosen. The range lies below the ephemeral ports, so that no
+/// outgoing connection can take the ports of a broker that is restarting. It lies above the first
+/// two port blocks of `rocketctl up --single-address`, because those ports may be free now but
+/// needed later.
 const PORTS: std::ops::Range<u16> = 22_000..32_000;
 /// The number of ports that are set aside for one broker. A broker needs its main port, the VIP
 /// channel port (main port - 2), and the port after the main port.

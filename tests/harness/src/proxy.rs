@@ -1,8 +1,8 @@
 //! A TCP proxy that simulates network faults between two servers of a test. It delays, slows down,
 //! holds or cuts the data of each direction separately.
 //!
-//! Held data is delayed but not lost, as when a cable is unplugged for a while and TCP retransmits.
-//! A closed or cut connection ends with a reset, as after the crash of a machine.
+//! When the proxy closes or cuts a connection, it sends a reset, as happens after a machine has
+//! crashed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +50,7 @@ pub enum Direction {
 struct FaultConfig {
     to_server: NetworkFaults,
     to_client: NetworkFaults,
-    /// Incremented to close all connections that exist already.
+    /// A counter. Incrementing it closes all existing connections.
     generation: u64,
 }
 
@@ -227,7 +227,7 @@ fn reset(stream: &TcpStream) {
     }
 }
 
-/// A rate limiter, which holds the time at which the next bytes may be sent.
+/// A rate limiter. The field is the time at which the next bytes may be sent.
 #[derive(Debug)]
 struct Throttle(Instant);
 
@@ -465,8 +465,8 @@ mod tests {
         assert!(stream.read_u8().await.is_err());
     }
 
-    /// The bytes after the cut are lost, so no further data may follow, even if the fault is
-    /// removed during the cut.
+    /// When the proxy cuts a connection, the bytes after the cut are lost. So the proxy must
+    /// forward no further data, even if the fault is removed while the cut is in progress.
     #[tokio::test]
     async fn cut_stream_does_not_resume_after_healing() {
         let (proxy, mut stream) = echo().await;

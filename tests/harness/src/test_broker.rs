@@ -38,9 +38,11 @@ pub async fn start_broker(config: BrokerConfig) -> Arc<Broker> {
     broker
 }
 
-/// Waits until an asynchronous master serves. If the master has name servers, it first asks them
-/// for its slaves. This function does not wait for a synchronous master, which may itself wait for
-/// its slaves indefinitely. The test then decides what to wait for.
+/// Waits until an asynchronous master serves requests. A master that has name servers does not
+/// serve at once, because it first asks the name servers for its slaves.
+///
+/// For a synchronous master, this function returns immediately, because such a master may wait for
+/// its slaves indefinitely. The test must then decide what to wait for.
 async fn wait_until_master(broker: &Broker) {
     let node = &broker.state.node;
     if node.settings.raw_config.broker_role == BrokerRole::AsyncMaster {
@@ -170,8 +172,9 @@ impl<'a> TestBrokerBuilder<'a> {
     }
 }
 
-/// Returns the end of the log after the master has appended all state log records that are due.
-/// Unlike `MessageStore::written_offset`, this value does not change until the next request.
+/// Makes the master append all state log records that are due, and then returns the end position of
+/// the log. Unlike `MessageStore::written_offset`, this position does not change until the next
+/// request.
 pub fn settled_log_end(broker: &Broker) -> u64 {
     broker.state.state_log.tick();
     broker.state.store.appended_offset()

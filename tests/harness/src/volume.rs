@@ -18,7 +18,7 @@ use store::{Disk, DiskUsage, RealDisk};
 const SECTOR_BYTES: u64 = 512;
 const DISK_BYTES: u64 = 100 << 20;
 
-/// A disk that can undo unsynced writes. It remembers the content that each write has overwritten,
+/// A disk that can undo unsynced writes. For each write, the disk saves the overwritten content
 /// until the file is synced.
 #[derive(Default)]
 pub struct SimulatedDisk {
@@ -174,8 +174,8 @@ impl Volume {
     /// through its [`Disk`] keep their content.
     pub fn cut_power(&self, seed: u64) {
         for (_, UnsyncedFile { file, replaced }) in self.disk.unsynced.lock().drain() {
-            // Give each file its own random number generator, because the order of the files
-            // differs from run to run.
+            // Give each file its own random number generator. The order of the files differs from
+            // run to run, so a shared generator would not be reproducible.
             let first = replaced.first().map_or(0, |(at, ..)| *at);
             let mut rng = Rng::with_seed(seed ^ first ^ (replaced.len() as u64) << 32);
             for (at, before, _) in replaced[rng.usize(..=replaced.len())..].iter().rev() {
@@ -207,7 +207,8 @@ impl Volume {
         self.disk = Arc::default();
     }
 
-    /// Makes the log files that begin before this position older than `fileReservedTime`.
+    /// Backdates the log files that begin before `position`, so that they are older than
+    /// `fileReservedTime`.
     pub fn age_log_before(&self, position: u64) {
         let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
         let logs = list(self.root.clone()).filter(|entry| {

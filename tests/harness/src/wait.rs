@@ -13,8 +13,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub trait PollOutcome {
     type Value;
 
-    /// Returns the value if the condition holds, and otherwise the text to report if the wait times
-    /// out.
+    /// Returns `Ok` with the value if the condition holds. Otherwise returns `Err` with the text to
+    /// report if the wait times out.
     fn into_result(self) -> Result<Self::Value, impl Display>;
 }
 

@@ -1,6 +1,6 @@
 //! Finds the dependencies between the modules of a crate, and the cycles among these dependencies.
 //!
-//! A module uses another module if it imports or names one of that module's items. Declaring a
+//! A module *uses* another module if it imports or names an item of that other module. Declaring a
 //! child module or re-exporting the child's items does not count as a use. A path through such a
 //! re-export resolves to the child. Method calls are not detected, because the analysis works on
 //! tokens and knows no types.
@@ -107,8 +107,8 @@ struct Target<'a> {
 
 struct Resolver<'a> {
     scopes: &'a BTreeMap<&'a [String], (&'a Module, Scope)>,
-    /// The module and name of each lookup in progress. They prevent endless recursion, because
-    /// imports can refer to each other.
+    /// The module and name of each lookup that is in progress. Imports can refer to each other, so
+    /// this list is needed to prevent endless recursion.
     lookups: Vec<(&'a [String], &'a str)>,
 }
 
@@ -148,8 +148,8 @@ impl<'a> Resolver<'a> {
         })
     }
 
-    /// Looks up a name in a module. If a function and a module have the same name, the last segment
-    /// of a path means the function.
+    /// Looks up `name` in `module`. A function and a module can have the same name. In that case,
+    /// the function is chosen if `name` is the last segment of its path (`is_last`).
     fn lookup(&mut self, module: &'a Module, name: &'a str, is_last: bool) -> Option<Target<'a>> {
         let child = self.module(&[&module.path[..], &[name.to_owned()]].concat());
         if self.lookups.contains(&(&module.path[..], name)) {
@@ -191,8 +191,8 @@ impl<'a> Resolver<'a> {
     }
 }
 
-/// Which uses the import graph of files ignores: a module's uses of its ancestors, or its uses of
-/// its descendants.
+/// Which dependencies are left out of the import graph of files: either those of a module on its
+/// ancestors, or those of a module on its descendants.
 #[derive(Clone, Copy)]
 pub(super) enum IgnoredUses {
     OfAncestors,
@@ -203,8 +203,8 @@ impl IgnoredUses {
     pub(super) const ALL: [Self; 2] = [Self::OfAncestors, Self::OfDescendants];
 }
 
-/// Maps each file or module to the files or modules that it uses. Each use is stored with the Rust
-/// paths that cause it.
+/// Maps each file or module to the files or modules that it depends on. Each dependency is stored
+/// with the Rust paths that cause it.
 #[derive(Default)]
 pub(super) struct ImportGraph {
     edges: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
@@ -258,9 +258,9 @@ impl ImportGraph {
             }
 
             for path in &scope.paths {
-                // Count only paths that resolve to items. If a word resolves to a module, it is
-                // really a variable with the module's name, or part of a visibility such as
-                // `pub(super)`.
+                // Count only paths that resolve to items. A word that seems to resolve to a module
+                // is really either a variable with that module's name, or part of a visibility such
+                // as `pub(super)`.
                 if let Some(target) = resolver.resolve(module, path)
                     && target.is_item
                 {

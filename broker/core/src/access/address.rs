@@ -136,10 +136,11 @@ fn parse_parts<const N: usize>(
 
         // A single number is a range that starts and ends with that number.
         let (low, high) = part.split_once('-').unwrap_or((part, part));
-        *range = (parse_number(low)?, parse_number(high)?);
-        if range.0 > range.1 {
+        let (low, high) = (parse_number(low)?, parse_number(high)?);
+        if low > high {
             return None;
         }
+        *range = (low, high);
     }
     Some(ranges)
 }

@@ -1,8 +1,8 @@
 //! Access control: who may do what with which topics and groups.
 //!
-//! [`plain`] implements the accounts of upstream's `plain_acl.yml`, and [`users`] the users of
-//! RocketMQ 5.3. The broker's request table says which permissions a request needs; this module
-//! makes the access decisions from that data.
+//! [`plain`] implements the accounts of upstream's `plain_acl.yml`, and [`users`] implements the
+//! users of RocketMQ 5.3. The broker's request table says which permissions a request needs. This
+//! module decides whether the sender has those permissions.
 
 pub mod address;
 pub mod plain;
@@ -90,8 +90,8 @@ pub struct RequiredAclPermissions<'a> {
     pub needs_super_user: bool,
 }
 
-/// The maximum length of a name quoted in a denial message or in the audit log, in bytes. Valid
-/// user, topic and group names never exceed it.
+/// The maximum length in bytes of a name that is quoted in a denial message or in the audit log.
+/// Valid user, topic and group names never exceed this length.
 pub const MAX_QUOTED_BYTES: usize = 255;
 
 /// Makes client-supplied text safe to quote in a denial message: truncates it and replaces control

@@ -49,6 +49,13 @@ pub struct PlainAclError {
     reason: PlainAclErrorKind,
 }
 
+impl PlainAclError {
+    /// Whether a file could not be read for lack of file descriptors.
+    fn is_descriptor_shortage(&self) -> bool {
+        matches!(&self.reason, PlainAclErrorKind::Read(cause) if descriptors::is_shortage(cause))
+    }
+}
+
 /// The cause of a [`PlainAclError`], without the path and line.
 #[derive(Debug, thiserror::Error)]
 pub enum PlainAclErrorKind {
@@ -232,8 +239,9 @@ struct PlainAclAccount {
     secret: SigningKey,
     address_whitelist: AddressWhitelist,
     is_admin: bool,
-    /// Whether the account lists topic or group permissions. If an administrator's account lists
-    /// any, they restrict what the administrator may send and consume, as in RocketMQ 4.9.
+    /// Whether the account lists any topic or group permissions. If an administrator's account
+    /// lists such permissions, the administrator may send and consume only as they allow, as in
+    /// RocketMQ 4.9.
     has_listed_permissions: bool,
     topic_permissions: PlainAclPermissions,
     group_permissions: PlainAclPermissions,
@@ -244,7 +252,8 @@ impl PlainAclAccount {
     /// Validates and parses an account that is defined in `file`.
     fn read(config: &PlainAccessConfig, file: &Path) -> Result<Self, PlainAclErrorKind> {
         let access_key = &config.access_key;
-        // Both keys must be longer than `TOO_SHORT` bytes, as in upstream.
+        // The access key and the secret key must both be longer than `TOO_SHORT` bytes, as in
+        // upstream.
         if access_key.len() <= TOO_SHORT {
             return Err(PlainAclErrorKind::ShortAccessKey(access_key.clone()));
         }
@@ -502,9 +511,9 @@ fn collect_yaml_files(
     paths.sort();
 
     for path in paths {
-        // Skip the file of upstream's tools, and skip hidden entries. Kubernetes keeps the files of
-        // a mounted Secret in hidden directories and adds visible links to those files, so each
-        // file would otherwise be read twice.
+        // Skip `TOOLS_ACL_FILE`, which belongs to upstream's tools. Also skip hidden entries,
+        // because Kubernetes keeps the files of a mounted Secret in hidden directories and adds
+        // visible links to those files. Each file would otherwise be read twice.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_ignored = name.starts_with('.') || name == TOOLS_ACL_FILE;
         let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
@@ -596,17 +605,18 @@ impl PlainAclManager {
     /// Reloads the accounts if the accounts files have changed, and returns whether it did so. If
     /// the reload fails, the previous accounts stay in effect.
     ///
-    /// `loaded_files` has the fingerprints of the files at the last attempt, and is updated.
+    /// `attempted_files` has the fingerprints of the files at the last attempt, and is updated.
     fn reload_if_changed(
         &self,
-        loaded_files: &mut Vec<(PathBuf, FileFingerprint)>,
+        attempted_files: &mut Vec<(PathBuf, FileFingerprint)>,
     ) -> Result<bool, PlainAclError> {
-        // If the files cannot be listed, use an empty list. A successful listing is never empty,
-        // because it includes the main file. So the first failure counts as a change and is
-        // reported, and a repeated failure counts as "unchanged".
+        // If the files cannot be listed, use an empty list of fingerprints. A successful listing is
+        // never empty, because it includes the main file. So the first failure to list the files
+        // counts as a change, and is reported. After a repeated failure, the list is unchanged, and
+        // nothing is reported.
         let listing = fingerprint_files(&self.directory);
         let current_files = listing.as_ref().cloned().unwrap_or_default();
-        if *loaded_files == current_files {
+        if *attempted_files == current_files {
             return Ok(false);
         }
 
@@ -615,16 +625,9 @@ impl PlainAclManager {
         // Remember the fingerprints even if the load failed, so that an invalid file is reported
         // only once. But if the load failed for lack of file descriptors, forget the fingerprints,
         // so that the next call retries.
-        let lacks_descriptors = load_result
-            .as_ref()
-            .is_err_and(|error| match &error.reason {
-                PlainAclErrorKind::Read(cause) => descriptors::is_shortage(cause),
-                _ => false,
-            });
-        *loaded_files = if lacks_descriptors {
-            Vec::new()
-        } else {
-            current_files
+        *attempted_files = match &load_result {
+            Err(error) if error.is_descriptor_shortage() => Vec::new(),
+            _ => current_files,
         };
 
         self.has_reload_failed

@@ -1,10 +1,10 @@
 //! The data model for the users and permissions of RocketMQ 5.3 (upstream's `auth` module), and the
 //! access decisions that are based on it.
 //!
-//! If several entries match a request, the most specific one wins: an exact name before a prefix, a
-//! longer prefix before a shorter one, and `Topic:*` before `*`. For the same resource, a deny
-//! entry wins over an allow entry. This is upstream's documented order; 5.3.3 sorts some entries
-//! incorrectly.
+//! If several policy entries match a request, the most specific one wins. An exact name takes
+//! precedence over a prefix, a longer prefix over a shorter one, and `Topic:*` over `*`. For the
+//! same resource, a deny entry wins over an allow entry. This is the order that upstream documents,
+//! although RocketMQ 5.3.3 sorts some entries incorrectly.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -47,7 +47,7 @@ const ACTIONS: [(&str, AclActionSet); 8] = [
     ("List", AclActionSet::LIST),
 ];
 
-/// Whether permissions apply to a user.
+/// The type of a user, which decides whether the user is restricted by permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclUserType {
     /// The user may do everything.
@@ -77,7 +77,8 @@ pub struct AclUser {
     /// The secret with which the user signs requests. The password is empty if it could not be
     /// decrypted during a restore. In that case, no signature is valid.
     pub password: String,
-    /// Whether permissions apply.
+    /// Whether this is a super user or a normal user. Only a normal user is restricted by
+    /// permissions.
     #[serde(default)]
     pub user_type: AclUserType,
     /// Whether the user can sign in.
@@ -264,9 +265,9 @@ impl AclUser {
         }
     }
 
-    /// Returns a copy of the user with one permission removed: the entry for `resource` in the
-    /// policy of type `kind`. The default for `kind` is the custom policy. If `resource` is `None`,
-    /// all permissions are removed.
+    /// Returns a copy of the user without the entry for `resource` in the policy of type `kind`. If
+    /// `kind` is not given, the custom policy is used. If `resource` is `None`, all permissions are
+    /// removed.
     pub fn revoked(
         &self,
         kind: Option<&str>,
@@ -601,28 +602,11 @@ impl CompiledAclUser {
     pub fn new(user: AclUser, previous: Option<&Self>) -> Self {
         let previous_limiter = previous.and_then(|previous| previous.quota.as_ref());
 
-        let compile_rules = |policy_type: &str| {
-            let mut rules = user
-                .policies
-                .iter()
-                .filter(|policy| policy.policy_type.as_deref() == Some(policy_type))
-                .flat_map(|policy| &policy.entries)
-                .map(|entry| parse_entry(entry).map(|(_, rule)| rule))
-                .collect::<Result<Vec<_>, _>>()?;
-
-            // The first matching rule decides, so put the rules with the most specific resources
-            // first. Among equally specific rules, deny rules come before allow rules.
-            rules.sort_by_key(|rule| (rule.resource.rank(), rule.is_allow_rule));
-            Ok::<_, AclUserValidationError>(rules)
-        };
-        let compile_both = || {
-            let custom_rules = compile_rules(CUSTOM)?;
-            let default_rules = compile_rules(DEFAULT)?;
-            Ok::<_, AclUserValidationError>((custom_rules, default_rules))
-        };
-        let (custom_rules, default_rules) = compile_both().unwrap_or_else(|reason| {
-            // Drop all rules. The invalid entry may be a deny rule, so skipping only that entry
-            // could grant access that it forbids.
+        let rules_by_policy_type = Self::compile_rules(&user, CUSTOM)
+            .and_then(|custom_rules| Ok((custom_rules, Self::compile_rules(&user, DEFAULT)?)));
+        let (custom_rules, default_rules) = rules_by_policy_type.unwrap_or_else(|reason| {
+            // Drop all of the user's rules. The invalid entry may be a deny rule, so skipping only
+            // that entry could grant the access that the entry was meant to forbid.
             tracing::error!(
                 user = user.username,
                 "the user has no permission, because one cannot be read: {reason}"
@@ -637,6 +621,25 @@ impl CompiledAclUser {
             default_rules,
             user,
         }
+    }
+
+    /// Compiles the user's policies of one type into rules, in the order in which they are checked.
+    fn compile_rules(
+        user: &AclUser,
+        policy_type: &str,
+    ) -> Result<Vec<AclPolicyRule>, AclUserValidationError> {
+        let mut rules = user
+            .policies
+            .iter()
+            .filter(|policy| policy.policy_type.as_deref() == Some(policy_type))
+            .flat_map(|policy| &policy.entries)
+            .map(|entry| parse_entry(entry).map(|(_, rule)| rule))
+            .collect::<Result<Vec<_>, _>>()?;
+
+        // The first matching rule decides, so put the rules with the most specific resources first.
+        // Among equally specific rules, deny rules come before allow rules.
+        rules.sort_by_key(|rule| (rule.resource.rank(), rule.is_allow_rule));
+        Ok(rules)
     }
 
     /// Whether this is a super user, who may do everything regardless of permissions.
@@ -703,7 +706,8 @@ impl CompiledAclUser {
     }
 }
 
-/// Names the permission that access to `resource` requires, for a denial message.
+/// Returns the name of the permission that is needed to access `resource`. The name is shown in the
+/// error message when access is denied.
 fn describe_permission(resource: &RequestedAclResource<'_>) -> String {
     // Skip the first element of `ACTIONS`. It is `All`, which would match every action.
     let actions: Vec<&str> = ACTIONS[1..]

@@ -10,7 +10,8 @@ use store::Clock;
 
 use super::{ClientChannelInfo, ledger};
 
-/// A timestamp in the year 2001. A `subVersion` below this value is a counter, not a timestamp.
+/// A timestamp in the year 2001, in milliseconds. A `subVersion` below this value is treated as a
+/// counter rather than as a timestamp.
 const MIN_TIMESTAMP_MS: i64 = 1_000_000_000_000;
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -54,9 +55,9 @@ struct ConsumerGroupState {
     members_by_connection_id: HashMap<u64, ConsumerGroupMember>,
     /// The number of members after the last heartbeat.
     member_count_at_last_heartbeat: usize,
-    /// Whether this group has been removed from the consumer table. It is set under the write lock
-    /// when the last member has left. A caller that still holds a removed group must look the group
-    /// up again by name.
+    /// Whether this group has been removed from the consumer table. The flag is set under the write
+    /// lock when the last member has left. A caller that still holds a reference to a removed group
+    /// must look up the group again by name.
     is_removed: bool,
 }
 
@@ -86,8 +87,8 @@ impl ConsumerGroupMember {
         topics.all(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
     }
 
-    /// Whether the member may have stopped reading a topic. `previous` is the member's state from
-    /// its previous heartbeat.
+    /// Whether the member may have stopped reading a topic since its previous heartbeat. `previous`
+    /// is the member's state from that heartbeat.
     fn may_have_unsubscribed_since(&self, previous: &Self) -> bool {
         let mut previous_topics = previous.sub_version_by_topic.keys();
         previous.has_no_subscription()
@@ -103,9 +104,11 @@ pub struct ConsumerRegistrationOutcome {
     pub needs_rebalance: bool,
     pub is_new_member: bool,
     /// Whether the group may have stopped reading a topic. That is possible if the group was
-    /// offline or has lost a member, or if the heartbeat's sender has dropped a subscription or its
-    /// assigned queues. The value is always false while some member has no subscription, because
-    /// such a member may read any topic.
+    /// offline or has lost a member. It is also possible if the heartbeat's sender has dropped a
+    /// subscription or its assigned queues.
+    ///
+    /// The value is always false while some member has no subscription, because such a member may
+    /// read any topic.
     pub may_have_unsubscribed_topic: bool,
     /// Whether all subscriptions of the heartbeat were stored. It is false if the consumer table
     /// had no room for one of them.
@@ -323,8 +326,12 @@ impl ConsumerGroup {
             message_model: data.message_model,
         };
 
-        // Find out whether the group may have stopped reading a topic. The check needs the members
-        // as they were before this heartbeat, so it must run before `member` is inserted.
+        // Find out whether the group may now read fewer topics. That is possible if this member has
+        // dropped a subscription. It is also possible if members have left (all of them, if the
+        // group was offline) and taken their subscriptions with them.
+        //
+        // Check this before `member` is inserted, because the check needs the members as they were
+        // before this heartbeat.
         let members = &state.members_by_connection_id;
         let has_unsubscribed = members
             .get(&client.connection_id)
@@ -394,9 +401,9 @@ impl ConsumerGroup {
     /// finds a broker. This method therefore also considers each member's `subVersion`, which is
     /// the time at which that client subscribed.
     ///
-    /// While a topic does not exist, the Java 5.x client keeps renewing the topic's `subVersion`
-    /// (upstream `RebalanceImpl.rebalanceByTopic`). The client never renews the `subVersion` of the
-    /// retry topic, so this method considers that version too.
+    /// While a topic does not exist, the Java 5.x client keeps setting the topic's `subVersion` to
+    /// the current time (upstream `RebalanceImpl.rebalanceByTopic`). The client never does that for
+    /// the group's retry topic. So this method also considers the `subVersion` of the retry topic.
     pub fn subscribed_at_ms(&self, topic: &str, clock: &dyn Clock) -> Option<i64> {
         let state = self.state.read();
         let age = clock
@@ -414,9 +421,10 @@ impl ConsumerGroup {
         Some(times.fold(created_at_ms, i64::min))
     }
 
-    /// Whether the last heartbeat on `connection` reported `sub_version` for the topic. The version
-    /// that the group stores can be lower than `sub_version`, because it may come from a member
-    /// whose clock is behind.
+    /// Whether the last heartbeat on `connection` reported `sub_version` for the topic.
+    ///
+    /// This can be true even if the group's stored subscription has a lower version. The stored
+    /// subscription may come from another member whose clock is behind.
     pub fn has_reported_version(&self, connection: u64, topic: &str, sub_version: i64) -> bool {
         let state = self.state.read();
         state
@@ -453,8 +461,8 @@ impl ConsumerGroup {
     /// Whether the members are known to start consuming at the end of a queue when the group has no
     /// offset for that queue.
     ///
-    /// This is never known for pull consumers, because the Java ones always report
-    /// `CONSUME_FROM_LAST_OFFSET` regardless of their configuration
+    /// Returns `false` for pull consumers, whose start position is never known. Java pull consumers
+    /// always report `CONSUME_FROM_LAST_OFFSET`, regardless of their configuration
     /// (`DefaultLitePullConsumerImpl.consumeFromWhere`).
     pub fn starts_at_end(&self) -> bool {
         !self.is_pull() && self.consume_from_where() == ConsumeFromWhere::ConsumeFromLastOffset
@@ -537,9 +545,10 @@ impl ConsumerGroupState {
     /// Whether the subscription `data` replaces `current`, the group's current subscription. `info`
     /// is the client that sent `data`.
     ///
-    /// A version is a timestamp from a client's clock, so a higher version is not always newer. The
-    /// higher version wins only if this client has not reported a version for the topic before.
-    fn replaces(
+    /// A subscription's version is a timestamp from the clock of the client that sent it. So a
+    /// higher version does not always mean a newer subscription. Comparing the two versions decides
+    /// only if this client has not reported a version for the topic before.
+    fn should_replace(
         &self,
         info: &ClientChannelInfo,
         data: &SubscriptionData,
@@ -557,9 +566,11 @@ impl ConsumerGroupState {
             // The client has changed its subscription. The change wins even with a lower version,
             // because the client's clock may have been set back.
             Some(last_version) if last_version != version => true,
-            // The client's first subscription to the topic wins if its version is higher.
+            // This is the client's first subscription to the topic. It wins if its version is
+            // higher than the version of `current`.
             None if version > current.data.sub_version => true,
-            // A repeated or older subscription wins only if the sender of `current` has left.
+            // The client repeats its subscription, or the subscription is older than `current`.
+            // Such a subscription wins only if the sender of `current` has left the group.
             _ => !self
                 .members_by_connection_id
                 .contains_key(&current.sender_connection_id),
@@ -569,8 +580,8 @@ impl ConsumerGroupState {
     /// Applies the subscriptions of a heartbeat (upstream `ConsumerGroupInfo.updateSubscription`).
     ///
     /// `latest` holds the subscriptions that `client` has sent. Each replaces the group's current
-    /// subscription to the same topic if [`Self::replaces`] allows that. Subscriptions to topics
-    /// that are missing from `latest` are removed.
+    /// subscription to the same topic if [`Self::should_replace`] allows that. Subscriptions to
+    /// topics that are missing from `latest` are removed.
     ///
     /// Returns `(have_topics_changed, has_stored_all)`: whether the set of subscribed topics has
     /// changed, and whether `memory` had room for all subscriptions.
@@ -587,17 +598,21 @@ impl ConsumerGroupState {
         for subscription in latest {
             let current = self.subscriptions.get(&subscription.topic);
             let is_new_topic = current.is_none();
-            let keeps_current =
-                current.is_some_and(|current| !self.replaces(client, subscription, current));
+            let keeps_current = match current {
+                Some(current) => !self.should_replace(client, subscription, current),
+                None => false,
+            };
             if keeps_current {
-                // The client may have reconnected and resent the current subscription. The new
-                // connection then becomes that subscription's sender.
+                // A subscription remembers the connection that sent it, and is *orphaned* once that
+                // connection has left the group. If the client has reconnected and resent such a
+                // subscription, remember the new connection instead.
                 self.adopt_orphaned_subscription(client, subscription);
-            } else if self.store_subscription(group, client, subscription, memory) {
-                have_topics_changed |= is_new_topic;
-            } else {
-                has_stored_all = false;
+                continue;
             }
+
+            let is_stored = self.store_subscription(group, client, subscription, memory);
+            has_stored_all &= is_stored;
+            have_topics_changed |= is_stored && is_new_topic;
         }
 
         self.subscriptions.retain(|topic, _| {
@@ -618,9 +633,10 @@ impl ConsumerGroupState {
         (have_topics_changed, has_stored_all)
     }
 
-    /// Records the client `info` as the sender of the group's subscription to the topic. This is
-    /// done only if the original sender has left, and the subscription has the same version as
-    /// `data`. That is the case when a client reconnects.
+    /// Records the client `info` as the sender of the group's subscription to `data.topic`, if that
+    /// subscription is orphaned and has the same version as `data`. A subscription is orphaned if
+    /// the connection that sent it has left the group. Both conditions hold when a client
+    /// reconnects.
     fn adopt_orphaned_subscription(&mut self, info: &ClientChannelInfo, data: &SubscriptionData) {
         let members = &self.members_by_connection_id;
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
@@ -640,9 +656,9 @@ impl ConsumerGroupState {
         data: &SubscriptionData,
         memory: &MemoryPool,
     ) -> bool {
-        // If the topic already has a subscription, the new subscription takes over its memory
-        // reservation. Grow that reservation first, so that the old subscription stays if there is
-        // no room.
+        // If the topic already has a subscription, the new subscription takes over the memory
+        // reservation of the old one. Grow that reservation first, so that the old subscription
+        // stays if there is no room.
         let bytes = ledger::subscription_bytes(data);
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
             && !current.memory.try_grow_to(bytes)
@@ -653,12 +669,13 @@ impl ConsumerGroupState {
         // Take the reservation and the creation time from the old subscription. The first
         // subscription to a topic needs a new reservation.
         let (previous_data, created_at, mut reservation) =
-            match self.subscriptions.remove(&data.topic) {
-                Some(previous) => (Some(previous.data), previous.created_at, previous.memory),
-                None => match memory.try_reserve(bytes) {
-                    Some(reservation) => (None, client.last_heartbeat_at, reservation),
-                    None => return false,
-                },
+            if let Some(previous) = self.subscriptions.remove(&data.topic) {
+                (Some(previous.data), previous.created_at, previous.memory)
+            } else {
+                let Some(reservation) = memory.try_reserve(bytes) else {
+                    return false;
+                };
+                (None, client.last_heartbeat_at, reservation)
             };
 
         // Shrink a reused reservation if the new subscription is smaller.
@@ -853,7 +870,8 @@ pub(super) mod tests {
             group.has_reported_version(2, "T", 501) && !group.has_reported_version(1, "T", 501)
         );
 
-        // The other client only repeats its subscription.
+        // Client `c2` only repeats its earlier subscription, so the group's subscription must not
+        // change.
         consumers.register(&data(&[("T", "a", 501)]), client(2, "c2", 0));
         assert_eq!(expression(), "b");
 

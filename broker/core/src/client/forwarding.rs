@@ -8,7 +8,7 @@ use runtime::sync::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// After the process was frozen, it needs this long to read the requests that queued up in its
+/// The time that the process needs after a freeze to read the requests that have queued up in its
 /// sockets.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
@@ -28,7 +28,8 @@ struct ForwardingActivity {
     /// If no tick happens before this deadline, the process is considered to have been frozen.
     process_pause_deadline: Option<Instant>,
     process_resumed_at: Option<Instant>,
-    /// The term in which a leadership transfer began, and the deadline at which it is abandoned.
+    /// The term in which a leadership transfer began, and the deadline at which the transfer is
+    /// abandoned.
     leader_transfer_deadline: Option<(u64, Instant)>,
 }
 
@@ -58,8 +59,8 @@ impl RequestForwardingState {
         self.unanswered() == 0 && last.is_none_or(|last| now >= last + idle_time)
     }
 
-    /// Records that the process is running. It is considered to have been frozen if the next call
-    /// comes more than `freeze_timeout` later.
+    /// Records that the process is running. If the next call comes more than `freeze_timeout`
+    /// later, the process is considered to have been frozen in between.
     pub fn tick(&self, now: Instant, freeze_timeout: Duration) {
         let mut activity = self.activity.lock();
         let deadline = activity
@@ -70,7 +71,8 @@ impl RequestForwardingState {
         }
     }
 
-    /// Whether a request that is read now may have waited through a freeze of this process.
+    /// Whether a request that is read now may have been waiting in its socket while this process
+    /// was frozen.
     pub fn was_frozen(&self, now: Instant) -> bool {
         let activity = self.activity.lock();
         let is_tick_overdue = activity
@@ -102,14 +104,14 @@ impl RequestForwardingState {
 
     /// Records whether this broker, while shutting down, is still master because no other broker
     /// could take over.
-    pub fn set_last_master(&self, is_last: bool) {
+    pub fn set_has_no_successor(&self, is_last: bool) {
         self.has_no_successor_master
             .store(is_last, Ordering::Release);
     }
 
     /// Whether this broker is shutting down and no other broker can take over as master. If so,
     /// requests need not wait for a new master.
-    pub fn is_last_master(&self) -> bool {
+    pub fn has_no_successor(&self) -> bool {
         self.has_no_successor_master.load(Ordering::Acquire)
     }
 

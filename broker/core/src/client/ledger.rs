@@ -1,4 +1,5 @@
-//! Limits the memory that heartbeats can occupy in the producer and consumer tables.
+//! Limits the memory that the producer and consumer tables use for the registrations in clients'
+//! heartbeats.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,9 +7,11 @@ use std::sync::Arc;
 use protocol::body::{ConsumerData, SubscriptionData};
 use runtime::sync::Mutex;
 
-/// The limit for all clients together, enough for about 100,000 typical memberships.
+/// The memory limit for the registrations of all clients together. It is enough for about 100,000
+/// typical group memberships.
 pub(super) const MAX_BYTES: usize = 64 << 20;
-/// The limit for one connection, so that a few connections cannot starve the others.
+/// The memory limit for the registrations of one connection. It keeps a few connections from using
+/// up the memory that all clients share.
 const MAX_BYTES_PER_CONNECTION: usize = 4 << 20;
 /// The estimated overhead of a membership or subscription, excluding its strings.
 const ENTRY_BYTES: usize = 256;
@@ -127,8 +130,8 @@ impl ClientRegistrationMemoryTracker {
     /// Charges `registrations` to the memory accounts of the connection and of the broker. If that
     /// would exceed the limit of either account, charges none of them and returns false.
     ///
-    /// Each registration is paired with its extra size: the bytes that it needs beyond its name and
-    /// the fixed overhead `ENTRY_BYTES`.
+    /// The estimated size of a registration is the fixed overhead `ENTRY_BYTES`, twice the length
+    /// of its name, and the extra bytes with which it is paired in `registrations`.
     fn admit_all<const N: usize>(
         &self,
         connection_id: u64,

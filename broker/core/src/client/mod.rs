@@ -1,8 +1,9 @@
-//! Connected producers and consumers by group, and their connections.
+//! Tracks the connected producers and consumers of each group, and their connections.
 //!
-//! [`ProducerManager`] and [`ConsumerManager`] are tables keyed by connection id. They never send
-//! anything: their functions return *whom to notify*, and [`ClientConnectionTable`] maps the ids to
-//! connections. They can therefore be tested without a network and with any clock.
+//! [`ProducerManager`] and [`ConsumerManager`] are tables keyed by connection id. The two managers
+//! never send anything. Instead, their functions return the ids of the connections to notify, and
+//! [`ClientConnectionTable`] maps these ids to connections. The managers can therefore be tested
+//! without a network and with any clock.
 
 mod consumer;
 mod filtered_runs;
@@ -54,9 +55,9 @@ impl ClientChannelInfo {
 
 /// A gRPC client, which has a session instead of a remoting connection.
 pub trait GrpcClientSession: Send + Sync {
-    /// Asks the producer for the transaction state of a half message. `record` is the message with
-    /// its real topic, but with the offsets at which it is stored in the half queue. Returns false
-    /// if the request cannot be sent.
+    /// Asks the producer for the transaction state of a half message. `record` holds the message
+    /// with its real topic restored. The offsets in `record` still refer to the half queue. Returns
+    /// false if the request cannot be sent.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
     /// Notifies the consumer, if it is reachable, that another consumer has taken over
@@ -67,8 +68,8 @@ pub trait GrpcClientSession: Send + Sync {
     fn close(&self);
 }
 
-/// The open remoting connections and gRPC sessions that have sent a heartbeat. Both take their ids
-/// from [`Connection::next_id`].
+/// The open remoting connections and gRPC sessions that have sent a heartbeat. Connections and
+/// sessions share one id space, because both take their ids from [`Connection::next_id`].
 #[derive(Default)]
 pub struct ClientConnectionTable {
     remoting_connections: RwLock<HashMap<u64, Arc<Connection>>>,

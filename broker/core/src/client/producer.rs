@@ -174,9 +174,9 @@ impl ProducerManager {
 }
 
 impl ProducerTables {
-    /// Removes `connection` from the client id index, unless the connection still belongs to a
-    /// producer group. If the same client has another connection, the index points to that
-    /// connection instead.
+    /// Removes `connection` from the index by client id, unless the connection still belongs to a
+    /// producer group. If the same client has another connection, that other connection takes the
+    /// place of `connection` in the index.
     fn unindex_if_unused(&mut self, connection: u64) {
         let groups = &self.channels_by_group;
         if groups
@@ -193,8 +193,8 @@ impl ProducerTables {
                 }
 
                 // Fall back to another connection of the same client. A client has a second
-                // connection while another broker of this broker's group forwards the client's
-                // requests.
+                // connection if another member of this broker group forwards the client's requests
+                // to this broker.
                 let fallback = groups
                     .values()
                     .flat_map(HashMap::values)

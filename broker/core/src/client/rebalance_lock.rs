@@ -26,7 +26,8 @@ const CLIENT_LOCK_LIVE: Duration = Duration::from_secs(30);
 const MAX_BYTES: usize = 64 << 20;
 /// The maximum number of locks per group, so that one group cannot starve the others.
 const MAX_LOCKS_PER_GROUP: usize = 65_536;
-/// The maximum total length of the names in one lock. Real names are far shorter.
+/// The maximum total length of the names in one lock: group, client id, topic and broker name. Real
+/// names are far shorter.
 const MAX_NAME_BYTES: usize = 2048;
 /// The estimated overhead of a lock, excluding its names.
 const LOCK_BYTES: usize = 192;
@@ -105,14 +106,16 @@ impl RebalanceLockManager {
             let try_create_lock = || self.new_lock(group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => {
-                    // A renewal is normally not written to the state log. After a failover, the new
-                    // master therefore lets the lock expire `LOCK_MAX_LIVE` after it has taken
-                    // over.
+                    // A grant is written to the state log, so that the lock survives a failover. A
+                    // renewal is normally not written. Instead, a new master keeps each lock for
+                    // `LOCK_MAX_LIVE` (60 s) after its takeover. That normally outlasts the
+                    // `CLIENT_LOCK_LIVE` (30 s) for which the client trusts a renewal.
                     //
-                    // A late renewal is dangerous: this broker may have been frozen and replaced as
-                    // master in the meantime. The client would then trust a lock that the new
-                    // master lets expire. So write a late renewal to the state log like a grant.
-                    // That write succeeds only on the current master.
+                    // A *late* renewal comes more than the difference of these two times after the
+                    // previous renewal. During such a gap, another broker may have become master
+                    // without this broker knowing it. The client could then trust the renewal for
+                    // longer than the new master keeps the lock. So write a late renewal to the
+                    // state log like a grant. That write succeeds only on the current master.
                     let lock_age = now.saturating_sub(lock.renewed_at);
                     let is_late_renewal = lock_age > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE;
                     if is_late_renewal {
@@ -293,7 +296,8 @@ impl RebalanceLockManager {
         changed_locks.into_iter().flatten().map(to_row).collect()
     }
 
-    /// Undoes [`Self::take_unlogged`] after the log has rejected the rows.
+    /// Queues the changed locks for the state log again. This undoes [`Self::take_unlogged`] if
+    /// appending `rows` to the log has failed.
     pub(crate) fn restore_unlogged(&self, rows: &[QueueLockStateLogRow]) {
         for row in rows {
             self.note_change(&row.group, &row.queue);

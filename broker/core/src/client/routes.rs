@@ -53,7 +53,8 @@ impl TopicRouteCache {
         }
     }
 
-    /// A client for other requests to the same name servers.
+    /// Returns an admin client that uses the same name servers as this cache. Use it for requests
+    /// other than route lookups.
     pub fn admin(&self) -> AdminClient {
         AdminClient::new(self.client.clone(), self.namesrv_addresses.lock().clone())
             .with_timeout(TIMEOUT)
@@ -66,8 +67,8 @@ impl TopicRouteCache {
     }
 
     /// Marks the cached routes as stale, for example because this broker's group has a new master
-    /// or has lost its master. Routes that are fetched within the next `REGISTRATION_TIME` also
-    /// count as stale.
+    /// or has lost its master. The name servers need time to learn of such a change, so routes that
+    /// are fetched within the next `REGISTRATION_TIME` also count as stale.
     pub fn invalidate(&self) {
         *self.stale_before.lock() = Instant::now() + REGISTRATION_TIME;
     }
@@ -90,9 +91,9 @@ impl TopicRouteCache {
     /// Returns the route of a topic and its brokers' gRPC ports, or `None` if the topic does not
     /// exist.
     ///
-    /// A cached route is used unless it is older than `max_age` or was fetched before
-    /// `stale_before`. Otherwise the name servers are asked. If none of them responds, the cached
-    /// route is returned regardless of its age.
+    /// A cached route is used unless it is older than `max_age`, or was fetched before the time
+    /// `self.stale_before`, which [`Self::invalidate`] sets. Otherwise the name servers are asked.
+    /// If none of them responds, the cached route is returned regardless of its age.
     pub async fn recent_route(
         &self,
         topic: &str,

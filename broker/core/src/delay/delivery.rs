@@ -27,9 +27,9 @@ pub(super) const RETRY_AFTER: Duration = Duration::from_millis(10_000);
 /// The retry delay when the log was merely busy.
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// The properties to remove before a message is sent to another master. Some of them would make
-/// that master delay the message again. The others apply only to the queue in which the message has
-/// waited.
+/// The properties to remove from a due message before it is sent to another master. Some of these
+/// properties would make that master delay the message again. The other properties apply only to
+/// the queue in which the message has waited.
 const DELAY_PROPERTIES: &[&str] = &[
     "DELAY",
     "TIMER_DELAY_SEC",
@@ -222,9 +222,9 @@ pub struct DueMessageDeliverer {
     topics: Arc<TopicConfigManager>,
     stats: Arc<BrokerStatsManager>,
     state_log: Arc<StateLog>,
-    /// The end position of the latest segment whose deletion had to wait for this deliverer to
-    /// catch up. While that segment is the oldest in the log, every delivery helps retention to
-    /// delete it.
+    /// The end position of the latest log segment that retention could not delete because it had to
+    /// wait for this deliverer. While that segment is the oldest in the log, every delivery brings
+    /// its deletion closer.
     retention_wait_end_phy_offset: AtomicU64,
 }
 
@@ -244,8 +244,8 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Records that the segment ending at `segment_end` cannot be deleted while any delivery is
-    /// stalled.
+    /// Records that retention cannot delete the log segment that ends at `segment_end` until the
+    /// pending deliveries have made progress.
     pub(super) fn note_blocked_retention(&self, segment_end: u64) {
         self.retention_wait_end_phy_offset
             .store(segment_end, Ordering::Relaxed);
@@ -266,8 +266,8 @@ impl DueMessageDeliverer {
         }
     }
 
-    /// Passes delivery progress to the state log. Use this for progress that was not appended
-    /// together with the delivered messages.
+    /// Records in the state log how far delivery has progressed. Use this only if `progress` was
+    /// not already appended together with the delivered messages.
     pub(super) fn note_progress(&self, progress: &DelayProgress) {
         self.state_log.note_progress(progress);
     }
@@ -320,7 +320,7 @@ impl DueMessageDeliverer {
         Some(Self::message(topic, queue_id, record, properties))
     }
 
-    /// Prepares a record for the given queue.
+    /// Wraps `record` as a due message that will be stored in the queue `queue_id` of `topic`.
     pub(super) fn message<'a>(
         topic: &'a str,
         queue_id: i32,
@@ -411,9 +411,13 @@ impl DueMessageDeliverer {
         Ok(end)
     }
 
-    /// Appends due messages to their real topics in one batch. If `progress` is given, the batch
-    /// also records that delivery progress. Returns the log position at which the batch ends, or 0
-    /// if there are no messages.
+    /// Delivers delayed messages that are due. Each of these messages has been waiting as a record
+    /// in the log. To deliver a message means to append a copy of that record to the topic that the
+    /// producer named.
+    ///
+    /// All `messages` are appended in one batch. If `progress` is given, the batch also records how
+    /// far the delivery has come. Returns the log position at which the batch ends, or 0 if there
+    /// are no messages.
     fn append(
         &self,
         messages: &[DueDelayedMessage<'_>],
@@ -445,8 +449,9 @@ impl DueMessageDeliverer {
         let priority = self.priority(&messages[0]);
         let appended = match progress {
             Some(progress) => {
-                // Each message is a copy of a delayed record in the log. The state log needs the
-                // positions of these source records.
+                // The progress is recorded in the *state log*, which describes changes of the
+                // broker's state. The state log also needs to know which waiting records have been
+                // copied, so pass their log positions.
                 let source_offset =
                     |m: &DueDelayedMessage<'_>| m.record.physical_offset.unsigned_abs();
                 let source_offsets = messages.iter().map(source_offset).collect();

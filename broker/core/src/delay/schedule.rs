@@ -14,10 +14,10 @@
 //! converted to timer messages instead.
 //!
 //! Each batch of delivered messages is appended together with the level's next queue offset
-//! ([`crate::state_log`]). A new master continues from that offset. The file
-//! `config/delayOffset.json` exists for Apache's broker, and for cases in which the offsets cannot
-//! be derived from the log. An offset is saved to the file only when the messages delivered before
-//! that offset are on disk.
+//! ([`crate::state_log`]). A new master continues from that offset. The offsets are also saved in
+//! the file `config/delayOffset.json`. Apache's broker needs that file, and this broker uses it
+//! when the offsets cannot be derived from the log. An offset is saved to the file only when the
+//! messages delivered before that offset are on disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -43,12 +43,12 @@ use crate::metadata::topic::SCHEDULE_TOPIC;
 use crate::service::{CLOCK_CHECK_INTERVAL, NextStep, Service, ServiceWakeupSignal};
 use crate::state_log::DelayProgress;
 
-/// The tolerance for detecting a clock rollback. A rollback is assumed if a message's due time
-/// exceeds "now plus the level's delay" by more than this. The tolerance is needed because a
+/// The tolerance for detecting that the clock was set back. A rollback is assumed if a message is
+/// due later than `now + the level's delay + this tolerance`. The tolerance is needed because a
 /// message may be slightly newer than the last clock reading.
 const CLOCK_ROLLBACK_TOLERANCE_MS: i64 = 1_000;
-/// How long shutdown or retention waits for delivered messages to be flushed. On a timeout,
-/// shutdown keeps the older offsets, and retention keeps the segment.
+/// How long shutdown or retention waits for delivered messages to be flushed. If the wait times
+/// out, shutdown does not save the new delay offsets, and retention does not delete the segment.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The polling interval while a checkpoint waits for the log to be flushed.
 const CHECKPOINT_POLL_MS: i64 = 50;
@@ -135,14 +135,15 @@ struct LevelProgress {
     version: DataVersion,
     /// The log position at which the last delivered message ends.
     delivered_end_phy_offset: u64,
-    /// Whether the offsets have changes that no checkpoint includes yet.
+    /// Whether the delay offsets have changed since the last checkpoint was taken.
     dirty: bool,
     /// Whether the offsets came from the state log and have not been saved to the file yet.
     is_only_in_state_log: bool,
-    /// The checkpoint that waits to be saved: a log position, and the file content to save once the
-    /// log is flushed up to that position. The content is captured in advance. Under steady
-    /// traffic, the newest delivery is never on disk yet, so the current offsets could never be
-    /// saved.
+    /// The checkpoint that waits to be saved. It consists of a log position and the content of the
+    /// offset file. The content is saved once the log is flushed up to that position.
+    ///
+    /// The content is captured in advance, because under steady traffic the newest delivery is
+    /// never on disk yet. So the current offsets could never be saved.
     pending_checkpoint: Option<(u64, String)>,
 }
 
@@ -179,6 +180,18 @@ struct WorkerState {
     expiring_below_phy_offset: u64,
 }
 
+/// What is known about the first message that remains in a delay level.
+#[derive(Debug, Clone, Copy)]
+enum NextLevelMessage {
+    /// The message is not due before this wall-clock time.
+    DueAt(i64),
+    /// The message has not been examined yet. It may be ready to be delivered, or to be converted
+    /// to a timer message.
+    MayBeReady,
+    /// The level has no further message that is visible to readers.
+    NotArrived,
+}
+
 /// A message that is about to leave its delay level. It will be either delivered or converted to a
 /// timer message.
 struct DelayedMessageRef {
@@ -186,7 +199,7 @@ struct DelayedMessageRef {
     phy_offset_and_size: (u64, u32),
     /// The value of `TIMER_OUT_MS` if the message is to be converted to a timer message. `None` if
     /// the message is due and is to be delivered.
-    timer_due_ms: Option<i64>,
+    timer_slot_ms: Option<i64>,
 }
 
 /// A clock rollback detected in a delay level.
@@ -196,7 +209,8 @@ struct DelayedMessageRef {
 /// level's delay.
 #[derive(Debug, Clone, Copy)]
 struct DelayLevelClockRollback {
-    /// Messages from this queue offset on were sent after the rollback.
+    /// The end of the level's queue when the rollback was detected. Messages from this queue offset
+    /// on were sent after the rollback.
     end_queue_offset: i64,
     /// The latest time, on the monotonic clock, at which the messages before `end_queue_offset` are
     /// due.
@@ -252,7 +266,7 @@ impl ScheduleMessageService {
     /// Clamps each level's offset to the bounds of its queue.
     ///
     /// An offset can be out of bounds if the log was removed, truncated or replaced, or if the
-    /// table came from another broker. Call this before a master accepts its first message;
+    /// offsets came from another broker. Call this before a master accepts its first message;
     /// otherwise that message could be considered delivered.
     pub fn correct_offsets(&self) {
         let (offsets, generation) = {
@@ -263,13 +277,19 @@ impl ScheduleMessageService {
         for (level, offset) in offsets {
             let queue = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level));
             let (min, end) = queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-            self.correct(level, offset, (min, end), generation);
+            self.clamp_offset(level, offset, (min, end), generation);
         }
     }
 
     /// Clamps `offset` to the queue bounds `min..=end`, and returns the offset at which delivery
     /// continues.
-    fn correct(&self, level: i32, offset: i64, (min, end): (i64, i64), generation: u64) -> i64 {
+    fn clamp_offset(
+        &self,
+        level: i32,
+        offset: i64,
+        (min, end): (i64, i64),
+        generation: u64,
+    ) -> i64 {
         let corrected = offset.min(end).max(min);
         if corrected != offset {
             tracing::warn!(
@@ -278,7 +298,7 @@ impl ScheduleMessageService {
                 corrected,
                 "corrected the offset of a delay level, which was outside of its queue"
             );
-            self.advance(level, corrected, 0, generation);
+            self.advance_offset(level, corrected, 0, generation);
         }
         corrected
     }
@@ -298,7 +318,7 @@ impl ScheduleMessageService {
         let end = self.progress.lock().delivered_end_phy_offset;
         if self.store.flushed_offset() >= end || self.store.wait_flushed(end, FLUSH_TIMEOUT) {
             self.take_checkpoint();
-            self.save_checkpoint();
+            self.save_checkpoint_if_flushed();
         }
     }
 
@@ -344,19 +364,25 @@ impl ScheduleMessageService {
             return self.store.wait_flushed(delivered_end, FLUSH_TIMEOUT);
         }
 
-        // Ask for the conversion only if the disk has room to copy all waiting messages. Copying
-        // just some of them would free no segment, and would use up disk space that consumers need.
-        let priority = AppendPriority::Essential;
-        if self
+        self.request_conversion_to_timers(log_end, pending_bytes);
+        false
+    }
+
+    /// Asks the worker to convert the delayed messages below `log_end` to timer messages.
+    ///
+    /// `pending_bytes` is the total size of these messages. Does nothing unless the disk has room
+    /// to copy all of them. Copying just some of them would free no segment, and would use up disk
+    /// space that consumers need.
+    fn request_conversion_to_timers(&self, log_end: u64, pending_bytes: usize) {
+        let has_room = self
             .store
-            .check_writable(priority, || pending_bytes)
-            .is_ok()
-        {
+            .check_writable(AppendPriority::Essential, || pending_bytes)
+            .is_ok();
+        if has_room {
             self.expiring_below_phy_offset
                 .store(log_end, Ordering::Relaxed);
             self.signal.wake();
         }
-        false
     }
 
     /// Returns the total size of a level's messages, starting at the queue offset `offset`. Only
@@ -395,7 +421,7 @@ impl ScheduleMessageService {
         progress.encode()
     }
 
-    /// The offsets of all levels.
+    /// Returns the queue offset up to which each delay level has been delivered.
     pub fn delivery_progress(&self) -> DelayProgress {
         DelayProgress::of_levels(self.progress.lock().offsets.clone())
     }
@@ -500,7 +526,7 @@ impl ScheduleMessageService {
 
     /// Saves the pending checkpoint if its deliveries are flushed. Returns whether a checkpoint is
     /// still pending.
-    fn save_checkpoint(&self) -> bool {
+    fn save_checkpoint_if_flushed(&self) -> bool {
         let checkpoint = &mut self.progress.lock().pending_checkpoint;
         if let Some((_, text)) = checkpoint.take_if(|(end, _)| *end <= self.store.flushed_offset())
         {
@@ -521,48 +547,33 @@ impl ScheduleMessageService {
 
     /// Delivers one batch of each delay level, periodically saves the levels' offsets, and returns
     /// when to run again.
-    ///
-    /// The offsets are saved in two phases. Once per `persist_interval`, they are copied to a
-    /// checkpoint in memory. The checkpoint is written to its file as soon as the messages that it
-    /// marks as delivered are flushed.
     fn step(&self, state: &mut WorkerState, target: &DueMessageDestination) -> NextStep {
-        // Retention changes `expiring_below_phy_offset` when it wants to delete another segment.
-        // The waiting messages in that segment must then become timer messages, so even idle levels
-        // must be examined again.
+        // A level is *idle* while it waits, usually for its first message to become due.
+        // `deliver_all_levels` skips idle levels.
+        //
+        // Retention changes `expiring_below_phy_offset` when it wants to delete another log
+        // segment. The delayed messages in that segment must then be converted to timer messages,
+        // even if they are not due. So end all idle periods.
         let expiring_below = self.expiring_below_phy_offset.load(Ordering::Relaxed);
         if state.expiring_below_phy_offset != expiring_below {
             state.expiring_below_phy_offset = expiring_below;
             state.idle_period_by_level.clear();
         }
 
-        let persist_at = *state
+        let next_save_at = *state
             .next_persist_at
             .get_or_insert_with(|| self.clock.monotonic() + self.persist_interval);
         let now = self.clock.now_ms();
         let has_more_work = self.deliver_all_levels(state, now, target);
 
-        // A delivery logs its progress together with its messages. A dropped message advances its
-        // level's offset without such a record, so also report the offsets to the state log here.
+        // A delivery appends the level's new offset to the log, together with the delivered
+        // messages. But if messages are only dropped, the offset advances and nothing is appended.
+        // So also report the offsets to the state log here.
         self.deliverer.note_progress(&self.delivery_progress());
 
-        let monotonic_now = self.clock.monotonic();
-        let mut next_persist_at = persist_at;
-        if monotonic_now >= persist_at && self.progress.lock().pending_checkpoint.is_none() {
-            self.take_checkpoint();
-            next_persist_at = monotonic_now + self.persist_interval;
-            state.next_persist_at = Some(next_persist_at);
-        }
-
-        let is_checkpoint_still_pending = self.save_checkpoint();
-        let save_at = if is_checkpoint_still_pending {
-            // The checkpoint's messages are not flushed yet. Request a flush, and try again soon.
-            self.store.request_flush();
-            Some(now + CHECKPOINT_POLL_MS)
-        } else {
-            // Come back for the next checkpoint only if there will be something to save.
-            let is_dirty = self.progress.lock().dirty;
-            is_dirty.then(|| now + millis(next_persist_at.saturating_sub(monotonic_now)))
-        };
+        // Save the offsets if it is time. The result is the time for the next such call, or `None`
+        // if nothing is left to save.
+        let next_save_step_at_ms = self.checkpoint_if_due(state, next_save_at, now);
 
         if has_more_work {
             return NextStep::Again;
@@ -570,7 +581,7 @@ impl ScheduleMessageService {
 
         // Sleep until an idle level needs attention or the offsets must be saved.
         let idle_ends = state.idle_period_by_level.values().map(|period| period.end);
-        let Some(wake_at) = idle_ends.chain(save_at).min() else {
+        let Some(wake_at) = idle_ends.chain(next_save_step_at_ms).min() else {
             return NextStep::Idle;
         };
 
@@ -579,6 +590,34 @@ impl ScheduleMessageService {
         // the clock.
         let wait_ms = u64::try_from(wake_at - self.clock.now_ms()).unwrap_or(0);
         NextStep::After(Duration::from_millis(wait_ms).min(CLOCK_CHECK_INTERVAL))
+    }
+
+    /// Saves the delay offsets in two phases. Once the monotonic clock has reached `persist_at`,
+    /// the offsets are copied to a checkpoint in memory. The checkpoint is written to its file as
+    /// soon as the messages that it marks as delivered are flushed.
+    ///
+    /// Returns the wall-clock time at which to call this again, or `None` if nothing is left to save.
+    fn checkpoint_if_due(
+        &self,
+        state: &mut WorkerState,
+        mut persist_at: Duration,
+        now: i64,
+    ) -> Option<i64> {
+        let monotonic_now = self.clock.monotonic();
+        if monotonic_now >= persist_at && self.progress.lock().pending_checkpoint.is_none() {
+            self.take_checkpoint();
+            persist_at = monotonic_now + self.persist_interval;
+            state.next_persist_at = Some(persist_at);
+        }
+
+        let is_waiting_for_flush = self.save_checkpoint_if_flushed();
+        if is_waiting_for_flush {
+            self.store.request_flush();
+            return Some(now + CHECKPOINT_POLL_MS);
+        }
+
+        let is_dirty = self.progress.lock().dirty;
+        is_dirty.then(|| now + millis(persist_at.saturating_sub(monotonic_now)))
     }
 
     /// Delivers one batch of each delay level, except for the idle levels. Returns whether some
@@ -605,10 +644,11 @@ impl ScheduleMessageService {
 
             idle_periods.remove(&level);
             match self.deliver_level(level, now, &mut state.clock_rollbacks, target) {
-                Ok(NextStep::At(due_at)) => {
+                Ok(NextLevelMessage::DueAt(due_at)) => {
                     idle_periods.insert(level, now..due_at);
                 }
-                Ok(next_step) => has_more_work |= next_step == NextStep::Again,
+                Ok(NextLevelMessage::MayBeReady) => has_more_work = true,
+                Ok(NextLevelMessage::NotArrived) => {}
                 Err(failure) => {
                     tracing::warn!(level, %failure, "cannot deliver delayed messages; will try again");
                     idle_periods.insert(level, now..now + millis(failure.retry_delay()));
@@ -618,25 +658,22 @@ impl ScheduleMessageService {
         has_more_work
     }
 
-    /// Delivers the due messages of a level, at most one batch.
-    ///
-    /// Returns when the level must be examined again:
-    /// - `At(due time)` if its first remaining message is not due yet;
-    /// - `Again` if more messages may be ready;
-    /// - `Idle` if there is nothing to do until a message arrives.
+    /// Delivers the due messages of a level, at most one batch. Returns what is known about the
+    /// level's next message.
     fn deliver_level(
         &self,
         level: i32,
         now: i64,
         clock_rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<NextStep, DueMessageDeliveryError> {
+    ) -> Result<NextLevelMessage, DueMessageDeliveryError> {
         let Some(queue) = self.store.find_queue(SCHEDULE_TOPIC, queue_of_level(level)) else {
-            return Ok(NextStep::Idle);
+            return Ok(NextLevelMessage::NotArrived);
         };
 
-        // `generation` changes if the offsets are replaced during this delivery. `correct` and
-        // `advance` then leave the new offsets alone.
+        // Another thread may replace the offsets of all levels during this delivery, which changes
+        // `generation`. `clamp_offset` and `advance_offset` get the generation that is read here,
+        // so that they do not overwrite the replaced offsets.
         let (recorded_offset, generation) = {
             let progress = self.progress.lock();
             let offset = progress.offsets.get(&level).copied().unwrap_or(0);
@@ -647,43 +684,47 @@ impl ScheduleMessageService {
         // the bounds of the queue.
         let min_offset = queue.min_offset();
         let max_offset = queue.max_offset();
-        let offset = self.correct(level, recorded_offset, (min_offset, max_offset), generation);
+        let offset =
+            self.clamp_offset(level, recorded_offset, (min_offset, max_offset), generation);
 
-        let (mut batch, mut next_step) =
+        let (mut batch, mut next_message) =
             self.find_ready_messages(level, offset..max_offset, now, clock_rollbacks, target)?;
         if batch.is_empty() {
-            return Ok(next_step);
+            return Ok(next_message);
         }
 
         // Limit the batch's total size in bytes. The messages that do not fit are delivered in the
         // next step.
-        let sizes = batch.iter().map(|message| message.phy_offset_and_size.1);
+        let sizes = batch.iter().map(|message| {
+            let (_phy_offset, size) = message.phy_offset_and_size;
+            size
+        });
         let fitting_count = batch_len(sizes);
         if fitting_count < batch.len() {
             batch.truncate(fitting_count);
-            next_step = NextStep::Again;
+            next_message = NextLevelMessage::MayBeReady;
         }
 
         let next_offset = offset + i64::try_from(batch.len()).unwrap_or(0);
         let progress = DelayProgress::of_levels([(level, next_offset)]);
         let delivered_end = self.deliver(&batch, &progress, target)?;
-        self.advance(level, next_offset, delivered_end, generation);
+        self.advance_offset(level, next_offset, delivered_end, generation);
 
-        // After a delivery, look at the level again at once, unless its next due time is known.
-        Ok(match next_step {
-            NextStep::At(_) => next_step,
-            _ => NextStep::Again,
+        Ok(match next_message {
+            // A message may have arrived during the delivery.
+            NextLevelMessage::NotArrived => NextLevelMessage::MayBeReady,
+            NextLevelMessage::MayBeReady | NextLevelMessage::DueAt(_) => next_message,
         })
     }
 
-    /// Finds the messages that can leave a delay level now: those that are due, and those that must
-    /// become timer messages because retention wants to delete their segment. `backlog` is the
-    /// range of the level's undelivered queue offsets.
+    /// Finds the messages that can leave a delay level now. `backlog` is the range of the level's
+    /// undelivered queue offsets. A message can leave for two reasons:
+    /// - The message is due.
+    /// - The message is not due yet, but retention wants to delete its log segment. The message
+    ///   then becomes a timer message, so it gets a *timer slot*: the time at which the timer
+    ///   delivers it.
     ///
-    /// Also returns the level's next step, which depends on why the search ended:
-    /// - `At(due time)` if the next message is not due yet;
-    /// - `Idle` if there is no further visible message;
-    /// - `Again` if all entries that were read are ready, so that more may follow.
+    /// Also returns what is known about the first message that stays in the level.
     fn find_ready_messages(
         &self,
         level: i32,
@@ -691,7 +732,7 @@ impl ScheduleMessageService {
         now: i64,
         clock_rollbacks: &mut BTreeMap<i32, DelayLevelClockRollback>,
         target: &DueMessageDestination,
-    ) -> Result<(Vec<DelayedMessageRef>, NextStep), ReadError> {
+    ) -> Result<(Vec<DelayedMessageRef>, NextLevelMessage), ReadError> {
         let queue_id = queue_of_level(level);
         let entries = self.store.query_consume_queue(
             SCHEDULE_TOPIC,
@@ -700,10 +741,10 @@ impl ScheduleMessageService {
             BATCH_MESSAGES,
         )?;
         if entries.is_empty() {
-            return Ok((Vec::new(), NextStep::Idle));
+            return Ok((Vec::new(), NextLevelMessage::NotArrived));
         }
 
-        let is_own_log = matches!(target, DueMessageDestination::OwnLog);
+        let delivers_to_own_log = matches!(target, DueMessageDestination::OwnLog);
         let mut messages = Vec::new();
 
         // In the schedule topic, a ConsumeQueue entry holds the due time in place of the tag hash.
@@ -718,37 +759,43 @@ impl ScheduleMessageService {
                 clock_rollbacks,
             );
 
-            // A message that is not due yet can leave its level only by becoming a timer message in
-            // this broker's log. If it gets no timer slot, stop here, because the later messages of
-            // the level are not due either.
+            // An early message can leave only with a timer slot. Timer messages can be stored only
+            // in this broker's own log, so no slot is given if `target` is another master.
             let is_early = due_at > now;
-            let timer_due_ms = if is_early && is_own_log {
-                self.timer_slot(phy_offset, due_at)?
+            let timer_slot_ms = if is_early && delivers_to_own_log {
+                self.timer_slot_if_expiring(phy_offset, due_at)?
             } else {
                 None
             };
-            if is_early && timer_due_ms.is_none() {
-                return Ok((messages, NextStep::At(due_at)));
+
+            // If an early message has to stay, stop, because the later messages of the level are
+            // not due either.
+            if is_early && timer_slot_ms.is_none() {
+                return Ok((messages, NextLevelMessage::DueAt(due_at)));
             }
 
             // A message enters its queue a moment before it becomes visible to readers. Stop at
             // such a message. The worker is woken when the message becomes visible.
             if !self.store.is_visible(phy_offset, size) {
-                return Ok((messages, NextStep::Idle));
+                return Ok((messages, NextLevelMessage::NotArrived));
             }
 
             messages.push(DelayedMessageRef {
                 phy_offset_and_size: (phy_offset, size),
-                timer_due_ms,
+                timer_slot_ms,
             });
         }
-        Ok((messages, NextStep::Again))
+        Ok((messages, NextLevelMessage::MayBeReady))
     }
 
-    /// Returns the timer slot for converting the message at log position `position` to a timer
-    /// message. Returns `None` if the message's segment is not expiring, or if the message cannot
-    /// be converted.
-    fn timer_slot(&self, position: u64, due_at: i64) -> Result<Option<i64>, store::ReadError> {
+    /// Returns the timer slot that the delayed message at log position `position` gets when it is
+    /// converted to a timer message. Returns `None` if retention is not waiting to delete the
+    /// message's segment, or if the message cannot be converted.
+    fn timer_slot_if_expiring(
+        &self,
+        position: u64,
+        due_at: i64,
+    ) -> Result<Option<i64>, store::ReadError> {
         let is_expiring = position < self.expiring_below_phy_offset.load(Ordering::Relaxed);
         if !is_expiring {
             return Ok(None);
@@ -757,13 +804,16 @@ impl ScheduleMessageService {
             return Ok(None);
         };
 
-        // The conversion adds timer properties, so the message must have room for them within the
-        // size limit of properties.
-        let has_room = self.store.record_at_known(position)?.is_some_and(|bytes| {
-            MessageRecordView::parse(&bytes).is_ok_and(|record| {
-                record.properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES
-            })
-        });
+        // The conversion adds timer properties to the message. Check that the properties still fit
+        // their size limit afterwards.
+        let has_room = self
+            .store
+            .record_at_known_position(position)?
+            .is_some_and(|bytes| {
+                MessageRecordView::parse(&bytes).is_ok_and(|record| {
+                    record.properties.len() + TIMER_PROPERTY_BYTES <= MAX_PROPERTIES
+                })
+            });
         Ok(has_room.then(|| timer_slot(due_at, precision_ms)))
     }
 
@@ -802,11 +852,12 @@ impl ScheduleMessageService {
         due_at.min(now + millis(rollback.latest_due_at.saturating_sub(monotonic)))
     }
 
-    /// Delivers the messages to their real topics. A message that has a `timer_due_ms` is converted
-    /// to a timer message instead. Messages that cannot be read, or must no longer be delivered,
-    /// are dropped.
+    /// Delivers delayed messages to their real topics. If a message has a `timer_slot_ms`, it is
+    /// not due yet, and is converted to a timer message instead. Messages that cannot be read, or
+    /// must no longer be delivered, are dropped.
     ///
-    /// `progress` has the offsets that the levels will have after this delivery.
+    /// `progress` has the queue offsets that the delay levels will have reached after this
+    /// delivery.
     ///
     /// Returns the log position at which the last stored message ends, or 0 if no message was
     /// stored in this broker's log.
@@ -833,12 +884,13 @@ impl ScheduleMessageService {
 
             match MessageRecordView::parse(&bytes[range]) {
                 Ok(record) => {
-                    // Restore the message's real topic and queue.
+                    // Restore the message's real topic and queue. `None` means that the message
+                    // must be dropped.
                     let Some(restored) = self.deliverer.restore(record, record.properties.into())
                     else {
                         continue;
                     };
-                    outgoing_messages.push(match message.timer_due_ms {
+                    outgoing_messages.push(match message.timer_slot_ms {
                         Some(slot_ms) => restored.into_timer_message(slot_ms),
                         None => restored,
                     });
@@ -855,7 +907,7 @@ impl ScheduleMessageService {
     /// Records that `level` has been delivered up to the queue offset `offset`. `end` is the log
     /// position at which the delivered messages end. Does nothing if the offsets have been replaced
     /// since `generation`.
-    fn advance(&self, level: i32, offset: i64, end: u64, generation: u64) {
+    fn advance_offset(&self, level: i32, offset: i64, end: u64, generation: u64) {
         let mut progress = self.progress.lock();
         if progress.generation != generation {
             return;

@@ -9,10 +9,12 @@
 //! Each batch of delivered messages is appended to the log together with the new delivery progress
 //! ([`crate::state_log`]). The next master continues from that progress.
 //!
-//! The progress files next to the index record how far the index is complete. Progress is written
-//! to these files only once the delivered messages that it covers are on disk. While the state
-//! cannot be derived from the log, these files are the sole source of progress. That is the case on
-//! the slave of an Apache master, which requests the progress from its master (request code 60).
+//! The progress files, which are stored next to the index, record how far the index is complete.
+//! Delivery progress is written to these files only after the messages that it covers are on disk.
+//!
+//! While a broker cannot derive its state from the state log, these files are its only record of
+//! the progress. That is the case on the slave of an Apache master. Such a slave requests the
+//! progress from its master (request code 60).
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -43,7 +45,8 @@ use crate::state_log::DelayProgress;
 
 /// The id of the timer topic's only queue.
 const TIMER_QUEUE_ID: i32 = 0;
-/// How far another member's clock is expected to be ahead of this broker's clock, at most.
+/// The maximum amount by which another member's clock is expected to be ahead of this broker's
+/// clock.
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
 /// The interval at which the delivery progress is synced to disk, as long as it keeps changing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,8 +91,8 @@ pub struct TimerMessageService {
     deliverer: DueMessageDeliverer,
     settings: TimerSettings,
     index: Mutex<Option<TimerIndex>>,
-    /// The latest delivery progress that covers only messages that consumers can already see. This
-    /// broker sends it in response to request code 60.
+    /// The latest confirmed delivery progress. Progress is confirmed once consumers can see all
+    /// messages that it covers. This broker sends this value in response to request code 60.
     progress: Mutex<TimerDeliveryProgress>,
     inbox: Mutex<TimerInbox>,
     signal: Arc<ServiceWakeupSignal>,
@@ -103,13 +106,15 @@ pub struct TimerMessageService {
 struct TimerInbox {
     /// Where this broker delivers due messages, or `None` if another broker delivers them.
     destination: Option<DueMessageDestination>,
-    /// Whether a leader change may have lost delivered messages that consumers could not see yet.
+    /// Whether a leader change may have removed recent deliveries from the log, before consumers
+    /// could see the delivered messages.
     may_have_lost_deliveries: bool,
     peer_progress: Option<PeerBrokerTimerProgress>,
     /// A part of the commit log that retention wants to delete, but that still contains waiting
     /// timer messages.
     expiring_commit_log_range: Option<Range<u64>>,
-    /// Where the timer topic and the log ended before this master accepted its first message.
+    /// The end offsets that the timer topic and the commit log had when this broker became master,
+    /// before it accepted its first message.
     end_offsets_at_promotion: Option<EndOffsets>,
 }
 
@@ -124,9 +129,9 @@ struct EndOffsets {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerBrokerTimerProgress {
     pub progress: TimerDeliveryProgress,
-    /// The position that the local log must reach before `progress` may be used. Before that, some
-    /// messages that count as delivered are missing from the local log, and would be lost if the
-    /// other member failed.
+    /// The position that the local log must reach before `progress` may be used. Until then, the
+    /// local log lacks some messages that `progress` counts as delivered. These messages would be
+    /// lost if this broker used `progress` and the other member then failed.
     pub required_phy_offset: u64,
     /// Whether the progress comes from the master. It can also come from a slave, because a
     /// starting master asks its slaves. The master adopts a slave's progress only if that progress
@@ -135,8 +140,8 @@ pub struct PeerBrokerTimerProgress {
 }
 
 impl PeerBrokerTimerProgress {
-    /// Wraps progress that was read from the state log. Such progress is usable immediately,
-    /// because it is stored in the log after the delivered messages that it covers.
+    /// Wraps progress that was read from the state log. Such progress is usable immediately: it
+    /// follows the delivered messages in the log, so the local log already has those messages.
     pub fn logged(progress: TimerDeliveryProgress) -> Self {
         Self {
             progress,
@@ -147,9 +152,10 @@ impl PeerBrokerTimerProgress {
 
     /// Decodes a response to request code 60. Returns `None` if it is malformed.
     ///
-    /// The response begins with upstream's checkpoint. A RocketCluster broker appends its exact
-    /// progress and then the required log position, in 8 bytes. For a response without this
-    /// extension, the progress is derived from the checkpoint, and `end` is the required position.
+    /// The response begins with upstream's checkpoint. A RocketCluster broker appends an extension:
+    /// its exact progress, followed by 8 bytes with the required log position. If the extension is
+    /// missing, the progress is derived from the checkpoint, and `end` is used as the required
+    /// position.
     pub fn decode(response: &[u8], end: u64, from_master: bool) -> Option<Self> {
         let extension = response.get(TimerCheckpoint::LEN..).unwrap_or_default();
         if let Some((progress, required_offset)) = extension.split_last_chunk::<8>()
@@ -328,31 +334,24 @@ impl TimerMessageService {
             return true;
         }
 
-        // Lock the index before reading the progress. A rebuild changes both under this lock, so
-        // the two are then consistent.
+        // A rebuild of the index changes both the index and the progress while it holds the index
+        // lock. So take that lock before reading the progress, to get a progress that matches the
+        // index.
         let index = self.index.lock();
         let progress = *self.progress.lock();
 
         // The range can hold two kinds of undelivered messages. The first kind is not indexed yet.
-        // The timer topic's queue is in log order, so it is enough to check its first unindexed
-        // record.
-        let max_count = 1;
-        let Ok(unindexed) = self.store.query_consume_queue(
-            TIMER_TOPIC,
-            TIMER_QUEUE_ID,
-            progress.queue_offset,
-            max_count,
-        ) else {
+        // These messages begin at `progress.queue_offset` in the timer topic. That topic is in log
+        // order, so it is enough to check the first of them.
+        let Ok(first_unindexed) = self.timer_record_location(progress.queue_offset) else {
             return false;
         };
-        let has_unindexed = unindexed
-            .first()
-            .is_some_and(|(position, ..)| log_range.contains(&position.unsigned_abs()));
+        let has_unindexed =
+            first_unindexed.is_some_and(|(position, _)| log_range.contains(&position));
 
-        // The second kind is indexed but not delivered yet. `only_in` leaves out the messages that
-        // already have a copy later in the log.
+        // The second kind is indexed but not delivered yet.
         let indexed = match &*index {
-            Some(index) => index.only_in(progress.read_time_ms, log_range.clone()),
+            Some(index) => index.entries_stored_only_in(progress.read_time_ms, log_range.clone()),
             // The index is not open yet, so deleting is safe only if the timer topic is unused.
             None => return self.store.max_offset(TIMER_TOPIC, TIMER_QUEUE_ID) == 0,
         };
@@ -371,12 +370,25 @@ impl TimerMessageService {
             return true;
         }
 
-        // The worker cannot copy while the messages of one due time are only partly delivered. So
-        // from now on, a stalled delivery blocks retention. Tell the deliverer, which may then use
-        // the reserved disk space to finish the delivery.
+        // Ask the worker to copy the messages. But the worker may be in the middle of delivering
+        // the messages of one due time, and must finish that delivery first. On a full disk, this
+        // could deadlock: the delivery waits for free space, and retention waits for the delivery.
+        // `note_blocked_retention` prevents that, by letting the delivery use the reserved disk
+        // space.
         self.deliverer.note_blocked_retention(log_range.end);
         self.wake(|inbox| inbox.expiring_commit_log_range = Some(log_range));
         false
+    }
+
+    /// Returns the log position and the size of the timer topic's record at `queue_offset`.
+    fn timer_record_location(&self, queue_offset: i64) -> Result<Option<(u64, u32)>, ReadError> {
+        let max_count = 1;
+        let entries =
+            self.store
+                .query_consume_queue(TIMER_TOPIC, TIMER_QUEUE_ID, queue_offset, max_count)?;
+        Ok(entries
+            .first()
+            .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
     }
 
     /// Encodes the response to request code 60. The bytes after upstream's checkpoint are read only
@@ -391,7 +403,8 @@ impl TimerMessageService {
             last_read_time_ms: progress.read_time_ms,
             timer_queue_offset: progress.queue_offset,
             master_timer_queue_offset: progress.queue_offset,
-            // An Apache master that comes back adopts the progress with the highest counter.
+            // When an Apache master restarts, it adopts the progress with the highest
+            // `version_counter`.
             version_counter: progress.read_time_ms,
             ..TimerCheckpoint::default()
         };
@@ -436,9 +449,9 @@ impl TimerMessageService {
         let (_, unindexed_count) = self.delivery_lag();
         let progress = *self.progress.lock();
 
-        // Entries with the same due time form a slot. Count slot by slot, because a recall cancels
-        // only messages of its own slot. The entries are visited in order of due time, so a slot is
-        // complete when the due time changes.
+        // Entries with the same due time form a *slot*. Count slot by slot, because a recall (an
+        // entry that cancels a message) applies only within its own slot. The entries are visited
+        // in order of due time, so a slot is complete when the due time changes.
         let mut waiting_count = 0;
         let mut slot_entries: Vec<TimerIndexEntry> = Vec::new();
         let visit_entry = |entry: TimerIndexEntry| {
@@ -465,7 +478,9 @@ impl TimerMessageService {
         )
     }
 
-    /// The number of messages that delivering a slot with these entries would store.
+    /// Counts how many messages of a slot would actually be delivered. `entries` are the slot's
+    /// index entries. Messages that are cancelled, already delivered or of a deleted topic do not
+    /// count.
     fn count_deliverable(
         &self,
         entries: Vec<TimerIndexEntry>,
@@ -549,8 +564,8 @@ impl TimerMessageService {
     }
 
     /// Reads the record at `phy_offset` and returns its index entry, if it is a timer record.
-    fn record(&self, phy_offset: u64) -> Result<Option<TimerIndexEntry>, ReadError> {
-        let record = self.store.record_at_known(phy_offset)?;
+    fn read_index_entry_at(&self, phy_offset: u64) -> Result<Option<TimerIndexEntry>, ReadError> {
+        let record = self.store.record_at_known_position(phy_offset)?;
         Ok(record.and_then(|record| Some(TimerIndexEntry::from_record(&record)?.0)))
     }
 
@@ -568,7 +583,9 @@ impl TimerMessageService {
         let (index, progress) = match saved_progress {
             Some(progress) => (TimerIndex::open(dir, progress.read_time_ms)?, progress),
             None => {
-                // The store is new, or Apache's broker has used it last. Import Apache's timer wheel.
+                // There is no progress of this broker to resume from: either the store is new, or
+                // Apache's broker was its last user. Import the waiting messages from the *timer
+                // wheel*, which is Apache's equivalent of the index.
                 let earliest_read_time_ms = i64::MIN;
                 let mut index = TimerIndex::open(dir, earliest_read_time_ms)?;
                 let progress =
@@ -595,10 +612,10 @@ impl TimerMessageService {
             unconfirmed_progress: VecDeque::new(),
             confirmed_progress: (delivered_end_phy_offset, progress),
             written_progress: progress,
-            pending_checkpoint: None,
+            progress_awaiting_flush: None,
             fsynced_progress: progress,
             fsynced_at: self.clock.monotonic(),
-            peer_progress: TimerDeliveryProgress::default(),
+            inherited_progress: TimerDeliveryProgress::default(),
             pending_peer_progress: None,
             destination: None,
             entries_to_copy: VecDeque::new(),
@@ -608,8 +625,9 @@ impl TimerMessageService {
         })
     }
 
-    /// Replaces the content of `index` with the waiting messages from the timer wheel that Apache's
-    /// broker has left in this store. Returns the progress from which to continue.
+    /// Apache's broker keeps its waiting timer messages in a *timer wheel*. This function replaces
+    /// the content of `index` with the messages of the wheel in this store. Returns the delivery
+    /// progress from which to continue.
     ///
     /// The wheel is unreliable if it has no `checkpoint`, or if Apache's broker kept its timers in
     /// RocksDB. In these cases the index stays empty and the returned progress has queue offset 0,
@@ -624,14 +642,18 @@ impl TimerMessageService {
         let has_checkpoint = checkpoint.is_some();
         let checkpoint = checkpoint.unwrap_or_default();
 
+        // Read the wheel. The result also has `read_time_ms`, the time before which all messages
+        // are delivered.
+        //
         // `wheel_files.read` looks up records through the callback `entry_at`. The callback cannot
         // return an error, so it leaves the error in `read_error`.
         let read_error = Cell::new(None);
         let entry_at = |phy_offset, _| {
-            self.record(phy_offset).unwrap_or_else(|error| {
-                read_error.set(Some(error));
-                None
-            })
+            self.read_index_entry_at(phy_offset)
+                .unwrap_or_else(|error| {
+                    read_error.set(Some(error));
+                    None
+                })
         };
         let (mut entries, read_time_ms) =
             wheel_files.read(checkpoint.last_read_time_ms, &entry_at)?;
@@ -652,17 +674,10 @@ impl TimerMessageService {
             );
         }
 
-        // The checkpoint has two queue offsets: that of the broker that wrote it, and that of that
-        // broker's master. Resume at the lower one, as upstream's `TimerMessageStore.recover` does.
-        // A master offset of 0 means that it is unset. Without a checkpoint, both offsets are 0.
-        let own_offset = checkpoint.timer_queue_offset;
-        let master_offset = checkpoint.master_timer_queue_offset;
-        let queue_offset = if self.settings.rocksdb_enabled {
+        let queue_offset = if is_wheel_unreliable {
             0
-        } else if master_offset == 0 {
-            own_offset
         } else {
-            own_offset.min(master_offset)
+            resume_offset(&checkpoint)
         };
         Ok(TimerDeliveryProgress {
             read_time_ms,
@@ -682,17 +697,102 @@ impl TimerMessageService {
         operation(index).map_err(DueMessageDeliveryError::TimerIndex)
     }
 
-    /// Runs one step of the timer worker: applies the inputs from other threads, indexes new
-    /// records, delivers due messages, and saves the progress. If retention wants to delete a
-    /// segment, the step also copies the waiting messages out of that segment. Returns when to run
-    /// again.
+    /// Runs one step of the timer worker, and returns when to run the next step. A step does the
+    /// following:
     ///
-    /// Every broker of a group indexes records and saves its progress. Only a master, or a slave
-    /// that acts as master, delivers messages. Only a master copies messages.
+    /// 1. It applies the inputs that other threads have left in `inbox`.
+    /// 2. It indexes new records of the timer topic.
+    /// 3. It delivers due messages.
+    /// 4. If retention wants to delete a log segment, it copies the waiting messages out of that
+    ///    segment.
+    /// 5. It saves the progress.
+    ///
+    /// Every broker of a group indexes records and saves its progress. A broker delivers messages
+    /// only if it has a `destination` for them. The master has one, and so does a slave that acts
+    /// for an absent master.
     fn step(&self, work: &mut TimerWorkerState) -> Result<NextStep, DueMessageDeliveryError> {
-        // Bring the progress up to date with what has happened since the last step.
         let inputs = self.take_inputs(work);
-        self.check_index(work)?;
+        self.rebuild_index_if_truncated(work)?;
+        self.update_progress_from_inputs(work, &inputs)?;
+
+        let is_delivering = inputs.destination.is_some();
+        let is_master = matches!(inputs.destination, Some(DueMessageDestination::OwnLog));
+        work.destination = inputs.destination;
+
+        // Nothing may be delivered after another thread has called `end_delivery`. That function
+        // clears the destination in `inbox`, and then waits for the delivery lock. The call may
+        // have happened after `take_inputs` above, so take the lock and then check `inbox` again.
+        let _delivery_guard = is_delivering.then(|| self.delivery_lock.lock());
+        if is_delivering && self.inbox.lock().destination.is_none() {
+            return Ok(NextStep::Again);
+        }
+
+        let expiring_range = inputs.expiring_commit_log_range;
+        let now = self.clock.now_ms();
+        if is_delivering && now < work.progress.read_time_ms {
+            // The clock is behind `read_time_ms`, the time that delivery has already reached. If
+            // the difference is small, wait until the clock has caught up. A larger difference
+            // means that the clock was set back.
+            let may_be_clock_skew = now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms;
+            if may_be_clock_skew {
+                self.leave_for_next_step(expiring_range);
+                return Ok(NextStep::At(work.progress.read_time_ms));
+            }
+            self.handle_clock_rollback(work, now)?;
+        }
+
+        // A producer can cancel a timer message with a *recall*, which is another record in the
+        // timer topic. So a message may be delivered only when all recalls up to its due time are
+        // indexed. To find out when that is, take a *sample*: the timer topic's end offset and the
+        // current time. Later steps keep the same sample until indexing has reached that offset.
+        let queue = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID);
+        let (queue_start, queue_end) =
+            queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
+        let (sampled_end, sampled_at) = *work.queue_end_sample.get_or_insert((queue_end, now));
+        let has_unindexed = self.index_arrivals(work, now)?;
+
+        // Once indexing has reached `sampled_end`, the index contains all recalls up to
+        // `sampled_at`. The messages that are due by `sampled_at` can then be delivered. While
+        // indexing is still short of `sampled_end`, `next_step` may stay `Idle`, because each
+        // record that arrives wakes this thread.
+        let mut next_step = NextStep::Idle;
+        let has_reached_sample =
+            work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end);
+        if has_reached_sample {
+            work.queue_end_sample = None;
+            if let Some(target) = work.destination.clone() {
+                next_step = self.deliver_due(work, sampled_at.min(now), now, &target)?;
+            }
+        }
+
+        // The master replicates its progress to the slaves through the *state log*. Each delivery
+        // writes the progress there, but the progress can also advance without a delivery. So
+        // report the progress here too, unless the timer topic has never been used.
+        if is_master && queue_end > 0 {
+            self.deliverer
+                .note_progress(&work.progress_for_state_log(work.progress));
+        }
+
+        // Only a master copies messages, because the copies go into the broker's own log. A slave
+        // never writes to its own log, even while it acts for the master.
+        let has_copied = is_master && self.copy_expiring(work, expiring_range, has_unindexed)?;
+        if has_unindexed || has_copied {
+            next_step = NextStep::Again;
+        }
+
+        Ok(match self.save_confirmed_progress(work)? {
+            Some(save_delay) => no_later_than(next_step, now, save_delay),
+            None => next_step,
+        })
+    }
+
+    /// Updates the delivery progress from the inputs that other threads have left since the
+    /// worker's last step.
+    fn update_progress_from_inputs(
+        &self,
+        work: &mut TimerWorkerState,
+        inputs: &TimerInbox,
+    ) -> Result<(), DueMessageDeliveryError> {
         if inputs.may_have_lost_deliveries {
             // Go back to the last confirmed progress, so that the messages after it are delivered
             // again.
@@ -706,86 +806,21 @@ impl TimerMessageService {
             work.rewind_to(end_offsets);
         }
 
-        let is_delivering = inputs.destination.is_some();
-        let is_master = matches!(inputs.destination, Some(DueMessageDestination::OwnLog));
-        let starts_delivering = is_delivering && work.destination.is_none();
+        let starts_delivering = inputs.destination.is_some() && work.destination.is_none();
         if starts_delivering {
-            // While this broker did not deliver, it indexed even the overdue records. Read the
-            // records after the progress again, so that the overdue ones are delivered now.
+            // As long as this broker was not delivering, it added even overdue records to the
+            // index. Read the records after the current progress again, so that the overdue records
+            // are delivered now.
             self.resume_from(work, work.progress)?;
         }
-        work.destination = inputs.destination;
+        Ok(())
+    }
 
-        // Nothing may be delivered after `end_delivery` has returned. That function clears the
-        // destination in the inbox, and then waits for the delivery lock. It may have run since
-        // `take_inputs`, so check the inbox again while holding the lock.
-        let _delivery_guard = is_delivering.then(|| self.delivery_lock.lock());
-        if is_delivering && self.inbox.lock().destination.is_none() {
-            return Ok(NextStep::Again);
-        }
-
-        let expiring_range = inputs.expiring_commit_log_range;
-        let now = self.clock.now_ms();
-        if is_delivering && now < work.progress.read_time_ms {
-            // The clock is behind the time that the delivery has already reached. A small gap may
-            // be clock skew between brokers, so wait until the clock has caught up. A larger gap
-            // means that the clock was set back.
-            if now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms {
-                // This step ends early, so leave the expiring range in the inbox for the next step.
-                let mut inbox = self.inbox.lock();
-                inbox.expiring_commit_log_range =
-                    inbox.expiring_commit_log_range.take().or(expiring_range);
-                return Ok(NextStep::At(work.progress.read_time_ms));
-            }
-            self.handle_clock_rollback(work, now)?;
-        }
-
-        // A slot (the messages of one due time) may be delivered only when all recalls of its
-        // messages are indexed. To know when that is, take a sample of the timer topic's end offset
-        // and the current time. An earlier sample is kept until the index has reached it.
-        let queue = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID);
-        let (queue_start, queue_end) =
-            queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-        let (sampled_end, sampled_at) = *work.queue_end_sample.get_or_insert((queue_end, now));
-        let has_unindexed = self.index_arrivals(work, now)?;
-
-        // Once the index has reached `sampled_end`, it contains all recalls up to `sampled_at`, so
-        // deliver the slots up to that time. Until then no wakeup has to be scheduled, because each
-        // record that arrives wakes this thread.
-        let mut next_step = NextStep::Idle;
-        let has_reached_sample =
-            work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end);
-        if has_reached_sample {
-            work.queue_end_sample = None;
-            if let Some(target) = work.destination.clone() {
-                next_step = self.deliver_due(work, sampled_at.min(now), now, &target)?;
-            }
-        }
-
-        // A delivery writes the progress to the state log, but the progress can also advance
-        // without any delivery. So report the progress here too, unless the timer topic has never
-        // been used.
-        if is_master && queue_end > 0 {
-            self.deliverer
-                .note_progress(&work.progress_for_state_log(work.progress));
-        }
-
-        // Only a master copies messages. A slave that acts as master never writes to its own log.
-        let has_copied = is_master && self.copy_expiring(work, expiring_range, has_unindexed)?;
-        if has_unindexed || has_copied {
-            next_step = NextStep::Again;
-        }
-
-        // If some progress remains to be saved, run the next step after `save_delay` at the latest.
-        let Some(save_delay) = self.save(work)? else {
-            return Ok(next_step);
-        };
-        let save_at = now + i64::try_from(save_delay.as_millis()).unwrap_or(i64::MAX);
-        Ok(match next_step {
-            NextStep::Idle => NextStep::At(save_at),
-            NextStep::At(due_at) => NextStep::At(due_at.min(save_at)),
-            sooner => sooner,
-        })
+    /// Puts a log range that retention wants to delete back into the inbox, so that the next step
+    /// handles the range. Does nothing if a newer range has arrived in the inbox.
+    fn leave_for_next_step(&self, expiring_range: Option<Range<u64>>) {
+        let mut inbox = self.inbox.lock();
+        inbox.expiring_commit_log_range = inbox.expiring_commit_log_range.take().or(expiring_range);
     }
 
     /// Takes the inputs for this step out of the inbox. The destination is only copied, and stays
@@ -822,9 +857,10 @@ impl TimerMessageService {
             peer.required_phy_offset <= self.store.confirm_offset()
         };
 
-        // Prefer the latest progress if it is usable, and otherwise keep the pending progress.
-        // Under load, the latest progress is always ahead of the local log. If it always replaced
-        // the pending progress, this broker would never have usable progress to adopt.
+        // Use the newly received progress if it is already usable. Otherwise keep the progress that
+        // is pending. Under load, newly received progress is always ahead of the local log. So if
+        // it always replaced the pending progress, this broker would never have usable progress to
+        // adopt.
         work.pending_peer_progress = latest
             .filter(is_usable)
             .or(work.pending_peer_progress)
@@ -836,7 +872,7 @@ impl TimerMessageService {
 
         // A broker that is delivering timer messages itself ignores the peer's progress.
         if work.destination.is_none() && !peer.is_outdated_by(&work.progress) {
-            work.peer_progress = peer.progress;
+            work.inherited_progress = peer.progress;
             self.sync_from_master(work)?;
         }
         Ok(())
@@ -872,15 +908,15 @@ impl TimerMessageService {
         Ok(true)
     }
 
-    /// Adopts the master's progress from `work.peer_progress`. The local log is a copy of the
+    /// Adopts the master's progress from `work.inherited_progress`. The local log is a copy of the
     /// master's.
     fn sync_from_master(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
         let progress = TimerDeliveryProgress {
             queue_offset: work
-                .peer_progress
+                .inherited_progress
                 .queue_offset
                 .min(work.indexed_queue_offset),
-            ..work.peer_progress
+            ..work.inherited_progress
         };
 
         if progress.read_time_ms < work.progress.read_time_ms
@@ -898,10 +934,14 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Rebuilds the index if the log has lost records that are indexed. The stale index entries
-    /// would point to positions that now hold other records. They would also hide the messages that
-    /// the lost records had replaced.
-    fn check_index(&self, work: &mut TimerWorkerState) -> Result<(), DueMessageDeliveryError> {
+    /// Rebuilds the index if the log has lost records that are indexed. Without a rebuild, the
+    /// stale index entries would point to positions that now hold other records. Also, a lost
+    /// record may have replaced an earlier message in the index, and that message would stay
+    /// hidden.
+    fn rebuild_index_if_truncated(
+        &self,
+        work: &mut TimerWorkerState,
+    ) -> Result<(), DueMessageDeliveryError> {
         let truncations = Some(self.store.truncation_count());
         if work.seen_log_truncation_count == truncations {
             return Ok(());
@@ -939,33 +979,37 @@ impl TimerMessageService {
             return false;
         }
 
-        match self.record(position) {
+        match self.read_index_entry_at(position) {
             Ok(Some(stored)) => stored.due_ms != entry.due_ms || stored.size != entry.size,
             // An unreadable record may be lost, and a needless rebuild does no harm.
             Ok(None) | Err(_) => true,
         }
     }
 
-    /// Empties the index, so that the whole timer topic is indexed again. The messages that
-    /// `delivered_progress` covers are not delivered again.
+    /// Empties the index of the waiting timer messages, so that the whole timer topic is indexed
+    /// again. `delivered_progress` says which messages are already delivered. These messages are
+    /// not delivered again.
     fn rebuild_index(
         &self,
         work: &mut TimerWorkerState,
         delivered_progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
-        // The new progress restarts at queue offset 0, so it no longer says which records were
-        // delivered. Indexing also skips the records that `peer_progress` covers, so store
-        // `delivered_progress` there, unless `peer_progress` is already set.
-        if work.peer_progress == TimerDeliveryProgress::default() {
-            work.peer_progress = delivered_progress;
+        // Indexing resumes at the `queue_offset` of the progress, so the new progress must have
+        // offset 0. But a progress counts only the records below its `queue_offset` as delivered,
+        // so the new progress forgets the deliveries. Remember them in `inherited_progress`:
+        // indexing skips the records that this field counts as delivered. If the field is already
+        // set (it differs from the default), keep its value.
+        if work.inherited_progress == TimerDeliveryProgress::default() {
+            work.inherited_progress = delivered_progress;
         }
         let progress = TimerDeliveryProgress {
             queue_offset: 0,
             ..delivered_progress
         };
 
-        // Save the new progress before clearing the index. Otherwise a crash in between would leave
-        // an empty index, with progress files that claim that records are indexed.
+        // Save the new progress before clearing the index. In the opposite order, a crash between
+        // the two steps would leave an empty index, although the saved progress says that records
+        // are indexed.
         self.with_index(|index| {
             work.progress_files.sync(&progress)?;
             work.progress_files.save(&progress)?;
@@ -994,15 +1038,15 @@ impl TimerMessageService {
             Ok(())
         })?;
 
-        // `progress` replaces all unconfirmed progress. Unless `progress` equals the confirmed
-        // progress, it must be confirmed first, too.
+        // `progress` replaces all unconfirmed progress. If `progress` differs from the confirmed
+        // progress, it becomes the only unconfirmed value and has to wait for confirmation.
         work.unconfirmed_progress.clear();
         if progress != work.confirmed_progress.1 {
             work.unconfirmed_progress
                 .push_back((work.delivered_end_phy_offset, progress));
         }
 
-        work.pending_checkpoint = None;
+        work.progress_awaiting_flush = None;
         work.current_slot = None;
         work.queue_end_sample = None;
         work.entries_to_copy.clear();
@@ -1012,13 +1056,14 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Handles a clock that was set back to before the current progress: moves the progress back to
-    /// `now`, and rebuilds the index.
+    /// Handles a *rollback*: the clock was set back, so `now` is earlier than the time up to which
+    /// timer messages have been delivered. Moves the delivery progress back to `now`, and rebuilds
+    /// the index of the waiting messages.
     ///
-    /// The messages that were due between `now` and the clock's former time have been delivered,
-    /// and must not be delivered again. But a message that is sent from now on may be due in the
-    /// same period, and must still be delivered. To tell the two kinds apart, the progress records
-    /// the log position at which the rollback happened.
+    /// The clock will pass through the same period a second time. Old messages that were due in
+    /// this period have been delivered, and must not be delivered again. But new messages may be
+    /// due in this period too, and must be delivered. To tell them apart, the progress records the
+    /// log position that separates the old messages from the new ones.
     fn handle_clock_rollback(
         &self,
         work: &mut TimerWorkerState,
@@ -1030,43 +1075,41 @@ impl TimerMessageService {
             "the clock was set back: timer messages wait for the time that it shows"
         );
 
-        // The previous master's progress may be ahead of this broker's. Treat the records that the
-        // previous master has handled as handled by this broker too.
+        // `queue_offset` says how many records of the timer topic are *handled*, that is, delivered
+        // or indexed. The previous master may have handled more records than this broker. Its
+        // progress is in `inherited_progress`, so use the higher of the two offsets.
         let mut progress = work.progress;
-        progress.queue_offset = progress.queue_offset.max(work.peer_progress.queue_offset);
+        progress.queue_offset = progress
+            .queue_offset
+            .max(work.inherited_progress.queue_offset);
 
-        // The rollback's log position is that of the first unindexed record. If all records are
-        // indexed, it is the confirm offset. Read the confirm offset before the queue, so that a
-        // record that arrives in between lies after the confirm offset.
+        // The new messages begin at the first unhandled record. If all records are handled, the new
+        // messages begin at the confirm offset, the end of the visible log. Read the confirm offset
+        // before the queue, so that a record that arrives between the two reads counts as new.
         let confirm_offset = self.store.confirm_offset();
-        let first_unindexed_offset = progress
+        let first_unhandled_offset = progress
             .queue_offset
             .max(self.store.min_offset(TIMER_TOPIC, TIMER_QUEUE_ID));
-        let max_count = 1;
-        let unindexed = self.store.query_consume_queue(
-            TIMER_TOPIC,
-            TIMER_QUEUE_ID,
-            first_unindexed_offset,
-            max_count,
-        )?;
-        let rollback_phy_offset = unindexed
-            .first()
-            .map_or(confirm_offset, |(position, ..)| position.unsigned_abs());
+        let first_unhandled = self.timer_record_location(first_unhandled_offset)?;
+        let new_messages_phy_offset =
+            first_unhandled.map_or(confirm_offset, |(position, _)| position);
 
         let precision = self.settings.precision_ms;
         let current_slot_ms = now.div_euclid(precision) * precision;
-        progress.roll_back_clock(current_slot_ms, rollback_phy_offset);
+        progress.roll_back_clock(current_slot_ms, new_messages_phy_offset);
 
-        // While the index is rebuilt, `peer_progress` says which records are already delivered.
-        work.peer_progress = progress;
+        // The rebuild indexes the whole timer topic again. It skips the records that
+        // `inherited_progress` counts as delivered.
+        work.inherited_progress = progress;
         self.rebuild_index(work, progress)
     }
 
     /// Reads one batch of new records from the timer topic into the index. Returns whether more
     /// records remain.
     ///
-    /// A record is overdue if its due time has already been processed. If this broker is the one
-    /// that delivers timer messages, it delivers overdue records at once instead of indexing them.
+    /// A record is *overdue* if delivery has already passed its due time. Only one broker of the
+    /// group delivers timer messages, and only that broker has a `work.destination`. That broker
+    /// delivers overdue records at once instead of indexing them.
     fn index_arrivals(
         &self,
         work: &mut TimerWorkerState,
@@ -1097,18 +1140,24 @@ impl TimerMessageService {
         let arrivals = work.classify_arrivals(records, start_offset);
         let overdue_messages = self.restore_overdue(&arrivals.overdue, now)?;
 
-        // Advance the progress past the batch. A broker that does not deliver has no `destination`.
-        // Its progress must not pass the master's progress (`peer_progress`), because the master
-        // may not have handled the later records yet.
         let end_offset = start_offset + i64::try_from(locations.len()).unwrap_or(0);
-        let queue_offset = match work.destination {
-            Some(_) => end_offset,
-            None => end_offset.min(work.peer_progress.queue_offset),
+
+        // The progress says up to which offset the records are *handled*, that is, delivered or
+        // indexed. On the broker that delivers, the whole batch is handled now. Any other broker
+        // must not get ahead of the master. So such a broker stops at `inherited_progress`, the
+        // last progress that it has received from the master.
+        let is_delivering = work.destination.is_some();
+        let handled_offset = if is_delivering {
+            end_offset
+        } else {
+            end_offset.min(work.inherited_progress.queue_offset)
         };
         let progress = TimerDeliveryProgress {
-            queue_offset: queue_offset.max(work.progress.queue_offset),
+            queue_offset: handled_offset.max(work.progress.queue_offset),
             ..work.progress
         };
+
+        // `delivered_end` is the log position at which the delivered messages end, or 0 for none.
         let delivered_end = match &work.destination {
             Some(target) => self.deliverer.deliver(
                 &overdue_messages,
@@ -1122,8 +1171,8 @@ impl TimerMessageService {
         work.indexed_queue_offset = end_offset;
         work.last_indexed_record = Some((end_offset - 1, last_position));
 
-        // The new progress counts as confirmed once the log is visible to consumers up to the end
-        // of both the batch and the delivered messages.
+        // Adopt the new progress. It will be saved only when consumers can see the log up to the
+        // end of both the batch and the delivered messages.
         work.advance(
             delivered_end.max(last_position + u64::from(last_size)),
             progress,
@@ -1131,8 +1180,8 @@ impl TimerMessageService {
         Ok(work.indexed_queue_offset < max_offset)
     }
 
-    /// Restarts indexing at `min_offset` if the last indexed record is no longer at its queue
-    /// offset, which means that the log was truncated.
+    /// Restarts indexing at `min_offset` if the log was truncated. A truncation is detected when
+    /// the last indexed record is no longer found at its queue offset.
     fn restart_indexing_if_truncated(
         &self,
         work: &mut TimerWorkerState,
@@ -1182,7 +1231,8 @@ impl TimerMessageService {
     }
 
     /// Prepares overdue records for delivery. A record is overdue if its slot had already passed
-    /// when the record arrived. A message is left out if `records` also contains its recall.
+    /// when the record arrived. A message is left out if `records` also contains a recall of that
+    /// message.
     fn restore_overdue<'a>(
         &self,
         records: &[(TimerRecordKind, &'a [u8])],
@@ -1206,8 +1256,9 @@ impl TimerMessageService {
     }
 
     /// Whether the key index has a later record that supersedes this message (upstream `Timeline`).
-    /// Such a record is the delivered message, a recall, or a copy that waits instead of the
-    /// original. A message without a `UNIQ_KEY` or a real topic is never superseded.
+    /// A timer message is superseded by its delivered form, by a recall, or by a copy that waits in
+    /// place of the original. A message that lacks a `UNIQ_KEY` or a real topic is never
+    /// superseded.
     fn is_superseded(&self, message: &MessageRecordView<'_>) -> Result<bool, ReadError> {
         let text = |name| std::str::from_utf8(message.property(name)?).ok();
         let (Some(key), Some(topic)) = (text(property::UNIQ_KEY), text(property::REAL_TOPIC))
@@ -1237,23 +1288,27 @@ impl TimerMessageService {
         Ok(false)
     }
 
-    /// Delivers one batch of the messages that are due by `complete_until`. The index must contain
-    /// all recalls that were sent up to that time.
+    /// Delivers one batch of due timer messages.
+    ///
+    /// A *recall* is a record that cancels a timer message. The caller guarantees that the index
+    /// contains all recalls that were sent up to the time `recalls_indexed_until`. Only messages
+    /// that are due by that time are delivered, so that no recall is missed.
     ///
     /// Returns `Again` after delivering a batch. If nothing is due, returns the time at which the
     /// next messages are due, or `Idle` if the index is empty.
     fn deliver_due(
         &self,
         work: &mut TimerWorkerState,
-        complete_until: i64,
+        recalls_indexed_until: i64,
         now: i64,
         target: &DueMessageDestination,
     ) -> Result<NextStep, DueMessageDeliveryError> {
         let precision = self.settings.precision_ms;
 
-        // A slot holds the messages that are due within one interval of `precision` ms. The slot is
-        // delivered only when that interval has ended, so that no message is early.
-        let latest_slot_ms = complete_until - precision;
+        // A *slot* holds the messages that are due within one interval of `precision` ms. A slot is
+        // delivered only when its interval has ended, so that no message is early. `latest_slot_ms`
+        // is therefore the latest start time of a slot that may be delivered.
+        let latest_slot_ms = recalls_indexed_until - precision;
 
         // Continue with a partly delivered slot, or else take the next due slot from the index.
         let mut slot = match work.current_slot.take() {
@@ -1275,30 +1330,12 @@ impl TimerMessageService {
             return Err(error.into());
         }
 
-        // Choose the batch, and compute the progress after it. That progress points at the slot's
-        // next message, or at the start of the next slot if the batch completes this slot.
         let batch_count = batch_len(
             slot.entries[slot.delivered_count..]
                 .iter()
                 .map(|entry| entry.size),
         );
-        let (read_time_ms, delivered_phy_offset) =
-            match slot.entries.get(slot.delivered_count + batch_count) {
-                Some(next_entry) => (slot.due_ms, next_entry.phy_offset),
-                None => (slot.due_ms + precision, 0),
-            };
-
-        // The slot may be older than the current progress. The progress must not move back in that
-        // case.
-        let progress = if read_time_ms >= work.progress.read_time_ms {
-            TimerDeliveryProgress {
-                read_time_ms,
-                delivered_phy_offset,
-                ..work.progress
-            }
-        } else {
-            work.progress
-        };
+        let progress = slot.progress_after_batch(batch_count, work.progress, precision);
 
         // Deliver the batch. Keep an unfinished slot for the next step, even if the delivery fails.
         let result = self.deliver_batch(
@@ -1357,9 +1394,10 @@ impl TimerMessageService {
         }
     }
 
-    /// Delivers the next `count` messages of `slot` to `target`. Skips messages that are cancelled
-    /// or gone from the log. `progress` is the delivery progress after this batch, and is logged
-    /// together with the messages.
+    /// A *slot* holds the timer messages of one due time. Delivers the next `count` messages of
+    /// `slot` to `target`, but skips messages that are cancelled or gone from the log. `progress`
+    /// is the delivery progress after this batch, and is appended to the log together with the
+    /// messages.
     ///
     /// Returns the log position at which the last delivered message ends, or 0 if no message was
     /// stored in this broker's log.
@@ -1387,14 +1425,17 @@ impl TimerMessageService {
                 record.topic == TIMER_TOPIC.as_bytes()
                     && record.property(TIMER_OUT_MS) == Some(slot_ms.as_bytes())
             };
-            match record.filter(belongs_to_slot) {
-                Some(record) if !slot.cancellations.covers(record.properties) => {
-                    due_messages.extend(self.restore(record, now)?)
-                }
-                // The message is cancelled: its producer recalled it, or a later copy in the timer
-                // topic replaces it.
-                Some(_) => {}
-                None => missing_count += 1,
+            let Some(record) = record.filter(belongs_to_slot) else {
+                missing_count += 1;
+                continue;
+            };
+
+            // A message is cancelled if its producer has recalled it. A message also counts as
+            // cancelled if it was copied to the end of the log, because the copy is delivered
+            // instead.
+            let is_cancelled = slot.cancellations.covers(record.properties);
+            if !is_cancelled {
+                due_messages.extend(self.restore(record, now)?);
             }
         }
         if missing_count > 0 {
@@ -1440,7 +1481,8 @@ impl TimerMessageService {
         log: Range<u64>,
     ) -> Result<(), DueMessageDeliveryError> {
         let read_time_ms = work.progress.read_time_ms;
-        let mut entries = self.with_index(|index| index.only_in(read_time_ms, log))?;
+        let mut entries =
+            self.with_index(|index| index.entries_stored_only_in(read_time_ms, log))?;
 
         let bytes = entries.iter().map(|entry| entry.size as usize).sum();
         if let Err(error) = self
@@ -1529,13 +1571,15 @@ impl TimerMessageService {
         properties
     }
 
-    /// Writes the confirmed progress to its file, and syncs the file at most once per
-    /// [`SYNC_INTERVAL`]. Progress is confirmed once the messages that it counts as delivered are
-    /// visible to consumers.
+    /// Saves how far the delivery of timer messages has come. This progress passes three stages:
+    ///
+    /// 1. It is *confirmed* once the messages that it counts as delivered are visible to consumers.
+    /// 2. Confirmed progress is *written* to its file at once.
+    /// 3. The file is *synced* once those messages are flushed, at most once per [`SYNC_INTERVAL`].
     ///
     /// Returns the delay after which this function must be called again, or `None` if all progress
     /// is confirmed and synced.
-    fn save(
+    fn save_confirmed_progress(
         &self,
         work: &mut TimerWorkerState,
     ) -> Result<Option<Duration>, DueMessageDeliveryError> {
@@ -1559,11 +1603,12 @@ impl TimerMessageService {
             return Ok(Some(SYNC_INTERVAL - since_sync));
         }
 
-        // Progress may be synced only after its delivered messages are flushed. Under steady
-        // traffic, the newest messages are never flushed yet. So remember the current progress in
-        // `pending_checkpoint`, and sync that progress once the flush has reached `deliveries_end`.
+        // Under steady traffic, the most recently delivered messages are always still unflushed, so
+        // the latest progress could never be synced. Therefore keep one progress value in
+        // `progress_awaiting_flush` until its messages are flushed, and then sync that value.
+        // `deliveries_end` is the log position at which those messages end.
         let (deliveries_end, progress_to_sync) = *work
-            .pending_checkpoint
+            .progress_awaiting_flush
             .get_or_insert(work.confirmed_progress);
         if self.store.flushed_offset() < deliveries_end {
             self.store.request_flush();
@@ -1586,7 +1631,7 @@ impl TimerMessageService {
             .map_err(DueMessageDeliveryError::TimerProgress)?;
         self.with_index(|index| index.delete_files_before(progress.read_time_ms))?;
 
-        work.pending_checkpoint = None;
+        work.progress_awaiting_flush = None;
         work.fsynced_progress = progress;
         work.fsynced_at = self.clock.monotonic();
         Ok(())
@@ -1602,7 +1647,7 @@ impl TimerMessageService {
             return Ok(());
         }
 
-        self.save(&mut work)?;
+        self.save_confirmed_progress(&mut work)?;
         self.sync(&mut work, confirmed)?;
         if self.store.config().raft_log.is_none() {
             self.write_for_upstream(&mut work, &confirmed)
@@ -1611,9 +1656,10 @@ impl TimerMessageService {
         Ok(())
     }
 
-    /// Writes the files of Apache's timer wheel, so that Apache's broker can take over this store
-    /// and continue from `progress`. Writes nothing if the store has neither timer messages nor a
-    /// timer wheel from an earlier run.
+    /// Exports the timer index as a *timer wheel*, the format in which Apache's broker keeps
+    /// waiting timer messages. Apache's broker can then take over this store and continue from
+    /// `progress`. Writes nothing if the store has neither timer messages nor a timer wheel from an
+    /// earlier run.
     fn write_for_upstream(
         &self,
         work: &mut TimerWorkerState,
@@ -1628,21 +1674,14 @@ impl TimerMessageService {
         // result is `None` if that record is deleted or does not exist yet.
         let location_at = |offset| -> Result<_, ReadError> {
             let min_offset = self.store.min_offset(TIMER_TOPIC, TIMER_QUEUE_ID);
-            let max_count = 1;
-            let entries =
-                self.store
-                    .query_consume_queue(TIMER_TOPIC, TIMER_QUEUE_ID, offset, max_count)?;
-            if offset < min_offset {
-                return Ok(None);
-            }
-            Ok(entries
-                .first()
-                .map(|(position, size, _)| (position.unsigned_abs(), size.unsigned_abs())))
+            let location = self.timer_record_location(offset)?;
+            Ok(location.filter(|_| offset >= min_offset))
         };
 
-        // The wheel covers the timer topic's records before `progress.queue_offset`. Apache's
-        // broker reads the later records directly from the timer topic.
-        let hand_over = TimerHandOver {
+        // The wheel gets only the timer topic's records before `progress.queue_offset`. Apache's
+        // broker reads the later records directly from the timer topic. `end_phy_offset` is the log
+        // position of the first later record, or `u64::MAX` if there is none.
+        let export_params = TimerHandOver {
             now_ms: self.clock.now_ms(),
             precision_ms: self.settings.precision_ms,
             roll_window_slots: self.settings.roll_window_slots,
@@ -1657,10 +1696,12 @@ impl TimerMessageService {
             return Ok(());
         };
 
-        // Writing the wheel produces a checkpoint. Save a copy of that checkpoint with this
-        // broker's progress. If the wheel has a different checkpoint at the next start, Apache's
-        // broker has used the store in between.
-        let checkpoint = work.apache_wheel_files.write(index, progress, &hand_over)?;
+        // Writing the wheel produces a checkpoint. Save a copy of that checkpoint together with
+        // this broker's progress. The next start compares the copy with the wheel's checkpoint. A
+        // difference shows that Apache's broker has used the store in the meantime.
+        let checkpoint = work
+            .apache_wheel_files
+            .write(index, progress, &export_params)?;
         work.progress_files
             .save_with_checkpoint(&checkpoint, progress)
     }
@@ -1703,6 +1744,55 @@ struct DueSlot {
     unread_cancellation_entries: Vec<TimerIndexEntry>,
 }
 
+impl DueSlot {
+    /// Returns the delivery progress that is reached once the next `batch_count` messages are
+    /// delivered. That progress points at the slot's next message, or at the start of the next slot
+    /// if the batch completes this slot.
+    fn progress_after_batch(
+        &self,
+        batch_count: usize,
+        current: TimerDeliveryProgress,
+        precision_ms: i64,
+    ) -> TimerDeliveryProgress {
+        let (read_time_ms, delivered_phy_offset) =
+            match self.entries.get(self.delivered_count + batch_count) {
+                Some(next_entry) => (self.due_ms, next_entry.phy_offset),
+                None => (self.due_ms + precision_ms, 0),
+            };
+
+        // The slot may be older than the current progress, which must not move back.
+        if read_time_ms < current.read_time_ms {
+            return current;
+        }
+        TimerDeliveryProgress {
+            read_time_ms,
+            delivered_phy_offset,
+            ..current
+        }
+    }
+}
+
+/// Brings `next_step` forward, so that it runs at most `max_delay` after `now`.
+fn no_later_than(next_step: NextStep, now: i64, max_delay: Duration) -> NextStep {
+    let latest = now + i64::try_from(max_delay.as_millis()).unwrap_or(i64::MAX);
+    match next_step {
+        NextStep::Idle => NextStep::At(latest),
+        NextStep::At(due_at) => NextStep::At(due_at.min(latest)),
+        sooner => sooner,
+    }
+}
+
+/// Returns the offset in the timer topic at which to resume after taking over from Apache's broker.
+/// Apache's checkpoint contains two offsets: the broker's own, and that of its master. The lower
+/// offset is used, as in upstream's `TimerMessageStore.recover`.
+fn resume_offset(checkpoint: &TimerCheckpoint) -> i64 {
+    const UNSET: i64 = 0;
+    match checkpoint.master_timer_queue_offset {
+        UNSET => checkpoint.timer_queue_offset,
+        master_offset => checkpoint.timer_queue_offset.min(master_offset),
+    }
+}
+
 /// Identifies a timer message by its real topic and its `UNIQ_KEY`.
 type TimerMessageKey = (Vec<u8>, Vec<u8>);
 
@@ -1711,8 +1801,9 @@ type TimerMessageKey = (Vec<u8>, Vec<u8>);
 #[derive(Default)]
 struct Cancellations {
     recalled: HashSet<TimerMessageKey>,
-    /// The highest `TIMER_ROLL_TIMES` of each message. Upstream copies a message that waits for a
-    /// long time; only the last copy is delivered.
+    /// The highest `TIMER_ROLL_TIMES` of each message, which identifies the message's last copy.
+    /// Upstream copies a timer message that waits for a long time, and only the last copy must be
+    /// delivered.
     max_roll_times_by_message: HashMap<TimerMessageKey, i64>,
 }
 
@@ -1773,20 +1864,23 @@ struct TimerWorkerState {
     /// The progress values that are not confirmed yet. Each is paired with a log position, and is
     /// confirmed once the log is visible up to that position.
     unconfirmed_progress: VecDeque<(u64, TimerDeliveryProgress)>,
-    /// The latest progress that covers only messages that consumers can already see, paired with
-    /// the log position at which those messages end.
+    /// The latest confirmed progress, paired with the log position at which its delivered messages
+    /// end. Progress is confirmed once consumers can see all of these messages.
     confirmed_progress: (u64, TimerDeliveryProgress),
     /// The progress that was last written to its file, possibly without a sync.
     written_progress: TimerDeliveryProgress,
-    /// A log position, and the progress to sync once the log is flushed up to that position. The
-    /// progress is captured in advance because the current progress might never be ready to sync:
-    /// under steady traffic, the newest delivered message is never on disk yet.
-    pending_checkpoint: Option<(u64, TimerDeliveryProgress)>,
+    /// A log position, and a progress value that is synced to disk once the log is flushed up to
+    /// that position.
+    ///
+    /// The worker cannot simply sync its current progress. Progress may be synced only when the
+    /// messages that it covers are on disk. Under steady traffic, that is never true for the newest
+    /// delivered message.
+    progress_awaiting_flush: Option<(u64, TimerDeliveryProgress)>,
     fsynced_progress: TimerDeliveryProgress,
     fsynced_at: Duration,
     /// The progress last adopted from another member, or the progress from before a rebuild of the
     /// index. The records that this progress covers are not delivered again.
-    peer_progress: TimerDeliveryProgress,
+    inherited_progress: TimerDeliveryProgress,
     /// A peer's progress that cannot be used yet, because the local log has not reached its
     /// `required_phy_offset`.
     pending_peer_progress: Option<PeerBrokerTimerProgress>,
@@ -1796,9 +1890,9 @@ struct TimerWorkerState {
     entries_to_copy: VecDeque<TimerIndexEntry>,
     /// The log position at which the last copied message ends.
     last_copy_end_phy_offset: u64,
-    /// A sample of the timer topic's end offset, and the time of the sample. Once the index has
-    /// reached this offset, it contains every recall that was stored before this time. Only then
-    /// can the slots up to this time be delivered.
+    /// A sample of the timer topic's end offset, and the time at which the sample was taken. Once
+    /// indexing has reached the sampled offset, the index contains every recall that was stored
+    /// before that time. Only then can the slots up to that time be delivered.
     queue_end_sample: Option<(i64, i64)>,
     /// The value that [`MessageStore::truncation_count`] had when the index was last compared with
     /// the log.
@@ -1821,18 +1915,22 @@ impl TimerWorkerState {
         }
     }
 
-    /// Converts `progress` for the state log. The queue offset is raised to at least that of
-    /// `peer_progress`, because this broker may still be indexing records that the previous master
-    /// had already handled.
+    /// Converts `progress` to the form that the state log stores. The queue offset is raised to at
+    /// least the queue offset of `inherited_progress`, because this broker may still be indexing
+    /// records that the previous master had already handled.
     fn progress_for_state_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
         DelayProgress::of_timers(TimerDeliveryProgress {
-            queue_offset: progress.queue_offset.max(self.peer_progress.queue_offset),
+            queue_offset: progress
+                .queue_offset
+                .max(self.inherited_progress.queue_offset),
             ..progress
         })
     }
 
-    /// Moves the progress back so that it does not exceed `end`, which holds the end offsets of the
-    /// local timer topic and log. Otherwise, with progress that came from a longer log, newly
+    /// Moves the progress back so that it does not exceed `end`. `end` holds the end offsets of the
+    /// local timer topic and the local log.
+    ///
+    /// The progress may have come from a broker with a longer log. Without this correction, newly
     /// appended messages would count as delivered.
     fn rewind_to(&mut self, end: EndOffsets) {
         let offset = self.progress.queue_offset.max(self.indexed_queue_offset);
@@ -1844,11 +1942,11 @@ impl TimerWorkerState {
             );
             self.indexed_queue_offset = self.indexed_queue_offset.min(end.queue_offset);
             self.last_indexed_record = None;
-            self.peer_progress = TimerDeliveryProgress::default();
+            self.inherited_progress = TimerDeliveryProgress::default();
         }
 
         let mut progress = self.progress;
-        for stale_progress in [&mut progress, &mut self.peer_progress] {
+        for stale_progress in [&mut progress, &mut self.inherited_progress] {
             stale_progress.truncate(end.queue_offset, end.phy_offset);
         }
         self.advance(0, progress);
@@ -1866,17 +1964,19 @@ impl TimerWorkerState {
             let new = next.1;
             if new.read_time_ms < old.read_time_ms || new.queue_offset < old.queue_offset {
                 // The progress has moved back, because the clock was set back or the log was
-                // truncated. The pending checkpoint would mark waiting messages as delivered, so
-                // discard it.
-                self.pending_checkpoint = None;
+                // truncated. Discard `progress_awaiting_flush`, because syncing that older value
+                // would mark waiting messages as delivered.
+                self.progress_awaiting_flush = None;
             }
             self.confirmed_progress = *next;
             self.unconfirmed_progress.pop_front();
         }
     }
 
-    /// Splits new records of the timer topic into those that must wait in the index, and those that
-    /// are overdue and must be delivered at once. Records that are already delivered are skipped.
+    /// Sorts new records of the timer topic into two lists. A record is *overdue* if delivery has
+    /// already passed the record's due time. If this broker delivers timer messages, overdue
+    /// records must be delivered at once. All other records must wait in the index. Records that
+    /// are already delivered are skipped.
     ///
     /// `records` begins at the queue offset `start_offset`. An element is `None` if its record is
     /// gone from the log.
@@ -1901,16 +2001,18 @@ impl TimerWorkerState {
                 continue;
             }
 
-            // Only the broker that delivers has a destination. Any other broker indexes every record, even
-            // an overdue one.
+            // `read_time_ms` is the time that delivery has reached. Only one broker of the group
+            // delivers timer messages, and only that broker has a `destination`. The other brokers
+            // put even an overdue record into the index.
             let is_overdue = entry.due_ms < self.progress.read_time_ms;
-            if self.destination.is_none() || !is_overdue {
-                // The record may be a copy of a timer message from an expiring segment. The marker then
-                // tells the index that the copy replaces the earlier message.
+            if is_overdue && self.destination.is_some() {
+                arrivals.overdue.push((entry.kind, bytes));
+            } else {
+                // Before retention deletes a log segment, the waiting messages in that segment are
+                // copied to the end of the log. Only such a copy has a `replacement_marker`, an
+                // extra index entry that marks the original as replaced.
                 arrivals.waiting.extend(replacement_marker);
                 arrivals.waiting.push(entry);
-            } else {
-                arrivals.overdue.push((entry.kind, bytes));
             }
         }
 
@@ -1932,7 +2034,7 @@ impl TimerWorkerState {
                     .rollbacks
                     .is_delivered(entry.due_ms, entry.phy_offset)
         };
-        covers(&self.progress) || covers(&self.peer_progress)
+        covers(&self.progress) || covers(&self.inherited_progress)
     }
 }
 

@@ -76,8 +76,10 @@ impl SubscriptionFilter {
     }
 
     /// Makes a tag filter compare tag names as well as hashes. `expression` is the text that the
-    /// filter was parsed from. This is needed for gRPC clients, which leave the comparison of names
-    /// to the server. Remoting clients compare the names themselves.
+    /// filter was parsed from.
+    ///
+    /// gRPC clients need such a filter, because they leave the comparison of names to the server.
+    /// Remoting clients compare the names themselves.
     pub fn exact(self, expression: &str) -> Self {
         match self {
             Self::Tags(hashes) => Self::ExactTags(SubscriptionTagSet::parse(hashes, expression)),

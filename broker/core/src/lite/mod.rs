@@ -7,8 +7,10 @@
 //! Offsets and leases alone decide which messages a pop receives. A *ready list* only tells the pop
 //! which lite topics to check.
 //!
-//! Invariant: if a group could pop from a lite topic, then each of the topic's subscribers in that
-//! group either has the topic in its ready list, or has a pop that is checking the topic right now.
+//! Invariant: suppose that a group could pop from a lite topic. Then one of two things is true for
+//! each subscriber of that topic in the group: the topic is in the subscriber's ready list, or a
+//! pop of the subscriber is checking the topic right now.
+//!
 //! Two rules maintain this invariant. If an event may make a lite topic ready, the topic is added
 //! to the ready lists *after* the event has taken effect. A pop removes the topic from its ready
 //! list *before* checking the topic.
@@ -62,8 +64,8 @@ impl LiteClientKey<'_> {
     }
 }
 
-/// The pseudo topic name under which the pops of `client` are suspended. The clients of a wildcard
-/// group share one ready list; for that list, `client` is empty.
+/// Returns the pseudo topic name under which the pops of `client` are suspended. For a wildcard
+/// group, pass an empty `client`, because all clients of such a group share one ready list.
 fn waiting_name(parent: &str, client: &str) -> String {
     [parent, "$", client].concat()
 }
@@ -127,8 +129,8 @@ pub struct LiteSubscriptionRules<'a> {
     pub client_quota: usize,
     /// Maximum number of subscriptions of all clients together.
     pub broker_quota: usize,
-    /// The requesting user, if access control is enabled. A user may take only its [`user_share`]
-    /// of `broker_quota` and of the client limit.
+    /// The user who sent the request, if access control is enabled. One user may use only a part of
+    /// `broker_quota`, and only a part of the limit on clients. [`user_share`] computes that part.
     pub user: Option<&'a str>,
 }
 
@@ -155,6 +157,9 @@ pub enum LiteQuotaExceeded {
     )]
     UserClients,
 }
+
+/// The connection id that is stored for a client whose connection is not known.
+const UNKNOWN_CONNECTION_ID: u64 = 0;
 
 /// A notification for a client that has lost a lite topic to another client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -237,8 +242,8 @@ struct LiteClientState {
     /// Time of the last pop or subscription change, on the monotonic clock.
     last_access_at: Duration,
     last_consume_at: Option<Duration>,
-    /// The id of the last pop attempt that received messages, and the lite topics of those
-    /// messages.
+    /// The id of the client's last pop attempt that received messages, and the lite topics from
+    /// which those messages came.
     last_pop_attempt: (Box<str>, Vec<Arc<str>>),
     /// The number of subscription changes in progress that may still move consumer offsets. The
     /// client receives no messages until these changes have finished.
@@ -260,8 +265,8 @@ impl LiteClientState {
         self.subscribed_topics.len() + self.evicted_topics.len()
     }
 
-    /// Returns the tracked lite topics that the client stops tracking after a request with this
-    /// `action` and these `names`.
+    /// Returns the lite topics that the client tracks now, but will no longer track after a request
+    /// with this `action` and these `names`.
     fn topics_ended_by<'a>(
         &'a self,
         action: LiteSubscriptionAction,
@@ -290,8 +295,9 @@ impl LiteClientState {
         }
     }
 
-    /// Marks the lite topics of the last pop response as ready again, if `attempt` is the id of the
-    /// last pop attempt. A client that repeats an attempt has not received the response to it.
+    /// Handles a repeated pop attempt. If `attempt` is the id of the client's last attempt, the
+    /// client has not received the response to that attempt. The lite topics in the lost response
+    /// are then marked as ready again.
     fn mark_repeated_attempt_ready(&mut self, attempt: &str, is_wildcard: bool) {
         let (last_attempt, names) = &self.last_pop_attempt;
         if attempt.is_empty() || **last_attempt != *attempt {
@@ -324,9 +330,9 @@ struct LiteConsumerGroup {
 }
 
 impl LiteConsumerGroup {
-    /// Adds a lite topic to the ready lists of its subscribers. For each list that did not have the
-    /// topic yet, calls `wake` with the id of the list's client. The id is empty for the shared
-    /// list of a wildcard group.
+    /// Adds a lite topic to the ready lists of its subscribers. Calls `wake` with the id of each
+    /// client whose list did not have the topic yet. For the shared list of a wildcard group,
+    /// `wake` gets an empty id.
     fn mark_ready(&mut self, name: &str, mut wake: impl FnMut(&str)) {
         if let Some(wildcard) = &mut self.wildcard_ready_topics
             && wildcard.ready.insert(&name.into())
@@ -420,7 +426,7 @@ impl TableInner {
     }
 
     /// Checks that the table already has this client, or has room for it.
-    fn check_room(
+    fn check_room_for_client(
         &self,
         key: LiteClientKey<'_>,
         user: Option<&str>,
@@ -443,7 +449,7 @@ impl TableInner {
 
     /// From now on, counts the client and its subscriptions against the share of `user`. Returns
     /// `None`, and does nothing, if there is no user or the client is not in the table.
-    fn set_user(&mut self, key: LiteClientKey<'_>, user: Option<&str>) -> Option<()> {
+    fn charge_to_user(&mut self, key: LiteClientKey<'_>, user: Option<&str>) -> Option<()> {
         let user = user?;
         let subscriptions = self.client(key)?.subscribed_topics.len();
         let usage = self.usage_by_user.add_client(user, subscriptions);
@@ -451,8 +457,9 @@ impl TableInner {
         Some(())
     }
 
-    /// Removes the client if it tracks no lite topics, and then its group and parent topic if they
-    /// are empty. Returns `None` if the client is not in the table.
+    /// Removes the client from the table if it tracks no lite topics. Also removes the entries of
+    /// the client's group and parent topic if that leaves them empty. Returns `None` if the client
+    /// is not in the table.
     fn remove_client_if_empty(&mut self, key: LiteClientKey<'_>) -> Option<()> {
         let groups = self.groups_by_parent_topic.get_mut(key.parent_topic)?;
         let clients = &mut groups.get_mut(key.group)?.clients;
@@ -472,8 +479,9 @@ impl TableInner {
         Some(())
     }
 
-    /// Applies a state log row to the table. A row names a client, some lite topics, and the new
-    /// state of the client's subscriptions to those topics. Adds the client if it is missing.
+    /// Applies a row of the state log, which persists the subscriptions. A row names a client, some
+    /// lite topics, and the new state of the client's subscriptions to those topics: subscribed,
+    /// ended, or evicted (taken over by another client). Adds the client if it is missing.
     ///
     /// Callers can ignore the result. It is an `Option` only so that lookups can use `?`, and all
     /// these lookups succeed in a consistent table.
@@ -484,7 +492,8 @@ impl TableInner {
             .groups_by_parent_topic
             .get_mut(key.parent_topic)?
             .get_mut(key.group)?;
-        let client_id = Arc::clone(group.clients.get_key_value(key.client_id)?.0);
+        let (client_id, _) = group.clients.get_key_value(key.client_id)?;
+        let client_id = Arc::clone(client_id);
         let client = group.clients.get_mut(key.client_id)?;
 
         for name in &row.lite_topics {
@@ -503,9 +512,9 @@ impl TableInner {
                 self.eviction_count -= 1;
             }
 
-            // Update the client's subscriptions, the client's list of topics that are ready to be
-            // popped, and the group's index of subscribers. A newly subscribed topic may already
-            // have messages, so it starts as ready.
+            // Update three things together: the client's subscriptions, the client's `ready`
+            // topics, which its next pop checks for messages, and the group's index of subscribers.
+            // A newly subscribed topic may already have messages, so it starts as ready.
             if row.state == LiteSubscriberStatus::Subscribed {
                 if client.subscribed_topics.insert(Arc::clone(&name)) {
                     self.subscription_count += 1;
@@ -532,24 +541,24 @@ impl TableInner {
     }
 
     /// On a master: applies the rows, and queues them for the state log.
-    fn commit(&mut self, rows: Vec<LiteSubscriptionRow>) {
+    fn apply_and_queue_for_log(&mut self, rows: Vec<LiteSubscriptionRow>) {
         for row in rows {
             self.apply(&row);
             self.pending_state_log_rows.push(row);
         }
     }
 
-    /// Rejects a request with `name_count` lite topics if that number alone exceeds a quota,
-    /// whichever topics the request names. Calling this first limits the number of names that
-    /// [`Self::plan`] examines, and therefore the time for which the table stays locked.
-    fn check_count(
+    /// Rejects a request if its number of lite topics, `name_count`, is enough to exceed a quota,
+    /// no matter which topics they are. Call this before [`Self::plan`]. It limits the number of
+    /// names that `plan` has to examine while the table is locked.
+    fn check_request_size(
         &self,
         client: &LiteClientState,
         name_count: usize,
         rules: LiteSubscriptionRules<'_>,
     ) -> Result<(), LiteQuotaExceeded> {
-        // The request adds the fewest topics if it repeats every topic that the client already
-        // tracks.
+        // Compute a lower bound for the number of new topics. In the best case, the request
+        // includes every topic that the client already tracks.
         let min_new_count = name_count.saturating_sub(client.tracked_topic_count());
         if min_new_count > 0 && client.subscribed_topics.len() + min_new_count > rules.client_quota
         {
@@ -568,6 +577,9 @@ impl TableInner {
     /// `PartialAdd` and `PartialRemove` add or remove the lite topics in `names`. `CompleteAdd`
     /// replaces the client's subscriptions with `names`, and `CompleteRemove` ends all of them.
     ///
+    /// In an *exclusive* consumer group, a lite topic should have only one subscriber. So
+    /// `PartialAdd` *evicts* the topic's other subscribers, which get eviction notices.
+    ///
     /// `is_owner` returns whether a lite topic belongs to this broker group.
     fn plan(
         &self,
@@ -583,11 +595,14 @@ impl TableInner {
         let empty_client = LiteClientState::default();
         let client = self.client(key).unwrap_or(&empty_client);
         let names_to_add = matches!(action, PartialAdd | CompleteAdd).then_some(names);
-        self.check_count(client, names_to_add.map_or(0, BTreeSet::len), rules)?;
+        self.check_request_size(client, names_to_add.map_or(0, BTreeSet::len), rules)?;
 
         // First, end the subscriptions that the request removes.
         let ended_topics = client.topics_ended_by(action, names);
         let mut rows = LiteSubscriptionRow::for_topics(key, Ended, &ended_topics);
+
+        // `ended_topics` may include topics from which the client was evicted. Report only those
+        // that it still subscribes to.
         let mut outcome = LiteSubscriptionOutcome {
             unsubscribed_topics: ended_topics
                 .iter()
@@ -597,31 +612,25 @@ impl TableInner {
             ..LiteSubscriptionOutcome::default()
         };
 
-        // Then add the new subscriptions. In an exclusive consumer group, a lite topic has only one
-        // subscriber, so `PartialAdd` evicts the topic's other subscribers.
-        //
-        // `CompleteAdd` evicts nobody, because a complete list does not show which client
-        // subscribed last. But the list may still have a topic from which this client was evicted,
-        // if the client has missed the eviction notice.
+        // Then add the new subscriptions. Only `PartialAdd` evicts. `CompleteAdd` does not, because
+        // a complete list does not show which client subscribed last.
         let evicts_others = action == PartialAdd && rules.is_exclusive;
-        let may_have_missed_evictions = action == CompleteAdd && rules.is_exclusive;
-        let group = self.group(key.parent_topic, key.group);
-        let mut added_topics = Vec::new();
-        let mut takeover_count = 0;
-        for name in names_to_add.into_iter().flatten().map(String::as_str) {
-            let notice = |client_id: &str, connection_id: u64| LiteEvictionNotice {
-                client_id: client_id.into(),
-                connection_id,
-                lite_topic: name.to_owned(),
-            };
 
-            // The client still lists a topic from which it was evicted, so repeat the notice
-            // instead of subscribing. Only the broker group that owns the topic repeats the notice.
-            // Another broker group may have missed that the client has since subscribed again.
+        // If a complete list has a topic from which the client was evicted, the client may have
+        // missed the eviction notice.
+        let may_have_missed_evictions = action == CompleteAdd && rules.is_exclusive;
+        let mut added_topics = Vec::new();
+        let mut new_eviction_count = 0;
+        for name in names_to_add.into_iter().flatten().map(String::as_str) {
+            // Repeat the missed notice instead of subscribing. Do so only if this broker group owns
+            // the topic. Any other broker group may not know that the client has subscribed again
+            // since the eviction.
             if may_have_missed_evictions && client.evicted_topics.contains(name) && is_owner(name) {
-                outcome
-                    .evictions
-                    .push(notice(key.client_id, client.connection_id));
+                outcome.evictions.push(LiteEvictionNotice {
+                    client_id: key.client_id.into(),
+                    connection_id: client.connection_id,
+                    lite_topic: name.to_owned(),
+                });
                 continue;
             }
 
@@ -629,24 +638,21 @@ impl TableInner {
                 added_topics.push(name);
             }
 
-            if evicts_others && let Some(group) = group {
-                let subscribers = group.subscriber_ids(name).iter().map(|id| &**id);
-                for client_id in subscribers.filter(|id| *id != key.client_id) {
+            if evicts_others {
+                for notice in self.notices_for_other_subscribers(key, name) {
                     // The state `Evicted` remembers the eviction, so that its notice can be
-                    // repeated. The broker quota also limits the number of remembered evictions. If
-                    // there is no room, the subscription gets the state `Ended` instead.
-                    let has_room = self.eviction_count + takeover_count < rules.broker_quota;
-                    let state = if has_room { Evicted } else { Ended };
-                    let other_key = LiteClientKey { client_id, ..key };
+                    // repeated. At most `broker_quota` evictions are remembered. Beyond that, the
+                    // subscription just ends.
+                    let can_remember =
+                        self.eviction_count + new_eviction_count < rules.broker_quota;
+                    let state = if can_remember { Evicted } else { Ended };
+                    let other_key = LiteClientKey {
+                        client_id: &notice.client_id,
+                        ..key
+                    };
                     rows.extend(LiteSubscriptionRow::for_topics(other_key, state, [name]));
-
-                    // The connection id 0 means that the connection is unknown.
-                    let connection_id = group
-                        .clients
-                        .get(client_id)
-                        .map_or(0, |other| other.connection_id);
-                    outcome.evictions.push(notice(client_id, connection_id));
-                    takeover_count += 1;
+                    outcome.evictions.push(notice);
+                    new_eviction_count += 1;
                 }
             }
         }
@@ -655,7 +661,7 @@ impl TableInner {
         let client_growth = added_topics
             .len()
             .saturating_sub(outcome.unsubscribed_topics.len());
-        self.check_growth(client, client_growth, takeover_count, rules)?;
+        self.check_growth(client, client_growth, new_eviction_count, rules)?;
 
         rows.extend(LiteSubscriptionRow::for_topics(
             key,
@@ -664,6 +670,30 @@ impl TableInner {
         ));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
+    }
+
+    /// Returns an eviction notice for each other client of the group that subscribes to
+    /// `lite_topic`.
+    fn notices_for_other_subscribers(
+        &self,
+        key: LiteClientKey<'_>,
+        lite_topic: &str,
+    ) -> Vec<LiteEvictionNotice> {
+        let Some(group) = self.group(key.parent_topic, key.group) else {
+            return Vec::new();
+        };
+        let subscribers = group.subscriber_ids(lite_topic).iter().map(|id| &**id);
+        subscribers
+            .filter(|client_id| *client_id != key.client_id)
+            .map(|client_id| LiteEvictionNotice {
+                client_id: client_id.into(),
+                connection_id: group
+                    .clients
+                    .get(client_id)
+                    .map_or(UNKNOWN_CONNECTION_ID, |other| other.connection_id),
+                lite_topic: lite_topic.to_owned(),
+            })
+            .collect()
     }
 
     /// Checks the quotas for a change of the subscriptions of `client`. `client_growth` is the net
@@ -692,8 +722,8 @@ impl TableInner {
             return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
         }
 
-        // An authenticated user may hold only a share of the broker quota that the other users
-        // leave free.
+        // An authenticated user has a further limit. Of the broker quota, take the part that the
+        // other users leave free. This user may hold only a share of that part.
         if let Some(user) = rules.user {
             let user_subscriptions = self.usage_by_user.subscriptions(user);
             let other_subscriptions = self.subscription_count.saturating_sub(user_subscriptions);
@@ -710,7 +740,8 @@ impl TableInner {
 /// documentation](self).
 pub struct LiteSubscriptionTable {
     table: Mutex<TableInner>,
-    /// False while the table is empty, so that the table need not be locked when messages arrive.
+    /// Whether the table has any clients. When messages arrive and this flag is false, the table
+    /// does not have to be locked.
     has_entries: AtomicBool,
     clock: Arc<dyn Clock>,
 }
@@ -738,17 +769,17 @@ impl LiteSubscriptionTable {
         result
     }
 
-    /// Adds or removes the lite topics `names` in a client's subscriptions, as `action` says.
+    /// Adds or removes the lite topics `names` in a client's subscriptions, as `action` says. The
+    /// client then receives no messages until [`Self::resume`] is called, so that the caller can
+    /// first move the client's offsets.
     ///
-    /// The client then receives no messages until [`Self::resume`] is called, so that the caller
-    /// can move its offsets first.
+    /// In an exclusive consumer group, `PartialAdd` *evicts* the topic's other subscribers. The
+    /// outcome has an eviction notice for each evicted client. From now on, notices for this client
+    /// go to `connection_id`, unless that is `UNKNOWN_CONNECTION_ID`.
     ///
-    /// From now on, the client's eviction notices go to `connection_id`. The id 0 keeps the
-    /// client's previous connection.
-    ///
-    /// `is_owner` returns whether a lite topic belongs to this broker group. Only the owning group
-    /// is sure to see every change to a topic's subscriptions, so only that group repeats eviction
-    /// notices.
+    /// If the client may have missed an eviction notice, the notice is repeated, but only by the
+    /// broker group that owns the lite topic. Other broker groups may not have seen every change.
+    /// `is_owner` returns whether this broker group owns a lite topic.
     ///
     /// # Errors
     ///
@@ -763,12 +794,12 @@ impl LiteSubscriptionTable {
         connection_id: u64,
     ) -> Result<LiteSubscriptionOutcome, LiteQuotaExceeded> {
         self.update(|table| {
-            table.check_room(key, rules.user)?;
+            table.check_room_for_client(key, rules.user)?;
 
-            // If the client already exists, update it before planning. Its subscriptions must be
-            // charged to its user before `plan` checks the user's share of the quota. Its access
-            // time is renewed here, so that even a rejected change keeps the client from expiring.
-            table.set_user(key, rules.user);
+            // If the client exists already, do two things before planning. Charge its subscriptions
+            // to its user, because `plan` checks the user's share of the quota. And record the
+            // access, because even a rejected change must keep the client from expiring.
+            table.charge_to_user(key, rules.user);
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
             }
@@ -777,14 +808,14 @@ impl LiteSubscriptionTable {
 
             // The change is accepted, so a new client can be added and charged now.
             table.insert_client(key);
-            table.set_user(key, rules.user);
-            table.commit(rows);
+            table.charge_to_user(key, rules.user);
+            table.apply_and_queue_for_log(rows);
 
             // Pause deliveries to the client until `resume`, and remember its connection.
             if let Some(client) = table.client_mut(key) {
                 client.last_access_at = self.clock.monotonic();
                 client.pending_offset_change_count += 1;
-                if connection_id != 0 {
+                if connection_id != UNKNOWN_CONNECTION_ID {
                     client.connection_id = connection_id;
                 }
 
@@ -831,7 +862,7 @@ impl LiteSubscriptionTable {
                 }
             }
 
-            table.commit(rows);
+            table.apply_and_queue_for_log(rows);
             for [parent_topic, group, client_id] in &removed_keys {
                 table.remove_client_if_empty(LiteClientKey {
                     parent_topic,
@@ -842,14 +873,16 @@ impl LiteSubscriptionTable {
         });
     }
 
-    /// Marks the lite topics of newly dispatched messages as ready, and wakes their subscribers.
+    /// Marks the lite topics of newly dispatched messages as *ready*, so that the next pop checks
+    /// them. Also wakes the waiting pops of their subscribers.
     pub fn mark_arrivals_ready(
         &self,
         arrivals: &[DispatchedMessage],
         suspended_polls: &PullRequestHoldService,
     ) {
-        // The ends of the queues have already advanced. Pairs with the fence in `update`: if a new
-        // subscriber is not visible here yet, its first pop will see these messages.
+        // The new messages are already visible in their queues. This fence pairs with the fence in
+        // `update`: if this thread does not see a new subscriber yet, that subscriber's first pop
+        // will see the messages.
         fence(Ordering::SeqCst);
         if !self.has_entries.load(Ordering::Relaxed) {
             return;
@@ -873,8 +906,8 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Marks a lite topic as ready for one group, after the group's offset or leases on it have
-    /// changed.
+    /// Marks a lite topic as ready for one group. Call this after the group's offset or leases for
+    /// that lite topic have changed.
     pub fn mark_ready(
         &self,
         parent: &str,
@@ -889,8 +922,9 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// For each client that `is_selected` accepts, marks all the client's lite topics as ready,
-    /// wakes the client's waiting pops, and postpones the client's expiry.
+    /// Makes clients check all their lite topics for messages again. For each client that
+    /// `is_selected` accepts, marks all the client's lite topics as *ready* (worth checking), wakes
+    /// the client's waiting pops, and postpones the client's expiry.
     pub fn mark_all_ready(
         &self,
         is_selected: impl Fn(LiteClientKey<'_>) -> bool,
@@ -914,8 +948,9 @@ impl LiteSubscriptionTable {
                         client.ready.insert(name);
                     }
 
-                    // The clients of a wildcard group have no `subscribed_topics` to mark. Instead,
-                    // make the group's next pop scan again for lite topics that have messages.
+                    // A *wildcard* group consumes all lite topics, so its clients have no
+                    // `subscribed_topics` to mark. Instead, make the group's next pop scan again
+                    // for lite topics that have messages.
                     if let Some(wildcard) = &mut group_state.wildcard_ready_topics {
                         wildcard.has_begun_initial_scan = false;
                     }
@@ -927,11 +962,13 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Records the start of a client's pop. Returns true if the client's group is a wildcard group
-    /// that has not yet scanned for lite topics with messages. The caller should then call
-    /// [`Self::begin_scan`].
+    /// Records the start of a client's pop from lite topics. A pop checks only the lite topics that
+    /// are marked as *ready*, which means that they may have messages.
     ///
-    /// `is_wildcard` says whether the group consumes all lite topics of the parent topic.
+    /// `is_wildcard` says whether the client's group is a *wildcard group*, which consumes all lite
+    /// topics of the parent topic. Such a group must scan once for lite topics with messages.
+    /// Returns true if that scan has not begun yet. The caller should then call
+    /// [`Self::begin_scan`].
     ///
     /// If `attempt_id` is the same as in the client's previous pop, the client did not receive the
     /// previous response. The lite topics of that response then become ready again.
@@ -950,9 +987,9 @@ impl LiteSubscriptionTable {
         self.update(|table| {
             // A wildcard client never subscribes, so its first pop adds it to the table.
             if is_wildcard {
-                table.check_room(key, user)?;
+                table.check_room_for_client(key, user)?;
                 table.insert_client(key);
-                table.set_user(key, user);
+                table.charge_to_user(key, user);
             }
 
             let Some(group) = table.group_mut(key.parent_topic, key.group) else {
@@ -961,22 +998,22 @@ impl LiteSubscriptionTable {
             if let Some(client) = group.clients.get_mut(key.client_id) {
                 client.last_access_at = self.clock.monotonic();
 
-                // The id 0 means that the client's connection is not known yet.
-                if client.connection_id == 0 {
+                if client.connection_id == UNKNOWN_CONNECTION_ID {
                     client.connection_id = connection_id;
                 }
                 client.mark_repeated_attempt_ready(attempt_id, is_wildcard);
             }
 
-            // Only a wildcard group has `wildcard_ready_topics`, which all its clients share. The
-            // group may have become a wildcard group or stopped being one, so create or drop that
-            // list as needed.
-            if !is_wildcard {
+            // The clients of a wildcard group share `wildcard_ready_topics`. A group's config can
+            // change, so create or drop that list to match `is_wildcard`.
+            let needs_scan = if is_wildcard {
+                let ready_topics = group.wildcard_ready_topics.get_or_insert_default();
+                !ready_topics.has_begun_initial_scan
+            } else {
                 group.wildcard_ready_topics = None;
-                return Ok(false);
-            }
-            let wildcard = group.wildcard_ready_topics.get_or_insert_default();
-            Ok(!wildcard.has_begun_initial_scan)
+                false
+            };
+            Ok(needs_scan)
         })
     }
 
@@ -1010,7 +1047,8 @@ impl LiteSubscriptionTable {
             .or_else(|| group.wildcard_ready_topics.as_mut()?.ready.take())
     }
 
-    /// Undoes [`Self::take_ready`], because the pop could not finish with this lite topic.
+    /// Undoes [`Self::take_ready`]: returns a lite topic to the ready list when a pop could not
+    /// finish processing the topic.
     pub fn put_back(&self, key: LiteClientKey<'_>, name: Arc<str>) {
         let mut table = self.table.lock();
         let Some(group) = table.group_mut(key.parent_topic, key.group) else {
@@ -1129,9 +1167,8 @@ impl LiteSubscriptionTable {
         std::mem::take(&mut self.table.lock().pending_state_log_rows)
     }
 
-    /// Returns the rows for a snapshot of the state log. The snapshot includes the effects of the
-    /// changes that are not logged yet, so this call also discards the pending rows of those
-    /// changes.
+    /// Returns the rows for a snapshot of the state log. Also discards the pending rows, which are
+    /// the changes that are not logged yet, because the snapshot already includes those changes.
     pub(crate) fn snapshot_rows(&self) -> Vec<LiteSubscriptionRow> {
         use LiteSubscriberStatus::{Evicted, Subscribed};
         let mut table = self.table.lock();

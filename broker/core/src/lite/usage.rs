@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The subscription counter of each user. Each client of the user holds one strong reference to the
-/// counter, so the reference count is the number of clients.
+/// The subscription counter of each user. Each client holds one strong reference to its user's
+/// counter. So the counter's reference count is the number of clients that the user has.
 #[derive(Debug, Default)]
 pub(super) struct LiteUsageByUser(HashMap<Box<str>, Weak<AtomicUsize>>);
 

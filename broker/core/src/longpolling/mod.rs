@@ -5,9 +5,10 @@
 //! batch is looked up once, and only pulls with a matching tag are woken. A single task handles the
 //! pulls that time out. When a connection closes, its pulls are removed.
 //!
-//! Invariant: a pull does not miss a message that arrives between its empty read and the start of
-//! its wait. The pull is added under a lock, and the end of its queue is read again under the same
-//! lock. The thread that wakes pulls takes this lock after the end of the queue has advanced.
+//! Invariant: a pull does not miss a message that arrives after the pull has found the queue empty,
+//! but before the pull starts to wait. The pull is added to the waiting pulls under a lock, and the
+//! end of its queue is read again under the same lock. The thread that wakes pulls takes this lock
+//! after the end of the queue has advanced.
 
 mod pops;
 
@@ -96,8 +97,8 @@ pub struct ValidatedPullRequest {
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer group.
     pub group_quota: Option<Arc<QuotaLimiter>>,
-    /// The permits with which this pull counts toward the quota limits on waiting polls. `None`
-    /// until the pull is first suspended.
+    /// The permits that count this pull toward the quotas for waiting polls. `None` until the pull
+    /// is first suspended.
     pub quota_permits: Option<LongPollQuotaPermits>,
 }
 
@@ -158,8 +159,8 @@ pub struct SuspendedPull {
 struct SuspendedPullTable {
     next_id: u64,
     /// The pulls of each queue, sorted by id. A list that becomes empty is kept, because the
-    /// queue's consumers will pull again at once. The map can use a fast hash function without
-    /// risking collision attacks, because clients do not choose the keys.
+    /// queue's consumers will pull again at once. Clients do not choose the keys, so they cannot
+    /// provoke hash collisions, and the map can use a fast hash function.
     pulls_by_queue: HashMap<QueueKey, VecDeque<SuspendedPull>>,
     indexes: SuspendedPullIndexes,
 }
@@ -214,8 +215,8 @@ impl PullRequestHoldService {
         let mut table = self.table.lock();
 
         // Count the pull before checking the queue, so that no message is missed. If a message
-        // arrives after the check, the dispatching thread sees the count, waits for the lock, and
-        // then finds the pull.
+        // arrives after the check, the thread that dispatches the message sees the count. That
+        // thread then waits for the table's lock, and finds the pull.
         self.suspended_count.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         if request.queue.max_offset() > request.queue_offset || !connection.is_open() {
@@ -223,9 +224,10 @@ impl PullRequestHoldService {
             return Some(request);
         }
 
-        // Removing a pull leaves stale entries in the table's indexes. Compact the indexes once
-        // these entries outnumber the waiting pulls by more than `MAX_STALE_ENTRIES`.
-        // `insert_count` includes the waiting pulls too, hence the factor 2.
+        // Removing a pull leaves a stale entry in the table's indexes. So `insert_count` is the
+        // number of waiting pulls, `self.len()`, plus the number of stale entries. Compact the
+        // indexes once the stale entries outnumber the waiting pulls by more than
+        // `MAX_STALE_ENTRIES`.
         if table.indexes.insert_count > 2 * self.len() + MAX_STALE_ENTRIES {
             table.compact();
         }
@@ -261,15 +263,18 @@ impl PullRequestHoldService {
     ) -> Vec<SuspendedPull> {
         let mut woken_pulls = Vec::new();
 
-        // The queues' max offsets already include `arrivals`. This fence pairs with the fence in
-        // `hold`: either the count below includes a new pull, or `hold` sees the new max offsets.
+        // No pull may miss `arrivals` while another thread is suspending it in `hold`. This fence
+        // pairs with the fence in `hold`, so one of two things is true. Either the count below
+        // includes that pull, or `hold` sees the queues' max offsets, which already include
+        // `arrivals`.
         fence(Ordering::SeqCst);
         let suspended_count = self.suspended_count.load(Ordering::Relaxed);
         if suspended_count == 0 {
             return woken_pulls;
         }
 
-        // A waiting pull adds 1 to the count, and a waiting pop adds `POP_COUNT_UNIT`.
+        // The count packs two numbers. A waiting pull adds 1, and a waiting pop adds the much
+        // larger `POP_COUNT_UNIT`.
         let has_waiting_pops = suspended_count >= POP_COUNT_UNIT;
         if has_waiting_pops {
             self.wake_pops_for_messages(store, arrivals);
@@ -295,7 +300,8 @@ impl PullRequestHoldService {
                     woken_pulls.push(pull);
                 } else {
                     // If this message is the next one that the pull would read, skip it.
-                    request.queue_offset += i64::from(request.queue_offset == arrival.queue_offset);
+                    let is_next_message = request.queue_offset == arrival.queue_offset;
+                    request.queue_offset += i64::from(is_next_message);
                     pulls.push_back(pull);
                 }
             }

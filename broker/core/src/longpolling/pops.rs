@@ -1,8 +1,8 @@
 //! Pop requests that found no messages, and are suspended until a message arrives.
 //!
-//! Unlike a pull, a waiting pop has no offset, so a wake-up only tells it to retry. A pop registers
-//! before it looks for messages, so that no message is missed. Each message wakes one consumer of
-//! each group.
+//! Unlike a pull, a waiting pop has no offset, so a wake-up only tells the pop to retry. A pop
+//! registers as waiting before it looks for messages, so that it misses no message. Each message
+//! wakes one consumer of each group.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -100,8 +100,9 @@ impl SuspendedPopTable {
     }
 }
 
-/// The guard of a registered pop. If the pop was woken but the guard is dropped without consuming
-/// the wake-up, the next pop of the same consumer group is woken instead.
+/// The guard of a pop that is registered as waiting. If the pop is woken and the guard is then
+/// dropped without a call to `consume_wakeup`, the wake-up is passed on to the next waiting pop of
+/// the same consumer group.
 pub struct SuspendedPopGuard<'a> {
     service: &'a PullRequestHoldService,
     pop: Arc<SuspendedPop>,
@@ -171,8 +172,8 @@ impl PullRequestHoldService {
         group_pops.insert(id, Arc::clone(&pop));
         drop(table);
 
-        // `suspended_count` counts both waiting pulls and waiting pops. Pops are counted in its
-        // upper half.
+        // `suspended_count` packs two counts into one integer: the waiting pulls in its lower half,
+        // and the waiting pops in its upper half.
         self.suspended_count
             .fetch_add(POP_COUNT_UNIT, Ordering::Relaxed);
         // This fence pairs with the fence in `take_matching`, which runs when messages arrive.
@@ -197,9 +198,9 @@ impl PullRequestHoldService {
         group_pops.map_or(0, |pops| pops.values().filter(accepts_queue).count())
     }
 
-    /// Wakes one waiting pop of the consumer group for each queue, because messages may be
-    /// available now. Stops after waking a pop that accepts any queue, because that pop checks all
-    /// queues.
+    /// Wakes waiting pops of a consumer group, because messages may be available now. One pop is
+    /// woken per queue. Once a pop that accepts any queue has been woken, no further pops are
+    /// woken, because that pop checks all queues.
     pub fn wake_pop(&self, topic: &str, group: &str) {
         let mut table = self.pops.0.lock();
 

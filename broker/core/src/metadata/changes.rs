@@ -11,8 +11,8 @@ use store::PutError;
 
 use crate::access::users::AclUser;
 
-/// The maximum JSON size of a topic, group or user. The size is limited because each of them must
-/// fit into every snapshot of the state log.
+/// The maximum size of one topic, group or user, in bytes of JSON. The limit exists because every
+/// snapshot of the state log has to hold each of these rows.
 const MAX_ROW_BYTES: u64 = 1 << 20;
 
 /// The state log row of a consumer group. It holds the group's settings and, for each topic, the
@@ -21,22 +21,22 @@ const MAX_ROW_BYTES: u64 = 1 << 20;
 pub struct SubscriptionGroupRow {
     /// The settings.
     pub config: SubscriptionGroupConfig,
-    /// Forbidden operations as bits, by topic.
+    /// For each topic, a bit set of the operations that are forbidden to the group.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub forbidden: BTreeMap<String, i32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AclUserTableChanges {
-    /// The version that the table has after these changes.
+    /// The version that the user table has after these changes.
     pub(crate) version: DataVersion,
     /// Created or changed users.
     pub(crate) users: Vec<AclUser>,
     pub(crate) deleted: Vec<String>,
 }
 
-/// A change of the metadata. It holds complete rows and never a difference, so applying it twice is
-/// harmless.
+/// A change of the metadata. A change holds complete rows instead of deltas, so applying it twice
+/// is harmless.
 #[derive(Clone, Debug)]
 pub(crate) enum MetadataChange {
     Topics(Vec<TopicConfig>),
@@ -64,8 +64,8 @@ struct MetadataChangeQueue {
 }
 
 impl UnloggedMetadataChanges {
-    /// Sets whether this broker is the master. If it is not, its tables are replicas, and changes
-    /// are rejected.
+    /// Sets whether this broker is the master. On any other broker, the metadata tables are copies
+    /// of the master's, so changes to them are rejected.
     pub(crate) fn set_role(&self, is_master: bool) {
         self.0.lock().is_replica = !is_master;
     }
@@ -103,8 +103,8 @@ impl UnloggedMetadataChanges {
         Ok(())
     }
 
-    /// Rejects the creation of a topic with this name until [`Self::end_topic_deletion`], because
-    /// the new topic would inherit the queues of the old one.
+    /// Marks a topic as being deleted. Until [`Self::end_topic_deletion`] is called, no topic with
+    /// this name can be created, because the new topic would inherit the queues of the old one.
     pub(crate) fn begin_topic_deletion(&self, topic: &str) -> Result<(), PutError> {
         let mut queue = self.0.lock();
         if queue.is_replica {

@@ -11,26 +11,23 @@ type OffsetsByQueue = BTreeMap<i32, i64>;
 /// Offsets with keys `topic@group`, as in responses to GET_ALL_CONSUMER_OFFSET (43).
 pub type ConsumerOffsetTable = BTreeMap<String, OffsetsByQueue>;
 
-/// Stands for a missing offset, for example if the master had none when a slave received a commit.
+/// A placeholder for a missing offset. It is used, for example, if the master had no offset for a
+/// queue when a consumer committed one to a slave.
 pub const NO_OFFSET: i64 = -1;
 
-/// Merges a master's offsets into a slave's `local` offsets, for one group on one topic. Returns
-/// the offsets that the slave keeps.
+/// Merges the master's consumer offsets into a slave's `local` offsets, for one consumer group on
+/// one topic. Returns the offsets that the slave keeps.
 ///
-/// - `commit_bases` has an entry for each queue whose offset was committed to this slave. The
-///   entry's value is the *base*: the master's offset as this slave last knew it. This function
-///   updates the bases, and removes those that are no longer needed.
-/// - `master` has the master's current offsets.
-/// - `previous_master` has the offsets of the master's previous response. It is `None` for the
-///   first response after the master was unreachable. In that case, the master's offsets count as
-///   unchanged.
+/// A local offset is normally a *copy* of the master's offset. But consumers can also commit to the
+/// slave, for example while the master is down. Such a *slave commit* is kept until the master's
+/// offset reaches it, or until the master's offset is reset or deleted.
 ///
-/// An offset that was committed to this slave is kept until the master has reached it, or until the
-/// offset is reset or deleted on the master.
-///
-/// Any other local offset is a copy of the master's offset. If the master's offset has changed, it
-/// is copied again, even if it is lower now. Otherwise the higher of the two offsets is kept,
-/// because a killed master may have lost the commits of its last seconds.
+/// - `commit_bases` has an entry for each queue with a slave commit. The value is the *base*: the
+///   master's offset as this slave last knew it. This function keeps the bases up to date.
+/// - `master` has the offsets of the master's current response.
+/// - `previous_master` has the offsets of the master's previous response, and shows which offsets
+///   have changed on the master. It is `None` after the master was unreachable. All of the master's
+///   offsets then count as unchanged.
 pub fn from_master(
     local: &OffsetsByQueue,
     commit_bases: &mut OffsetsByQueue,
@@ -45,26 +42,30 @@ pub fn from_master(
         let has_master_changed =
             previous_master.is_some_and(|previous| previous.get(&queue).copied() != master_offset);
 
-        let offset = match (local_offset, commit_bases.get(&queue).copied()) {
-            // The local offset was committed to this slave. The commit still stands if the master's
-            // offset is unchanged or has advanced past the base. Any other change on the master is
-            // a reset or a deletion.
-            (Some(local_offset), Some(base))
-                if !has_master_changed || master_offset > Some(base) =>
-            {
-                Some(resolve_slave_commit(local_offset, base, master_offset))
+        let merged_offset = match (local_offset, commit_bases.get(&queue).copied()) {
+            (None, _) => master_offset,
+            // The queue has a base, so the local offset is a slave commit.
+            (Some(slave_commit), Some(base)) => {
+                // Consuming only raises the master's offset above the base. So any other change is
+                // a reset or a deletion, which overrides the slave commit.
+                let has_master_advanced = master_offset.is_some_and(|offset| offset > base);
+                let was_reset_or_deleted = has_master_changed && !has_master_advanced;
+                if was_reset_or_deleted {
+                    master_offset
+                } else {
+                    Some(resolve_slave_commit(slave_commit, base, master_offset))
+                }
             }
-            // The local offset is a copy. It can be higher if the master has lost commits.
-            (Some(local_offset), None) if !has_master_changed => {
-                master_offset.map(|offset| offset.max(local_offset))
-            }
-            // The master's offset has changed, or the slave has no offset.
-            _ => master_offset,
+            // The local offset is a copy. It follows any change on the master, even downwards.
+            (Some(_), None) if has_master_changed => master_offset,
+            // The master's offset is unchanged. Keep the copy if it is higher, because a killed
+            // master may have lost the commits of its last seconds.
+            (Some(copy), None) => master_offset.map(|offset| offset.max(copy)),
         };
 
-        // A commit to this slave stays pending until the master has the same offset. Meanwhile, its
-        // base follows the master's offset.
-        if offset == master_offset {
+        // A slave commit is forgotten once the master has the same offset. Until then, its base
+        // follows the master's offset.
+        if merged_offset == master_offset {
             commit_bases.remove(&queue);
         } else if let Some(master_offset) = master_offset {
             commit_bases
@@ -72,17 +73,20 @@ pub fn from_master(
                 .and_modify(|base| *base = master_offset);
         }
 
-        merged_offsets.extend(offset.map(|offset| (queue, offset)));
+        if let Some(merged_offset) = merged_offset {
+            merged_offsets.insert(queue, merged_offset);
+        }
     }
     merged_offsets
 }
 
-/// Chooses between `offset`, which a consumer committed to a slave, and the master's offset. This
-/// function is for a master that writes its offsets to the state log.
+/// Chooses between two offsets of a queue: `offset`, which a consumer committed to a slave, and
+/// `master`, which is the master's offset. Use this function if the master writes its offsets to
+/// the state log.
 ///
 /// `base` is the master's offset that the slave knew at the time of the commit. A master with a
-/// state log never loses offsets. So if the master's offset is now below `base`, it was reset or
-/// deleted, and that overrides the commit to the slave.
+/// state log never loses offsets. So if the master's offset is now below `base`, somebody has reset
+/// or deleted that offset. The reset or deletion then wins over the commit to the slave.
 pub fn resolve_with_logging_master(offset: i64, base: i64, master: Option<i64>) -> Option<i64> {
     if master.unwrap_or(NO_OFFSET) < base {
         master
@@ -107,9 +111,9 @@ fn resolve_slave_commit(offset: i64, base: i64, master: Option<i64>) -> i64 {
 /// an outage.
 ///
 /// - Offsets that consumers committed to a slave during the outage are kept.
-/// - All other offsets of a slave are copies of this master's table. So the table with the newer
-///   version wins, even if its offsets are lower. If the versions are equal, the higher offset
-///   wins, because several commits share a version.
+/// - All other offsets of a slave were copied from this master. For those offsets, the table with
+///   the newer version wins, even if its offsets are lower. If the versions are equal, the higher
+///   offset wins, because several commits share a version.
 /// - A stock slave does not report which offsets were committed to it, so the higher offset wins.
 ///
 /// `version` is the data version of `master_table`. It is `None` if the table was rebuilt from the
@@ -132,14 +136,19 @@ pub fn returning_master_offsets(
     }
 }
 
-/// Merges a slave's copied offsets into `master_table`. These are the offsets that the slave got
-/// from the master, as opposed to those that consumers committed to the slave.
+/// Merges a slave's copy of the consumer offsets into `master_table`, when the master returns after
+/// an outage. The copy can be newer than the master's table, because a killed master may have lost
+/// its last commits.
 ///
-/// The versions of the two tables decide. If the slave's version is newer, the slave's offsets win.
-/// If it is older, they are ignored. With equal versions, the higher offset wins.
+/// Only *copied* offsets are merged: those that the slave got from the master. Offsets that
+/// consumers committed to the slave itself are skipped.
 ///
-/// `master_version` is `None` if the master's table was rebuilt from the state log, which makes
-/// that table newer than any copy.
+/// Each table has a version. If the slave's version is newer, the slave's offsets win. If the
+/// slave's version is older, the master's offsets stay. With equal versions, the higher offset
+/// wins.
+///
+/// `master_version` is `None` if the master's table was rebuilt from the log, which makes that
+/// table newer than any copy.
 fn merge_copied_offsets(
     master_table: &mut ConsumerOffsetTable,
     master_version: Option<i64>,
@@ -148,12 +157,10 @@ fn merge_copied_offsets(
     // A slave that runs Apache's broker does not report which offsets were committed to it. Treat
     // its version as equal to the master's, so that its higher offsets are kept.
     let is_apache_slave = slave.slave_commit_table.is_none();
-    let slave_version_order = if is_apache_slave {
-        Ordering::Equal
-    } else {
-        master_version.map_or(Ordering::Less, |version| {
-            version_counter(slave).cmp(&version)
-        })
+    let slave_version_order = match master_version {
+        _ if is_apache_slave => Ordering::Equal,
+        Some(master_version) => version_counter(slave).cmp(&master_version),
+        None => Ordering::Less,
     };
     if slave_version_order == Ordering::Less {
         return;
@@ -162,7 +169,8 @@ fn merge_copied_offsets(
     for (key, queues) in &slave.offset_table {
         for (&queue, &slave_offset) in queues {
             // An offset that was committed to the slave is not a copy; see `merge_slave_commits`.
-            if commit_base(slave, key, queue).is_some() {
+            let was_committed_to_slave = commit_base(slave, key, queue).is_some();
+            if was_committed_to_slave {
                 continue;
             }
             let master_offsets = master_table.entry(key.clone()).or_default();
@@ -203,8 +211,9 @@ fn version_counter(slave: &ConsumerOffsetSerializeWrapper) -> i64 {
     slave.data_version.map_or(0, |version| version.counter)
 }
 
-/// Returns the master's offset that the slave knew when a consumer committed this queue's offset to
-/// the slave. Returns `None` if there was no such commit.
+/// Returns the base of a commit that a consumer sent to `slave` for this queue. The base is the
+/// master's offset, as the slave knew it at the time of the commit. Returns `None` if there was no
+/// such commit.
 fn commit_base(slave: &ConsumerOffsetSerializeWrapper, key: &str, queue: i32) -> Option<i64> {
     let commits = slave.slave_commit_table.as_ref()?;
     commits.get(key)?.get(&queue).copied()
@@ -245,8 +254,8 @@ mod tests {
     /// the master's offset at the time of that commit. `seen` and `remote` are the offsets in the
     /// master's previous and current response.
     ///
-    /// The expected results are `kept`, the offset to keep, and `open`, whether that offset must
-    /// still be sent to the master.
+    /// Each row also has two expected results. `kept` is the offset that the slave keeps. `open`
+    /// says whether that offset must still be sent to the master.
     #[test]
     fn a_slave_keeps_its_commits_until_the_master_has_them() {
         let none = None::<i64>;

@@ -2,12 +2,14 @@
 //! `config/users.json` and in the state log, and slaves copy the users from their master. (Upstream
 //! keeps users in RocksDB, separately on each broker.)
 //!
-//! The super users in a broker's configuration always exist on that broker. If the user table has a
-//! user with the same name, that user overrides the configured one.
+//! The super users that a broker's configuration defines always exist on that broker. If the user
+//! table has a user with the same name as such a super user, the user in the table takes
+//! precedence.
 //!
 //! The state log holds passwords only in encrypted form. If the passwords are in the state log, a
-//! backup contains `users.json` without passwords. After a restore with a different secret, users
-//! keep their permissions, but cannot sign in until they get a new password.
+//! backup contains `users.json` without passwords. If that backup is restored with a different
+//! encryption secret, the passwords cannot be decrypted. The users then keep their permissions, but
+//! cannot sign in until they get a new password.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -38,8 +40,8 @@ use crate::quota::QuotaLimiter;
 /// [`AclUserManager::begin_term`].
 const VERSIONS_PER_MS: i64 = 1_000;
 /// The version of a user table that was restored from a backup, and therefore lacks the passwords.
-/// This version is higher than that of an empty replica's table, but lower than that of any table
-/// that has ever been changed.
+/// This version is higher than the version of an empty table on a new replica. It is lower than the
+/// version of any table in which a user has ever been changed.
 const RESTORED_VERSION: i64 = 1;
 
 /// A snapshot of all users, in the format of `users.json` and of the response to slaves.
@@ -170,7 +172,7 @@ pub struct AclUserManager {
 
 impl AclUserManager {
     /// Reads the users from the file at `path`. `is_in_state_log` says whether the users and their
-    /// passwords are also stored in the state log.
+    /// passwords are also stored in the state log, the replicated log of metadata changes.
     pub fn load(
         path: PathBuf,
         settings: AuthSettings,
@@ -182,9 +184,11 @@ impl AclUserManager {
         let file: UsersFile = config_file::read(&path)?.unwrap_or_default();
         let mut stored_table = file.table;
 
-        // A file that was restored from a backup has no passwords. Give its user table a low
-        // version, so that the complete table from the state log replaces it. Until then, fill in
-        // the passwords of the super users, which the configuration provides.
+        // A file that was restored from a backup has no passwords. Such a file is recognized by its
+        // `password_location`, which says that the passwords are only in the state log. Give the
+        // restored table a low version, so that the complete table from the state log will replace
+        // it. Meanwhile the super users must work, so fill in their passwords from the
+        // configuration.
         let is_from_backup = file.password_location == PasswordLocation::Log;
         if is_from_backup {
             stored_table.data_version.counter = RESTORED_VERSION;
@@ -355,7 +359,8 @@ impl AclUserManager {
     /// Returns a snapshot of the user table, including the changes that are not in the state log
     /// yet.
     pub fn snapshot(&self) -> AclUserTableSnapshot {
-        // Wait for a writer that has queued a change but not yet published it.
+        // A writer may have queued a change for the state log without having put the change into
+        // the table yet. Take the lock to wait for that writer.
         drop(self.write_lock.lock());
         self.table.load().to_table()
     }
@@ -393,10 +398,11 @@ impl AclUserManager {
         (page, None)
     }
 
-    /// Replaces this slave's user table with the master's table. `version_before_fetch` is the
-    /// version that the slave's table had before the master's table was fetched. If the state log
-    /// has changed the slave's table since then, the slave's table may be the newer one, and is
-    /// kept.
+    /// Replaces this slave's user table with the master's table.
+    ///
+    /// `version_before_fetch` is the version that the slave's table had before the master's table
+    /// was fetched. If records from the state log have changed the slave's table since then, the
+    /// slave keeps its own table, which may be newer than the fetched one.
     pub fn sync_from_master(
         &self,
         version_before_fetch: DataVersion,
@@ -431,9 +437,9 @@ impl AclUserManager {
         is_newer
     }
 
-    /// Call this when the broker becomes master. From then on, this broker's changes get higher
-    /// versions than those of any former master. That holds even if a former master does not know
-    /// that it was replaced, and keeps making changes.
+    /// Call this when the broker becomes master. From then on, this broker's changes to the user
+    /// table get higher versions than the changes of any former master. That holds even if a former
+    /// master does not know that it was replaced, and keeps making changes.
     pub(crate) fn begin_term(&self, now_ms: i64) {
         self.master_since_ms.store(now_ms, Ordering::Release);
     }
@@ -453,14 +459,14 @@ impl AclUserManager {
 
     /// Stores a user, or deletes it if `user` is `None`. The caller holds `write_lock`.
     ///
-    /// Each change gets its own version. So two tables with the same version are equal, no matter
-    /// where the logs of their brokers end.
+    /// Each change gets its own version. So if the user tables of two brokers have the same
+    /// version, the tables are equal, even if the logs of these brokers end at different positions.
     fn put(&self, name: &str, user: Option<AclUser>) -> Result<(), PutError> {
         let mut table = CompiledAclUserTable::clone(&self.table.load());
 
-        // The new version must exceed the version of a restored table, and all versions of former
-        // masters. To exceed those of former masters, its lower bound is derived from the time at
-        // which this broker became master.
+        // The new version must exceed the version of a restored table. It must also exceed all
+        // versions that former masters have assigned. To ensure the latter, the new version has a
+        // lower bound that is derived from the time at which this broker became master.
         let version = &mut table.data_version;
         version.next_version(self.clock.now_ms());
         let since_ms = self.master_since_ms.load(Ordering::Acquire);
@@ -485,7 +491,7 @@ impl AclUserManager {
         Ok(())
     }
 
-    /// Puts a table into effect, under a new generation.
+    /// Makes `table` the current user table, and gives it a new generation number.
     fn publish(&self, mut table: CompiledAclUserTable) {
         static GENERATION: AtomicU64 = AtomicU64::new(1);
         table.generation = GENERATION.fetch_add(1, Ordering::Relaxed);

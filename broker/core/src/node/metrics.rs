@@ -58,8 +58,8 @@ impl LatencyHistogram {
             .sum()
     }
 
-    /// An upper bound, in milliseconds, for the quantile `share` (from 0 to 1); 0 if no values were
-    /// recorded.
+    /// Returns an upper bound for a quantile of the recorded durations, in milliseconds. `share`
+    /// selects the quantile, from 0 to 1. Returns 0 if no values were recorded.
     pub fn quantile_ms(&self, share: f64) -> f64 {
         let total = self.count_between(0, u64::MAX) as f64;
         let mut cumulative_count = 0;
@@ -122,8 +122,9 @@ impl FailedSendCounter {
         statuses.chain(["OTHER"]).zip(totals)
     }
 
-    /// Returns the statuses with which a send has failed within the last `window`, except for
-    /// `OTHER`. The count of each status covers the whole time since startup.
+    /// Returns each status with which a send has failed within the last `window`, except for
+    /// `OTHER`. Each status maps to its total number of failures since startup, not only to the
+    /// number within `window`.
     pub fn recent(&self, window: Duration) -> BTreeMap<String, u64> {
         let counts = *self.0.lock();
         BROKER_FAILURES

@@ -31,12 +31,13 @@ use crate::access::plain::PlainAclManager;
 use crate::config_file;
 use crate::node::settings::BrokerSettings;
 
-/// The memory budget of a broker that has no memory limit. The budget, the commit log's tail cache
-/// and the program itself together fit into the 128 MiB that the operator requests by default.
+/// The memory budget of a broker that has no memory limit. The operator requests 128 MiB for a
+/// broker by default. That amount is enough for this budget, the commit log's tail cache and the
+/// program itself.
 const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
-/// How long a broker waits for its master to read forwarded oneway requests. The master leaves such
-/// requests unread while a low quota throttles them. The limit can be this long because TCP detects
-/// a failed master much earlier.
+/// How long a broker waits for its master to read the oneway requests that the broker has
+/// forwarded. The master leaves such requests unread while it throttles them because of a low
+/// quota. The wait can be this long because TCP detects a failed master much earlier.
 pub const MAX_FORWARDING_STALL: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Why [`BrokerNode::write_config`] failed.
@@ -90,11 +91,11 @@ pub struct BrokerNode {
     pub booted_at: Duration,
     config: ArcSwap<BrokerConfig>,
     config_version: Mutex<DataVersion>,
-    /// Why this master does not serve requests yet. The reason is set while the master asks its
-    /// slaves for data that it may have lost.
+    /// Why this master does not serve requests yet. The reason is set while the master catches up
+    /// with its slaves, or waits for one of them.
     not_serving_reason: Mutex<Option<String>>,
-    /// Set once this master has asked its slaves for data that it may have lost. The slaves may
-    /// then connect, although the master is not registered yet.
+    /// Whether slaves may connect although this master is not registered yet. The flag is set once
+    /// the master has asked its slaves for any data that the master may have lost.
     accepts_slaves: AtomicBool,
     store_host: SocketAddr,
     ha_port: u16,
@@ -297,8 +298,8 @@ impl BrokerNode {
         self.phase.fetch_max(phase as u8, Ordering::AcqRel) < phase as u8
     }
 
-    /// Why this master does not serve requests yet. Returns a reason only while the master asks its
-    /// slaves for data that it may have lost.
+    /// Why this master does not serve requests yet. Returns a reason only while the master catches
+    /// up with its slaves, or waits for one of them.
     pub fn catch_up_reason(&self) -> Option<String> {
         self.not_serving_reason.lock().clone()
     }
@@ -321,7 +322,8 @@ impl BrokerNode {
     /// The address that the broker registers for clients: `brokerIP1:listenPort`.
     pub fn address(&self) -> String {
         let config = self.config.load();
-        // Register the port that is really bound, unless `listenPort` was changed at runtime.
+        // Normally, register the port to which the listener is bound. But if `listenPort` was
+        // changed at runtime, register the new value of `listenPort`.
         let is_port_changed =
             config.listen_port != 0 && config.listen_port != self.settings.raw_config.listen_port;
         let port = if is_port_changed {
@@ -373,8 +375,8 @@ impl BrokerNode {
     pub fn next_unique_key(&self) -> String {
         let counter = self.unique_key_counter.fetch_add(1, Ordering::Relaxed);
 
-        // The key has the same format as in clients: the prefix, then eight hex digits that depend
-        // on the time, then four hex digits of a counter.
+        // The key has the same format as the keys that clients generate: the prefix, then eight hex
+        // digits that depend on the time, then four hex digits of a counter.
         let [a, b, _, _] = (self.clock.now_ms() as u32).to_be_bytes();
         let low = self.clock.now_ms() as u16;
         format!(
@@ -421,16 +423,17 @@ fn added_properties(config: &BrokerConfig) -> Vec<u8> {
     .into_bytes()
 }
 
-/// The fixed part of the unique keys that this process generates: its IP address, process id and
-/// start time, in hex.
+/// Returns the prefix of the unique keys that this process generates. The prefix consists of the IP
+/// address, the process id and the start time, in hex.
 fn unique_key_prefix(ip: IpAddr, boot_timestamp: i64) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02X}")).collect::<String>();
     let ip = match ip {
         IpAddr::V4(ip) => hex(&ip.octets()),
         IpAddr::V6(ip) => hex(&ip.octets()),
     };
-    // Clients use a hash of their class loader here. The broker uses its start time, so that two
-    // processes with the same process id get different prefixes.
+    // Java clients put a hash of their class loader into this part of the prefix. The broker uses
+    // its start time instead, so that two processes with the same process id get different
+    // prefixes.
     let start = (boot_timestamp / 1000) as u32;
     format!("{ip}{:04X}{start:08X}", std::process::id() as u16)
 }

@@ -15,8 +15,8 @@ const REGISTRATION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum NamesrvRegistrarCommand {
     /// Register these changed topics. The `u64` is the sequence number of this change.
     Topics(Vec<String>, u64),
-    /// Create this topic on every other master of the cluster. A send has just created it on this
-    /// broker.
+    /// Create this topic on every other master of the cluster. A producer's send has just created
+    /// the topic automatically on this broker.
     Spread(TopicConfig),
     /// Register everything now.
     All,
@@ -56,8 +56,8 @@ pub struct NamesrvRegistrationState {
     pub registered_topic_change_count: AtomicU64,
     /// Notifies when `registered_topic_change_count` has changed.
     pub topic_changes_registered: Notify,
-    /// Ends the grace period of a shutdown. A former master that is shutting down waits for a new
-    /// master, and stops waiting when this is notified.
+    /// Notified when the grace period of a shutdown has ended. A former master that is shutting
+    /// down then stops waiting for the new master to register.
     pub shutdown_grace_period_ended: Notify,
     /// The error of the last registration, or `None` if it succeeded.
     pub last_error: Mutex<Option<String>>,
@@ -167,8 +167,8 @@ impl NamesrvRegistrar {
         }
     }
 
-    /// Reports that a send has created this topic. The registration thread then creates the topic
-    /// on every other master of the cluster.
+    /// Reports that this topic was created automatically because a producer sent a message to it.
+    /// The registration thread then creates the topic on every other master of the cluster.
     pub fn created_by_send(&self, topic: TopicConfig) {
         let _ = self.commands.send(NamesrvRegistrarCommand::Spread(topic));
     }

@@ -60,8 +60,8 @@ impl ReplicaRole {
     }
 }
 
-/// The addresses of a slave's master. Each is unknown until a name server or an election provides
-/// it.
+/// The addresses of a slave's master. Each address is `None` until the slave learns it from a name
+/// server or from an election.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MasterAddress {
     /// `host:port` of the master's main port, from which a slave copies metadata.
@@ -76,7 +76,8 @@ pub struct MasterAddress {
 pub struct RoleState {
     /// Master, slave, or undecided.
     pub role: ReplicaRole,
-    /// The id for registrations: 0 for a master, 1 or higher for a slave, -1 while undecided.
+    /// The broker id with which the broker registers at the name servers: 0 for a master, and 1 or
+    /// higher for a slave. It is -1 while the role is undecided.
     pub broker_id: i64,
     /// The addresses of a slave's master.
     pub master: MasterAddress,
@@ -138,12 +139,12 @@ impl ReplicaRoleWatch {
         }
     }
 
-    /// The current role with its details.
+    /// Returns the current role, together with the broker id, the master's addresses and the term.
     pub fn current(&self) -> Arc<RoleState> {
         Arc::clone(&self.current.borrow())
     }
 
-    /// The current role without details and without a lock.
+    /// Returns only the current role. Unlike `current`, this method takes no lock.
     pub fn role(&self) -> ReplicaRole {
         match self.role.load(Ordering::Acquire) {
             0 => ReplicaRole::Master,
@@ -168,12 +169,12 @@ impl ReplicaRoleWatch {
         });
     }
 
-    /// The signal that is woken by every role change.
+    /// Returns the wake-up signal that fires on every role change.
     pub fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 
-    /// Receives every change of the role.
+    /// Returns a receiver that is notified of every role change.
     pub fn subscribe(&self) -> watch::Receiver<Arc<RoleState>> {
         self.current.subscribe()
     }

@@ -153,8 +153,9 @@ fn refuse<T>(
     })
 }
 
-/// Clears an unspecified address (`0.0.0.0` or `::`) in `brokerIP1` and `brokerIP2`, because nobody
-/// can connect to it. Replaces `bindAddress=localhost` by the loopback address.
+/// Clears `brokerIP1` and `brokerIP2` if they are set to an unspecified address (`0.0.0.0` or
+/// `::`), because nobody can connect to such an address. Also replaces `bindAddress=localhost` by
+/// the loopback address.
 fn normalize_addresses(config: &mut BrokerConfig) {
     for host in [&mut config.broker_ip1, &mut config.broker_ip2] {
         if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
@@ -209,7 +210,8 @@ fn configure_dledger_member(
     Ok(())
 }
 
-/// Rejects features that are enabled together with a conflicting one, or without a prerequisite.
+/// Rejects a configuration that enables two conflicting features, or that enables a feature without
+/// its prerequisite.
 fn check_switches(config: &BrokerConfig) -> Result<(), ConfigError> {
     for (key, is_invalid, reason) in [
         (
@@ -320,8 +322,9 @@ fn auth_settings(
         &config.inner_client_authentication_credentials,
     )?;
 
-    // Other brokers sign their requests with the inner client credentials, or with the alternate
-    // ones. So the users of both credentials are super users, in addition to the initial user.
+    // Other brokers sign their requests with `credentials`. While the credentials are being
+    // rotated, some brokers use `alternate_credentials` instead. So both accounts are super users,
+    // in addition to the initial user from the config.
     let mut super_users = Vec::from_iter(parse_initial_user(config)?);
     super_users.extend(
         credentials
@@ -499,16 +502,17 @@ pub fn own_pod() -> Option<String> {
     std::env::var("POD_NAME").ok()
 }
 
-/// Returns the name of the dledger member `id` for log messages: the name of its pod, as in
-/// `rocketctl status`, or else `nK`. `own_id` is the id of this member.
+/// Returns the name of the dledger member `id` for log messages. This is the name of the member's
+/// pod, as in `rocketctl status`. If the pod is unknown, the name is `nK`, as in `dLegerPeers`.
+/// `own_id` is the id of the local member.
 pub fn display_name(own_id: u64, id: u64) -> String {
     let pod = own_pod().and_then(|own| sibling_pod(&own, own_id, id));
     pod.unwrap_or_else(|| name_of(id))
 }
 
-/// Derives the pod name of the member `id` from this member's pod name, assuming that the member
-/// with the id K + 1 runs in the pod `<StatefulSet>-K`. Returns `None` if `own_pod` and `own_id` do
-/// not follow that rule.
+/// Derives the pod name of the member `id` from `own_pod`, the pod name of the local member. The
+/// member with the id K + 1 is assumed to run in the pod `<StatefulSet>-K`. Returns `None` if
+/// `own_pod` and `own_id` do not follow that rule.
 fn sibling_pod(own_pod: &str, own_id: u64, id: u64) -> Option<String> {
     let stateful_set = own_pod.strip_suffix(&format!("-{}", own_id.checked_sub(1)?))?;
     Some(format!("{stateful_set}-{}", id.checked_sub(1)?))
@@ -520,8 +524,8 @@ pub fn id_of(name: &str) -> Option<u64> {
     Some(u64::from(number) + 1)
 }
 
-/// The maximum length of a cluster name or broker name. This is upstream's limit for topic names,
-/// because both names are also used as topic names.
+/// The maximum length of a cluster name or broker name. Both names are also used as topic names, so
+/// they have upstream's limit for topic names.
 const MAX_NAME_BYTES: usize = 127;
 /// Maximum length of a DNS host name.
 const MAX_HOST_BYTES: usize = 253;
@@ -558,8 +562,8 @@ impl AdvertisedHost {
         is_host_name.then(|| Self::Name(text.to_owned()))
     }
 
-    /// Parses a host. Returns `None` if the text is malformed or an unspecified address, to which
-    /// nobody can connect.
+    /// Parses a host. Returns `None` if the text is malformed. Also returns `None` for an
+    /// unspecified address such as `0.0.0.0`, because nobody can connect to it.
     fn parse_reachable(text: &str) -> Option<Self> {
         Self::parse(text).filter(|host| !matches!(host, Self::Ip(ip) if ip.is_unspecified()))
     }
@@ -596,8 +600,8 @@ pub struct BrokerSettings {
     pub commit_log_path: Option<PathBuf>,
     /// The address on which the broker listens.
     pub bind_address: IpAddr,
-    /// The IP address in stored messages and message ids. It is the address of `brokerIP1` or
-    /// `advertisedHost`, or else an address of this machine.
+    /// The IP address that the broker writes into stored messages and message ids. It is the
+    /// address of `brokerIP1` or `advertisedHost`, or else an address of this machine.
     pub advertised_ip: IpAddr,
     /// `brokerIP1`, if it was set at the start.
     host_for_clients: Option<AdvertisedHost>,
@@ -732,9 +736,12 @@ impl BrokerSettings {
 
     /// Resolves the broker's host name, and stores the address in [`Self::advertised_ip`].
     ///
-    /// The name comes from `brokerIP1`, or from `advertisedHost` if `brokerIP1` is not set. Does
-    /// nothing if `brokerIP1` is an IP address, or if neither key is set. A failed lookup is
-    /// retried for a while, because the DNS name of a new Kubernetes Service may not exist yet.
+    /// The name comes from `brokerIP1`, whose parsed value is `host_for_clients`. If `brokerIP1` is
+    /// not set, the name comes from `advertisedHost`. Does nothing if `brokerIP1` is an IP address,
+    /// or if neither key is set.
+    ///
+    /// A failed lookup is retried for a while, because the DNS name of a new Kubernetes Service may
+    /// not exist yet.
     ///
     /// # Errors
     ///
@@ -1021,8 +1028,8 @@ mod tests {
     #[test]
     fn trailing_comments_do_not_prevent_startup() {
         for (text, line) in [
-            // With this line, Apache's broker does not create topics automatically, although the
-            // line seems to enable automatic creation.
+            // This line seems to enable the automatic creation of topics, but Apache's broker reads
+            // the value as false.
             ("autoCreateTopicEnable=true # for tests\n", "false"),
             ("autoCreateTopicEnable=yes\n", "false"),
             ("flushDiskType=ASYNC_FLUSH # fast\n", "ASYNC_FLUSH"),

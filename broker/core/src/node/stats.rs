@@ -1,8 +1,9 @@
-//! Statistics of the broker: by topic and group for VIEW_BROKER_STATS_DATA (315), and totals for
-//! the runtime information (28).
+//! Statistics of the broker. VIEW_BROKER_STATS_DATA (315) reports them by topic and by group, and
+//! GET_BROKER_RUNTIME_INFO (28) reports the totals.
 //!
-//! Requests only change atomics, through handles ([`TopicStats`], [`ConsumerGroupGetStats`]) that
-//! are looked up once. Once a second `tick` stores samples, from which the rates are computed.
+//! Request handlers only update atomic counters. They reach the counters through handles
+//! ([`TopicStats`], [`ConsumerGroupGetStats`]) that are looked up once. Every second, `tick` stores
+//! samples of the counters, from which the rates are computed.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -40,8 +41,8 @@ const DAY: StatsSamplingConfig = StatsSamplingConfig {
 /// `StoreStatsService.MAX_RECORDS_OF_SAMPLING`).
 const TOTAL_SAMPLES: usize = 601;
 
-/// Items that have not changed for this long are deleted (upstream `autoDeleteUnusedStats`, which
-/// uses the window of a day).
+/// A statistics item is deleted when it has not changed for this long. Upstream's
+/// `autoDeleteUnusedStats` also uses a window of one day.
 const UNUSED_AFTER_MS: i64 = 24 * 3_600_000;
 
 struct StatsSamplingConfig {
@@ -84,9 +85,11 @@ impl StatsItem {
         self.value.load(Relaxed)
     }
 
-    /// Adds the item's current counters to each window (minute, hour, day) in which a sample is
-    /// due. Returns whether the item is in use, which means that its value has changed within the
-    /// last day.
+    /// Takes a sample of this item's counters. The item has three windows of samples (minute, hour,
+    /// day), and each window stores the sample only if its sample interval has passed.
+    ///
+    /// Returns whether the item is in use, which means that its value has changed within the last
+    /// day.
     fn store_samples(&self, now_ms: i64) -> bool {
         let sample = StatsSample {
             at_ms: now_ms,
@@ -116,9 +119,10 @@ impl StatsItem {
         } = &mut *history;
         MINUTE.push(minute_samples, sample);
 
-        // The hour and day windows get their first sample only after a full sample interval,
-        // because a sample that covered only a few seconds would hide the later traffic. While a
-        // window is empty, admin tools fall back to the next shorter window.
+        // The hour and day windows get their first sample only after a full sample interval. While
+        // such a window is empty, admin tools fall back to the next shorter window. With an earlier
+        // sample, the tools would show only the first few seconds of traffic until the next sample
+        // is due.
         for (samples, window) in [(hour_samples, HOUR), (day_samples, DAY)] {
             if now_ms - *began_at_ms >= window.sample_interval_ms {
                 window.push(samples, sample);
@@ -128,8 +132,8 @@ impl StatsItem {
         now_ms - *changed_at_ms < UNUSED_AFTER_MS
     }
 
-    /// Returns the sum, the rate per second and the average per addition. They are computed between
-    /// the first and the last of the samples that `window` selects.
+    /// Returns the sum, the rate per second and the average per addition. All three cover the
+    /// period from the first to the last of the samples that `window` selects.
     fn rate(
         &self,
         window: impl FnOnce(&StatsHistory) -> &VecDeque<StatsSample>,
@@ -173,9 +177,10 @@ impl StatsItem {
 }
 
 impl StatsSamplingConfig {
-    /// Adds a sample if a sample interval has passed since the last one. As in upstream, an empty
-    /// list first gets a zero sample one interval earlier, so that the earliest values are included
-    /// in the rate.
+    /// Adds the sample `now` to `list` if a sampling interval has passed since the last sample.
+    ///
+    /// If `list` is empty, it first gets a sample with the value zero, dated one interval earlier.
+    /// That way the rate includes the earliest values, as in upstream.
     fn push(&self, list: &mut VecDeque<StatsSample>, now: StatsSample) {
         match list.back() {
             Some(last) if now.at_ms - last.at_ms < self.sample_interval_ms => return,
@@ -218,7 +223,7 @@ pub struct BrokerStatsManager {
     totals_snapshots: Mutex<VecDeque<MessageTotalsSnapshot>>,
     midnight_totals: Mutex<MidnightMessageTotals>,
     items_sampled_at_ms: AtomicI64,
-    /// The earliest time from which [`Self::idle_ms`] is measured.
+    /// The time of the last reset of [`Self::idle_ms`]. Idle time before this time is not counted.
     idle_since_ms: AtomicI64,
 }
 
@@ -320,7 +325,7 @@ impl BrokerStatsManager {
     }
 
     /// Counts the messages in a response to a pull.
-    pub fn get(&self, group: &ConsumerGroupGetStats, messages: u64, bytes: u64) {
+    pub fn record_get(&self, group: &ConsumerGroupGetStats, messages: u64, bytes: u64) {
         group.get_nums.add(messages, 1);
         group.get_size.add(bytes, 1);
         self.broker_get.add(messages, 1);
@@ -407,15 +412,19 @@ impl BrokerStatsManager {
         }
     }
 
-    /// Samples the counters and deletes unused items. Call this once a second with the time of the
+    /// Samples the counters, and deletes unused ones. Call this once a second with the time of the
     /// monotonic clock. `day` is the number of the current day in local time.
+    ///
+    /// There are two kinds of counters. The *totals* count for the whole broker. An *item* counts
+    /// one statistic for one key, such as a topic. An item keeps its samples in three windows: a
+    /// minute, an hour and a day.
     pub fn tick(&self, now: Duration, day: i64) {
         let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
         self.sample_totals(now_ms);
         self.roll_over_at_midnight(day);
 
-        // The totals are sampled on every tick. The items are sampled only at the interval of their
-        // shortest window.
+        // The totals are sampled on every tick. The items are sampled only at the interval of the
+        // minute window, which is the shortest.
         if now_ms - self.items_sampled_at_ms.load(Relaxed) < MINUTE.sample_interval_ms {
             return;
         }
@@ -436,9 +445,9 @@ impl BrokerStatsManager {
 
         for (stats_name, stats_key, item) in items_to_sample {
             let is_used = item.store_samples(now_ms);
-            // Delete an unused item only if no other code holds an `Arc` to it, because updates
-            // through that `Arc` would be lost. The table holds one `Arc`, and this loop holds a
-            // second.
+            // An item is unused if its value has not changed for a day. Delete such an item only if
+            // no other code holds an `Arc` to it, because updates through that `Arc` would be lost.
+            // The table holds one `Arc`, and this loop holds a second.
             if !is_used && Arc::strong_count(&item) == 2 {
                 self.items
                     .write()
@@ -466,8 +475,8 @@ impl BrokerStatsManager {
     /// Records the totals of sent and consumed messages if `day` is a new day.
     fn roll_over_at_midnight(&self, day: i64) {
         let mut midnight_totals = self.midnight_totals.lock();
-        // A clock that is set back across midnight does not start a new day, and neither does
-        // passing the same midnight a second time.
+        // If the clock is set back across midnight, do not start a new day. Do not start one either
+        // when the clock then passes the same midnight again.
         let is_clock_set_back = day < midnight_totals.day && midnight_totals.day - day <= 1;
         if is_clock_set_back {
             return;
@@ -525,8 +534,8 @@ impl BrokerStatsManager {
         self.tps(|sample| sample.get_transferred)
     }
 
-    /// For how long no message has been stored. The result is limited to the period that the
-    /// samples cover.
+    /// Returns how long the broker has stored no message, in milliseconds. The result is limited to
+    /// the period that the samples cover.
     pub fn idle_ms(&self) -> i64 {
         let samples = self.totals_snapshots.lock();
         let Some(last) = samples
@@ -549,8 +558,8 @@ impl BrokerStatsManager {
     }
 
     /// Restarts [`Self::idle_ms`] at zero. Call this when the broker's permission changes. Idle
-    /// time from before the change does not show that clients have stopped sending, because they
-    /// did not know of the change yet.
+    /// time from before the change does not prove that clients have stopped sending, because the
+    /// clients did not know of the change yet.
     pub fn reset_idle_time(&self) {
         let now_ms = self
             .totals_snapshots

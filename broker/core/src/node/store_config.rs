@@ -1,4 +1,4 @@
-//! Computes the settings of the store from the broker's keys.
+//! Computes the settings of the store from the broker's configuration keys.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ pub struct ReceiptHandle {
     /// How long the messages of the batch are invisible to other consumers, from the time of the
     /// pop.
     pub invisible_ms: i64,
-    /// Upstream's revive queue. Only the value [`ORDERED`] has a meaning here.
+    /// The id of upstream's revive queue. Our broker gives a meaning only to the value [`ORDERED`].
     pub revive_queue_id: i32,
     /// The queue that holds the message.
     pub queue: PopQueueId,
@@ -26,8 +26,8 @@ pub struct ReceiptHandle {
     pub broker_name: Box<str>,
     /// The message's offset in the queue.
     pub queue_offset: i64,
-    /// The lite topic to which the queue belongs. Only the handles for gRPC clients contain it, as
-    /// their last field and with the prefix `$`.
+    /// The lite topic to which the queue belongs. Only the handles for gRPC clients contain the
+    /// lite topic. It is the last field of such a handle, and has the prefix `$`.
     pub lite_topic: Option<Box<str>>,
 }
 

@@ -3,9 +3,9 @@
 //! group's retry topic. A lease may have a *holder*: a connected consumer for which the broker
 //! renews it automatically.
 //!
-//! Every change is stored in a dedicated topic ([`record`]) before the broker responds, so leases
-//! are replicated like messages. When a broker becomes master, it restores them from that topic.
-//! [`queue`] decides what happens to a lease.
+//! Every change of a lease is stored in a dedicated topic ([`record`]) before the broker responds,
+//! so leases are replicated like messages. When a broker becomes master, it restores the leases
+//! from that topic. [`queue`] decides what happens to a lease.
 //!
 //! A group's committed offset is the offset of its first unacknowledged message. A consumer
 //! therefore misses no message if it switches from popping to pulling, or to an Apache broker.
@@ -37,9 +37,11 @@ use crate::service::ServiceWakeupSignal;
 pub enum PopSourceTopicKind {
     /// In the topic itself.
     Topic = 0,
-    /// In the group's retry topic for pops of this topic.
+    /// The message is in the pop retry topic that belongs to the consumer group and the popped
+    /// topic.
     Retry = 1,
-    /// In the group's retry topic for pops, under the name that `enableRetryTopicV2` gives it.
+    /// The message is in the group's pop retry topic, and that topic has the name format that
+    /// `enableRetryTopicV2` selects.
     RetryV2 = 2,
 }
 
@@ -66,10 +68,10 @@ impl PopSourceTopicKind {
         format!("{RETRY_GROUP_TOPIC_PREFIX}{group}{separator}{topic}")
     }
 
-    /// The inverse of [`Self::topic_for_client`]. Given the topic `stored` in which messages are
-    /// kept, returns the topic that the consumer asks for when it pops them. Returns `None` if
-    /// `stored` is not a topic of this kind and group.
-    pub fn original<'a>(self, group: &str, stored: &'a str) -> Option<&'a str> {
+    /// The inverse of [`Self::topic_for_client`]. `stored` is the topic in which messages are
+    /// stored, such as a retry topic. Returns the topic that the consumer names when it pops those
+    /// messages. Returns `None` if `stored` is not a topic of this kind for `group`.
+    pub fn original_topic<'a>(self, group: &str, stored: &'a str) -> Option<&'a str> {
         let separator = match self {
             Self::Topic => return Some(stored),
             Self::Retry => '_',
@@ -94,7 +96,7 @@ fn escape_light_queue(name: &str) -> String {
     escaped
 }
 
-/// A queue from which a group pops messages of a topic.
+/// Identifies one of the queues from which a consumer group receives messages when it pops a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PopQueueId {
     /// Whether the queue belongs to the topic itself or to a retry topic.
@@ -128,8 +130,9 @@ pub struct GroupTopicPopLeasesInner {
     pub queues: BTreeMap<PopQueueId, QueuePopLeases>,
     /// Queues that a thread is currently reading from disk, without holding the lock.
     pub queues_being_read: HashSet<PopQueueId>,
-    /// Whether a consumer has found all its queues busy (see [`Self::queues_being_read`]). That
-    /// consumer must be woken when one of the reads ends.
+    /// Whether a pop has skipped a queue because another thread was reading it (see
+    /// [`Self::queues_being_read`]). If so, a waiting consumer must be woken when one of the reads
+    /// ends.
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
@@ -174,9 +177,49 @@ type BatchesByHolder = HashMap<PopAutoRenewConsumerId, Vec<AutoRenewedPopBatch>>
 pub struct PopLeaseTableLoader(HashMap<(Box<str>, Box<str>), BTreeMap<PopQueueId, QueuePopLeases>>);
 
 impl PopLeaseTableLoader {
-    /// Applies the entries of a record's `body`. A change is skipped unless `should_apply` returns
-    /// true for its group, topic and queue id. Call this in the order of the log.
-    pub fn record(
+    /// Extends each lease that has a holder, so that the lease lasts at least until `held_until`. A
+    /// holder is a consumer whose leases the broker renews automatically. Returns the batches of
+    /// these leases, grouped by holder.
+    fn extend_held_leases(&mut self, held_until: i64) -> BatchesByHolder {
+        let mut batches_by_holder = BatchesByHolder::new();
+        for (group, topic, queue, leases) in self.queues() {
+            for (holder, batch) in leases.extend_held_leases(held_until) {
+                batches_by_holder
+                    .entry(holder)
+                    .or_default()
+                    .push(AutoRenewedPopBatch {
+                        group: group.into(),
+                        topic: topic.into(),
+                        queue,
+                        batch,
+                        invisible_until_ms: held_until,
+                    });
+            }
+        }
+        batches_by_holder
+    }
+
+    fn into_table(self) -> PopLeasesByConsumerGroup {
+        let mut table = PopLeasesByConsumerGroup::new();
+        for ((group, topic), queues) in self.0 {
+            let topic_leases = GroupTopicPopLeases {
+                group: group.clone(),
+                topic: topic.clone(),
+                lease_queues: Mutex::new(GroupTopicPopLeasesInner {
+                    queues,
+                    ..GroupTopicPopLeasesInner::default()
+                }),
+            };
+            let topics = table.entry(group).or_default();
+            topics.insert(topic, Arc::new(topic_leases));
+        }
+        table
+    }
+
+    /// Applies the lease changes in the `body` of a log record. A change is skipped unless
+    /// `should_apply` returns true for its group, topic and queue id. The records must be applied
+    /// in log order.
+    pub fn apply_record(
         &mut self,
         body: &[u8],
         mut should_apply: impl FnMut(&str, &str, PopQueueId) -> bool,
@@ -220,15 +263,15 @@ type PopLeasesByConsumerGroup = BTreeMap<Box<str>, BTreeMap<Box<str>, Arc<GroupT
 pub struct PopLeaseTable {
     /// The leases by group, then by topic.
     table: RwLock<PopLeasesByConsumerGroup>,
-    /// Whether the leases were read from the log.
+    /// Whether the leases have been loaded from the log.
     is_loaded: watch::Sender<bool>,
-    /// Incremented each time the table is cleared or queues are removed. Leases that were loaded
-    /// for an earlier generation are discarded.
+    /// Incremented each time the table is cleared or queues are removed. If the generation changes
+    /// while leases are being loaded from the log, the loaded leases are discarded.
     generation: Mutex<u64>,
     /// Automatically renewed batches that were loaded from the log. They are kept here until the
     /// consumers that hold them reconnect.
     batches_awaiting_reconnect: Mutex<BatchesByHolder>,
-    /// Whether there are so many leases that no further message is handed out.
+    /// Whether the number of leases has reached its limit, so that pops get no further messages.
     is_full: AtomicBool,
     /// The state of [`Self::next_random`].
     rng_state: AtomicU64,
@@ -325,8 +368,9 @@ impl PopLeaseTable {
 
     /// Removes the leases of the queues that `is_deleted` selects by group, topic and id.
     pub fn remove_queues(&self, mut is_deleted: impl FnMut(&str, &str, PopQueueId) -> bool) {
-        // If the leases are being loaded from the log right now, the result may include these
-        // queues. A new generation makes that load start again.
+        // If the leases are being loaded from the log right now, the loaded leases may still
+        // include the deleted queues. Increment the generation, so that the load is discarded and
+        // starts again.
         *self.generation.lock() += 1;
 
         for topic_leases in self.all() {
@@ -342,7 +386,7 @@ impl PopLeaseTable {
         }
     }
 
-    /// Whether the leases were read from the log.
+    /// Whether the leases have been loaded from the log.
     pub fn is_loaded(&self) -> bool {
         *self.is_loaded.borrow()
     }
@@ -358,8 +402,9 @@ impl PopLeaseTable {
             .await;
     }
 
-    /// Clears the table, because the log may now change without the table being updated. Returns
-    /// the generation to pass to [`Self::replace`].
+    /// Clears the table of leases. Call this when the log may change without the table being
+    /// updated, for example when this broker stops being master. Returns the generation to pass to
+    /// [`Self::install_if_current`].
     pub fn invalidate(&self) -> u64 {
         let mut generation = self.generation.lock();
         *generation += 1;
@@ -383,7 +428,7 @@ impl PopLeaseTable {
     /// A *holder* is a consumer whose leases the broker renews automatically. No lease was renewed
     /// while there was no master, so the leases of holders are extended to at least `held_until`.
     /// This gives each holder time to reconnect and to [claim](Self::claim) its batches.
-    pub fn replace(
+    pub fn install_if_current(
         &self,
         mut loader: PopLeaseTableLoader,
         generation: u64,
@@ -394,41 +439,12 @@ impl PopLeaseTable {
             return false;
         }
 
-        // Extend the leases that have a holder, and list their batches by holder.
-        let mut batches_by_holder = BatchesByHolder::new();
-        for (group, topic, queue, leases) in loader.queues() {
-            for (holder, batch) in leases.extend_held_leases(held_until) {
-                batches_by_holder
-                    .entry(holder)
-                    .or_default()
-                    .push(AutoRenewedPopBatch {
-                        group: group.into(),
-                        topic: topic.into(),
-                        queue,
-                        batch,
-                        invisible_until_ms: held_until,
-                    });
-            }
-        }
+        let batches_by_holder = loader.extend_held_leases(held_until);
+        let new_table = loader.into_table();
 
-        // Build the new table.
-        let mut new_table = PopLeasesByConsumerGroup::new();
-        for ((group, topic), queues) in loader.0 {
-            let topic_leases = GroupTopicPopLeases {
-                group: group.clone(),
-                topic: topic.clone(),
-                lease_queues: Mutex::new(GroupTopicPopLeasesInner {
-                    queues,
-                    ..GroupTopicPopLeasesInner::default()
-                }),
-            };
-            let topics = new_table.entry(group).or_default();
-            topics.insert(topic, Arc::new(topic_leases));
-        }
-
-        // A pop that arrived during the load may still refer to an entry of the old table. Close
-        // all old entries, so that such a pop cannot add leases to them. The new table would lack
-        // those leases.
+        // A pop that arrived during the load may still refer to an entry of the old table. If that
+        // pop added leases to the old entry, they would be missing from the new table. So close all
+        // old entries.
         let old_table = std::mem::replace(&mut *self.table.write(), new_table);
         for topic_leases in old_table.values().flat_map(BTreeMap::values) {
             topic_leases.lease_queues.lock().is_closed = true;
@@ -449,7 +465,7 @@ impl PopLeaseTable {
     }
 
     /// Forgets the lease-holding consumers that did not reconnect before their leases expired.
-    pub fn forget_unclaimed(&self, now: i64) {
+    pub fn forget_overdue_holders(&self, now: i64) {
         let is_waiting = |batches: &[AutoRenewedPopBatch]| {
             batches.first().is_some_and(|b| b.invisible_until_ms > now)
         };
@@ -472,7 +488,7 @@ impl PopLeaseTable {
         z ^ (z >> 31)
     }
 
-    /// Whether there are so many leases that no message is handed out.
+    /// Whether the number of leases has reached its limit, so that pops get no further messages.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
@@ -501,7 +517,7 @@ impl PopLeaseTable {
     /// Sets the revive timer, and returns the time of the revive service's next step. Normally this
     /// time is the result of `scan`, which finds the next expiry of a lease. If
     /// [`Self::schedule_expiry`] sets an earlier time during the scan, the earlier time is used.
-    pub fn next_expiry(&self, scan: impl FnOnce() -> i64) -> i64 {
+    pub fn scan_and_arm_timer(&self, scan: impl FnOnce() -> i64) -> i64 {
         *self.revive_timer.lock() = PopReviveWakeupTimer {
             due_ms: i64::MAX,
             is_armed: false,

@@ -10,11 +10,12 @@ use std::num::NonZeroU64;
 /// Maximum number of messages in a batch, as in upstream. Each has one bit in
 /// [`LeasedPopBatch::unacked_bits`].
 pub const MAX_BATCH: usize = 32;
-/// Maximum number of entries in [`QueuePopLeases::unconfirmed_revives`]. Further entries are merged
-/// into the last one.
+/// The maximum number of entries in [`QueuePopLeases::unconfirmed_revives`]. At this limit, a new
+/// entry is merged into the last one.
 const MAX_UNCONFIRMED_REVIVES: usize = 16;
 
-/// Identifies a batch within its queue. The consumer sends both numbers with each acknowledgement.
+/// Identifies a popped batch within its queue. The consumer sends the values of both fields with
+/// each acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PopBatchId {
     /// Queue offset of the first message.
@@ -35,15 +36,15 @@ pub struct LeasedPopBatch {
     pub invisible_until_ms: i64,
     /// A bit for each message that is not acknowledged.
     pub unacked_bits: u32,
-    /// The distance of each message's offset from the first one. Empty if the offsets are
-    /// consecutive.
+    /// The queue offset of each message, relative to the offset of the batch's first message. Empty
+    /// if the offsets are consecutive.
     pub offset_diffs: Box<[u32]>,
     /// Set if the queue is consumed in order.
     pub ordered_pop_info: Option<Box<OrderedPopBatchInfo>>,
     /// Set if the broker renews the lease for this consumer.
     pub auto_renew_consumer: Option<PopAutoRenewConsumerId>,
-    /// Whether the consumer has suspended the messages, so that their next delivery counts as the
-    /// same attempt.
+    /// Whether the consumer has suspended the messages of this batch. If so, their next delivery
+    /// does not count as a new attempt.
     pub skips_reconsume_increment: bool,
 }
 
@@ -98,14 +99,15 @@ impl LeasedPopBatch {
         })
     }
 
-    /// The queue offset of the message with this bit, in a batch that begins at `start`.
+    /// Returns the queue offset of the message at index `bit` of this batch. `start` is the queue
+    /// offset at which the batch begins.
     fn offset_of_bit(&self, start: i64, bit: usize) -> i64 {
         let distance = self.offset_diffs.get(bit).copied();
         start + distance.map_or(bit as i64, i64::from)
     }
 
-    /// The bit and the queue offset of each unacknowledged message, in a batch that begins at
-    /// `start`.
+    /// Returns the bit index and the queue offset of each unacknowledged message. `start` is the
+    /// queue offset at which the batch begins.
     pub fn unacked_messages(&self, start: i64) -> impl Iterator<Item = (usize, i64)> {
         (0..MAX_BATCH)
             .filter(|bit| self.unacked_bits & 1 << bit != 0)
@@ -117,8 +119,8 @@ impl LeasedPopBatch {
         self.offset_of_bit(start, self.unacked_bits.trailing_zeros() as usize)
     }
 
-    /// The bit of the message at this queue offset; `None` unless it is an unacknowledged message
-    /// of this batch.
+    /// Returns the bit index of the message at the queue offset `offset`. Returns `None` if the
+    /// message is already acknowledged, or does not belong to this batch.
     fn bit_of_offset(&self, start: i64, offset: i64) -> Option<usize> {
         let mut messages = self.unacked_messages(start);
         messages.find_map(|(bit, message_offset)| (message_offset == offset).then_some(bit))
@@ -138,8 +140,8 @@ impl LeasedPopBatch {
 /// A change of a queue's leases, as it is stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PopLeaseChange {
-    /// All earlier changes are void: the offset was reset, or a complete list of the leases
-    /// follows.
+    /// All earlier changes to the queue's leases are void. Either the consumer offset was reset, or
+    /// a complete list of the leases follows in the log.
     Restarted {
         /// The queue offset of the next message to hand out.
         next: i64,
@@ -169,14 +171,16 @@ pub enum OrderedPopDecision {
     Next(i64),
     /// Messages to redeliver, each as its offset and its number of redeliveries.
     Redeliver(Vec<(i64, u16)>),
-    /// Nothing, because another consumer has messages of the queue.
+    /// No message can be delivered, because another consumer holds a lease on messages of the
+    /// queue.
     Blocked,
 }
 
 /// Messages whose lease has expired.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExpiredPopLeases {
-    /// The offsets of the expired messages that are not consumed in order, by batch.
+    /// The queue offsets of the messages whose lease has expired, by batch. Batches that are
+    /// consumed in order are left out.
     pub batches: Vec<(PopBatchId, Vec<i64>)>,
     /// Whether a lease on an ordered queue has expired, so that its messages are available again.
     pub unblocks_ordered_queue: bool,
@@ -191,9 +195,9 @@ pub struct QueuePopLeases {
     /// The batches by the time at which their leases expire. An ordered batch is removed from this
     /// set once its expiry has been reported.
     batches_by_expiry: BTreeSet<(i64, PopBatchId)>,
-    /// The revives whose copies are not durable yet. To *revive* an expired message is to copy it
-    /// to another topic. Each entry has the log position at which the copies end, and the lowest
-    /// queue offset of the original messages.
+    /// The revives that are not durable yet. A *revive* copies messages whose lease has expired to
+    /// another topic. Each entry has the log position at which the copies end, and the lowest queue
+    /// offset of the original messages.
     unconfirmed_revives: VecDeque<(u64, i64)>,
 }
 
@@ -266,10 +270,10 @@ impl QueuePopLeases {
         self.batches_by_expiry.first().map(|(until, _)| *until)
     }
 
-    /// Hands out the messages at `offsets`, which stay invisible from `pop_time` to `until`. `next`
+    /// Returns the change that leases the messages at `offsets` from `pop_time` to `until`. `next`
     /// is the offset after the last message that was scanned. Returns `None` if the offsets do not
     /// form a [batch](LeasedPopBatch::new).
-    pub fn lease(
+    pub fn prepare_lease(
         &self,
         offsets: &[i64],
         next: i64,
@@ -296,8 +300,9 @@ impl QueuePopLeases {
         id
     }
 
-    /// Acknowledges a message. Returns `None` if it is not on lease in this batch.
-    pub fn release(&self, id: PopBatchId, offset: i64) -> Option<PopLeaseChange> {
+    /// Returns the change that acknowledges a message, or `None` if the message is not on lease in
+    /// this batch.
+    pub fn prepare_release(&self, id: PopBatchId, offset: i64) -> Option<PopLeaseChange> {
         let bit = self
             .batches
             .get(&id)?
@@ -347,7 +352,7 @@ impl QueuePopLeases {
         Some((new_id, [released, leased]))
     }
 
-    /// Like [`Self::extend`], but the next delivery counts as the same attempt.
+    /// Like [`Self::extend`], but the message's next delivery does not count as a new attempt.
     pub fn suspend(
         &self,
         id: PopBatchId,
@@ -422,8 +427,10 @@ impl QueuePopLeases {
 
     /// Decides which messages a consumer that reads in order gets next.
     ///
-    /// The consumer gets new messages only when all earlier messages are acknowledged.
-    /// Unacknowledged messages are redelivered once all their leases have expired.
+    /// Popped messages are *leased* to the consumer in batches: until its lease expires, a message
+    /// is invisible to other pops. The consumer gets new messages only when all earlier messages
+    /// are acknowledged. Unacknowledged messages are redelivered once all their leases have
+    /// expired.
     ///
     /// While a lease lasts, the queue is blocked, with one exception: a consumer that has missed a
     /// response repeats its pop with the same `attempt_id`, and gets the same messages again.
@@ -446,18 +453,18 @@ impl QueuePopLeases {
             .batches
             .iter()
             .flat_map(|(id, batch)| {
-                let messages = batch.unacked_messages(id.start_offset);
-
-                // The count grows only after the leases have expired, and not for a repeated pop. It
-                // also stays the same if the consumer has suspended the batch.
+                // The redelivery count grows by one, with two exceptions. First, a lease may still
+                // last, which means that this is a repeated pop. Second, the consumer may have
+                // asked not to count the batch's next delivery (`skips_reconsume_increment`).
                 let counts_as_redelivery = !has_unexpired_lease && !batch.skips_reconsume_increment;
                 let increment = u16::from(counts_as_redelivery);
-                messages.map(move |(bit, offset)| {
-                    (
-                        offset,
-                        batch.redelivery_count(bit).saturating_add(increment),
-                    )
-                })
+
+                batch
+                    .unacked_messages(id.start_offset)
+                    .map(move |(bit_index, offset)| {
+                        let redelivery_count = batch.redelivery_count(bit_index);
+                        (offset, redelivery_count.saturating_add(increment))
+                    })
             })
             .collect();
         messages.sort_unstable();
@@ -465,8 +472,9 @@ impl QueuePopLeases {
         OrderedPopDecision::Redeliver(messages)
     }
 
-    /// The messages of an ordered queue that have used up their attempts, by batch: they were
-    /// redelivered `max_retries` times, and their last lease has expired.
+    /// Returns the offsets of the messages that have used up their delivery attempts in an ordered
+    /// queue, by batch. Such a message was redelivered `max_retries` times, and its last lease has
+    /// expired.
     pub fn exhausted_messages(
         &self,
         now: i64,
@@ -490,9 +498,9 @@ impl QueuePopLeases {
     /// Collects the messages whose lease has expired, by batch. Stops after the batch that brings
     /// the total to `max_messages`.
     ///
-    /// Ordered batches are not collected, because their messages are redelivered from the original
-    /// queue and not through the retry topic. An expired ordered batch only sets
-    /// [`ExpiredPopLeases::unblocks_ordered_queue`].
+    /// A batch is *ordered* if its consumer reads in order. The messages of such a batch are
+    /// redelivered from their original queue and not through the retry topic, so they are not
+    /// collected. An expired ordered batch only sets [`ExpiredPopLeases::unblocks_ordered_queue`].
     pub fn collect_expired(&mut self, now: i64, max_messages: usize) -> ExpiredPopLeases {
         let mut expired = ExpiredPopLeases::default();
         let mut message_count = 0;
@@ -560,8 +568,8 @@ impl QueuePopLeases {
         self.next_pop_offset = self.next_pop_offset.max(next);
     }
 
-    /// Skips all messages before this offset and removes their leases, because another consumer of
-    /// the group has committed the offset.
+    /// Skips all messages before `offset`, and removes their leases. Call this when another
+    /// consumer of the group has committed `offset`.
     pub fn skip_to(&mut self, offset: i64) {
         let earlier_batches = self.batches.range(
             ..PopBatchId {
@@ -634,8 +642,8 @@ impl QueuePopLeases {
         first.is_some_and(|batch| batch.ordered_pop_info.is_some())
     }
 
-    /// Records that the queue is no longer consumed in order, so its messages go to the retry topic
-    /// when their lease expires.
+    /// Records that the queue is no longer consumed in order. From now on, a message whose lease
+    /// expires goes to the retry topic.
     pub fn forget_order(&mut self) {
         for (id, batch) in &mut self.batches {
             if batch.ordered_pop_info.take().is_some() {
@@ -677,7 +685,8 @@ impl QueuePopLeases {
 
                 self.next_pop_offset = self.next_pop_offset.max(*next);
 
-                // A renewal replaces the batch with the same id, and therefore its expiry time.
+                // A renewed lease keeps its batch id, so the new batch replaces the old one. Remove
+                // the old batch's expiry time as well.
                 if let Some(old_batch) = self.batches.insert(*id, batch.clone()) {
                     self.batches_by_expiry
                         .remove(&(old_batch.invisible_until_ms, *id));

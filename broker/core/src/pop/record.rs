@@ -57,7 +57,7 @@ pub enum PopLeaseRecordEntry<'a> {
         queue: PopQueueId,
         change: PopLeaseChange,
     },
-    /// All earlier entries of this group are void.
+    /// Invalidates all earlier entries of this consumer group.
     GroupCleared(&'a str),
 }
 
@@ -127,8 +127,14 @@ impl PopLeaseRecordEncoder {
 
     /// Encodes a [`PopLeaseChange::Leased`]: its kind byte, followed by its fields. The [module
     /// documentation](self) gives the layout.
+    ///
+    /// This change says that the messages of `batch` were popped, and are *leased* to their
+    /// consumer: they are invisible to other consumers for a while. `next_offset` is the queue
+    /// offset of the next message to hand out.
     #[inline]
-    fn put_leased(&mut self, id: PopBatchId, batch: &LeasedPopBatch, next: i64) {
+    fn put_leased(&mut self, id: PopBatchId, batch: &LeasedPopBatch, next_offset: i64) {
+        // A batch is *suspended* if its next delivery does not count as a new attempt. The *holder*
+        // of a batch is the consumer for which the broker renews the lease automatically.
         let flags = (u8::from(batch.ordered_pop_info.is_some()) * flag::ORDERED)
             | (u8::from(batch.skips_reconsume_increment) * flag::SUSPENDED)
             | (u8::from(batch.auto_renew_consumer.is_some()) * flag::HAS_HOLDER);
@@ -136,7 +142,7 @@ impl PopLeaseRecordEncoder {
         self.put_batch_id(id);
         self.put(&batch.invisible_until_ms.to_be_bytes());
         self.put(&batch.unacked_bits.to_be_bytes());
-        self.put(&next.to_be_bytes());
+        self.put(&next_offset.to_be_bytes());
 
         self.body.push(length_byte(batch.offset_diffs.len()));
         for offset_diff in &batch.offset_diffs {
@@ -151,8 +157,9 @@ impl PopLeaseRecordEncoder {
             }
 
             // An ordered consumer can repeat a pop by sending the same attempt id. An attempt id of
-            // more than 255 bytes is stored as empty. So after the leases have been reloaded from
-            // the log, its consumer cannot repeat the pop, and has to wait until the lease expires.
+            // more than 255 bytes is stored as empty. Once the leases have been reloaded from the
+            // log, a consumer with such a long id therefore cannot repeat its pop, and has to wait
+            // until the lease expires.
             let attempt_id_length = u8::try_from(ordered_info.attempt_id.len()).unwrap_or(0);
             self.body.push(attempt_id_length);
             self.put(&ordered_info.attempt_id.as_bytes()[..attempt_id_length.into()]);
@@ -223,32 +230,12 @@ pub fn read<'a>(
             _ => return Err(MalformedPopLeaseRecord),
         }
 
-        let topic_kind = match fields.byte()? {
-            0 => PopSourceTopicKind::Topic,
-            1 => PopSourceTopicKind::Retry,
-            2 => PopSourceTopicKind::RetryV2,
-            _ => return Err(MalformedPopLeaseRecord),
-        };
-        let queue_id = i32::from_be_bytes(fields.array()?);
-        let change = match fields.byte()? {
-            kind::RESTARTED => PopLeaseChange::Restarted {
-                next: fields.long()?,
-            },
-            kind::LEASED => fields.leased_change()?,
-            kind::RELEASED => PopLeaseChange::Released {
-                id: fields.batch_id()?,
-                messages: u32::from_be_bytes(fields.array()?),
-            },
-            _ => return Err(MalformedPopLeaseRecord),
-        };
-
+        let queue = fields.queue()?;
+        let change = fields.change()?;
         visit(PopLeaseRecordEntry::Change {
             group,
             topic,
-            queue: PopQueueId {
-                topic_kind,
-                id: queue_id,
-            },
+            queue,
             change,
         });
     }
@@ -305,8 +292,10 @@ impl<'a> PopLeaseRecordReader<'a> {
         (0..count).map(|_| entry(self)).collect()
     }
 
-    /// Reads the fields of a [`PopLeaseChange::Leased`], whose kind byte has already been read. The
-    /// first field holds flags, which say which of the optional fields are present.
+    /// Reads the fields of a [`PopLeaseChange::Leased`], whose kind byte has already been read.
+    /// This change says that a batch of messages was popped, and is invisible to other consumers
+    /// for a while. The first field holds flags, which say which of the optional fields are
+    /// present.
     fn leased_change(&mut self) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
         let flags = self.byte()?;
         let id = self.batch_id()?;
@@ -327,6 +316,8 @@ impl<'a> PopLeaseRecordReader<'a> {
             None
         };
 
+        // The *holder* of a batch is the consumer for which the broker renews the lease
+        // automatically.
         let holder = if flags & flag::HAS_HOLDER != 0 {
             let holder = NonZeroU64::new(u64::from_be_bytes(self.array()?));
             Some(PopAutoRenewConsumerId(
@@ -354,5 +345,30 @@ impl<'a> PopLeaseRecordReader<'a> {
             skips_reconsume_increment: flags & flag::SUSPENDED != 0,
         };
         Ok(PopLeaseChange::Leased { id, batch, next })
+    }
+
+    /// Reads the queue that a change applies to.
+    fn queue(&mut self) -> Result<PopQueueId, MalformedPopLeaseRecord> {
+        let topic_kind = match self.byte()? {
+            0 => PopSourceTopicKind::Topic,
+            1 => PopSourceTopicKind::Retry,
+            2 => PopSourceTopicKind::RetryV2,
+            _ => return Err(MalformedPopLeaseRecord),
+        };
+        let id = i32::from_be_bytes(self.array()?);
+        Ok(PopQueueId { topic_kind, id })
+    }
+
+    /// Reads a change: its kind byte, followed by its fields.
+    fn change(&mut self) -> Result<PopLeaseChange, MalformedPopLeaseRecord> {
+        match self.byte()? {
+            kind::RESTARTED => Ok(PopLeaseChange::Restarted { next: self.long()? }),
+            kind::LEASED => self.leased_change(),
+            kind::RELEASED => Ok(PopLeaseChange::Released {
+                id: self.batch_id()?,
+                messages: u32::from_be_bytes(self.array()?),
+            }),
+            _ => Err(MalformedPopLeaseRecord),
+        }
     }
 }

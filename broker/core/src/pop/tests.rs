@@ -16,7 +16,7 @@ const RETRY: PopQueueId = PopQueueId {
 const INVISIBLE: i64 = 1_000;
 
 fn leased(queue: &mut QueuePopLeases, offsets: &[i64], next: i64, now: i64) -> PopBatchId {
-    let change = queue.lease(offsets, next, (now, now + INVISIBLE), None);
+    let change = queue.prepare_lease(offsets, next, (now, now + INVISIBLE), None);
     let change = change.unwrap();
     queue.apply(&change);
     match change {
@@ -26,7 +26,7 @@ fn leased(queue: &mut QueuePopLeases, offsets: &[i64], next: i64, now: i64) -> P
 }
 
 fn release(queue: &mut QueuePopLeases, id: PopBatchId, offset: i64) -> bool {
-    let change = queue.release(id, offset);
+    let change = queue.prepare_release(id, offset);
     change.iter().for_each(|change| queue.apply(change));
     change.is_some()
 }
@@ -50,7 +50,8 @@ fn committable_offset_is_the_first_unacknowledged_message() {
     assert_eq!(queue.committable_offset(), 12);
     assert!(release(&mut queue, second, 16));
 
-    // Extending the lease of this message invalidates its old batch id.
+    // Extending the lease of the message at offset 12 moves the message to a new batch. The old
+    // batch id can then no longer release it.
     let (longer, changes) = queue.extend(first, 12, (500, 5_000)).unwrap();
     changes.iter().for_each(|change| queue.apply(change));
     assert!(!release(&mut queue, first, 12));
@@ -118,7 +119,7 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
             reconsume_times: repeats.into(),
         })
     };
-    let change = queue.lease(&[0, 1, 2], 3, (0, INVISIBLE), order("a", &[]));
+    let change = queue.prepare_lease(&[0, 1, 2], 3, (0, INVISIBLE), order("a", &[]));
     queue.apply(&change.unwrap());
 
     assert_eq!(queue.next_ordered("b", 1), OrderedPopDecision::Blocked);
@@ -131,7 +132,7 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
         queue.next_ordered("a", 1),
         OrderedPopDecision::Redeliver(again)
     );
-    let change = queue.lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
+    let change = queue.prepare_lease(&[0, 1, 2], 3, (1, INVISIBLE), order("a", &[0, 0, 0]));
     queue.apply(&change.unwrap());
     let old = PopBatchId {
         start_offset: 0,
@@ -275,9 +276,9 @@ fn the_retry_topic_of_a_pop_names_group_and_topic() {
         PopSourceTopicKind::RetryV2,
     ] {
         let stored = source.topic("a_b", "c_d").into_owned();
-        assert_eq!(source.original("a_b", &stored), Some("c_d"));
+        assert_eq!(source.original_topic("a_b", &stored), Some("c_d"));
     }
-    assert_eq!(PopSourceTopicKind::Retry.original("G", "T"), None);
+    assert_eq!(PopSourceTopicKind::Retry.original_topic("G", "T"), None);
 }
 
 #[test]
@@ -285,8 +286,11 @@ fn invalidating_the_lease_table_discards_its_leases_and_stale_loads() {
     let leases = PopLeaseTable::default();
     let late = leases.invalidate();
     let generation = leases.invalidate();
-    assert!(!leases.replace(PopLeaseTableLoader::default(), late, 0));
-    assert!(leases.replace(PopLeaseTableLoader::default(), generation, 0) && leases.is_loaded());
+    assert!(!leases.install_if_current(PopLeaseTableLoader::default(), late, 0));
+    assert!(
+        leases.install_if_current(PopLeaseTableLoader::default(), generation, 0)
+            && leases.is_loaded()
+    );
     let topic_leases = leases.open("G", "T");
     assert!(topic_leases.lock().is_some());
     assert!(Arc::ptr_eq(&topic_leases, &leases.open("G", "T")));
@@ -312,18 +316,18 @@ fn auto_renew_consumers_are_restored_from_a_summary_and_claim_their_batches_once
         writer.push("G", "T", TOPIC, &change);
     }
     let mut reading = PopLeaseTableLoader::default();
-    reading.record(writer.body(), |_, _, _| true).unwrap();
+    reading.apply_record(writer.body(), |_, _, _| true).unwrap();
     assert_eq!(*reading.queues().next().unwrap().3, queue);
 
     let table = PopLeaseTable::default();
-    assert!(table.replace(reading, table.invalidate(), 9_000));
+    assert!(table.install_if_current(reading, table.invalidate(), 9_000));
     let topic_leases = table.find("G", "T").unwrap();
     let mut queue = topic_leases.lock().unwrap().queues[&TOPIC].clone();
     assert_eq!(queue.collect_expired(8_999, 9).batches, [(ids[1], vec![1])]);
-    table.forget_unclaimed(8_999);
+    table.forget_overdue_holders(8_999);
     let claim = |number| table.claim(holder(number)).pop().map(|held| held.batch);
     assert_eq!((claim(u64::MAX), claim(u64::MAX)), (Some(ids[0]), None));
-    table.forget_unclaimed(9_000);
+    table.forget_overdue_holders(9_000);
     assert_eq!(claim(2), None);
 }
 
@@ -461,7 +465,7 @@ impl LeaseSimulation {
         }
 
         let until = self.now + INVISIBLE;
-        let change = self.queues[&id].lease(&offsets, next, (self.now, until), None);
+        let change = self.queues[&id].prepare_lease(&offsets, next, (self.now, until), None);
         let Some(change) = change else {
             self.queues.get_mut(&id).unwrap().advance(next);
             return;
@@ -493,7 +497,7 @@ impl LeaseSimulation {
             batch,
             message,
         } = self.held.swap_remove(at);
-        let change = self.queues[&place.0].release(batch, place.1);
+        let change = self.queues[&place.0].prepare_release(batch, place.1);
         let is_leased = matches!(self.simple[&place], ModelLeaseState::Leased(_));
         assert_eq!(change.is_some(), is_leased, "{place:?}");
         if let Some(change) = change {
@@ -540,7 +544,7 @@ impl LeaseSimulation {
                 let queue = &self.queues[&id];
                 let released: Vec<PopLeaseChange> = offsets
                     .iter()
-                    .map(|at| queue.release(batch, *at).unwrap())
+                    .map(|at| queue.prepare_release(batch, *at).unwrap())
                     .collect();
                 self.change(id, &released);
                 let end = self.log.len() as u64;
@@ -572,8 +576,8 @@ impl LeaseSimulation {
         }
     }
 
-    /// Restores the leases from the log, as a new or restarted master does. If `loses` is set, the
-    /// end of the log is lost first, and with it the latest messages, leases and acknowledgements.
+    /// Restores the leases from the log, as a new or restarted master does. If `loses` is set,
+    /// first truncates the log, so that the latest messages, leases and acknowledgements are lost.
     fn restart(&mut self, loses: bool) {
         if loses {
             let rest = self.log.len() - self.safe;
@@ -588,7 +592,7 @@ impl LeaseSimulation {
         let mut reading = PopLeaseTableLoader::default();
         for item in &self.log[self.begin..] {
             if let SimLogRecord::Leases(body) = item {
-                reading.record(body, |_, _, _| true).unwrap();
+                reading.apply_record(body, |_, _, _| true).unwrap();
             }
         }
 

@@ -63,8 +63,8 @@ pub struct QuotaExceeded {
 /// The counters of one limit of a quota. They keep their values when the quota is changed.
 #[derive(Debug, Default)]
 pub struct QuotaCounters {
-    /// For a rate, the total number of messages or bytes. For other limits, the current number of
-    /// connections or polls.
+    /// The current usage. If the limit is a rate, this is the total number of messages or bytes so
+    /// far. For other limits, it is the current number of connections or polls.
     pub usage: AtomicU64,
     /// Requests that had to wait.
     pub delayed_count: AtomicU64,
@@ -97,8 +97,9 @@ impl std::fmt::Debug for QuotaLimiter {
 impl QuotaLimiter {
     /// Returns the limiter for a quota, or `None` if the quota is empty.
     ///
-    /// The limiter `previous` is reused if its quota is the same. Otherwise the rate limits start
-    /// afresh, while connections and polls stay counted.
+    /// If the limiter `previous` has the same quota, that limiter is reused. Otherwise a new
+    /// limiter is created. Its rate limits start afresh, but it keeps counting the existing
+    /// connections and polls.
     pub fn new(scope: QuotaScope, quota: Quota, previous: Option<&Arc<Self>>) -> Option<Arc<Self>> {
         if quota.is_empty() {
             return None;
@@ -197,6 +198,25 @@ impl QuotaLimiter {
             Err(_) => Err(self.refuse(kind)),
         }
     }
+
+    /// Whether the prepaid units cover a send request of this size. Prepaid units are messages or
+    /// bytes that were charged to a rate limit in advance, and that no request has used yet.
+    #[inline]
+    fn is_send_prepaid(&self, messages: u64, bytes: u64) -> bool {
+        self.is_prepaid(QuotaKind::MessagesIn, messages)
+            && self.is_prepaid(QuotaKind::BytesIn, bytes)
+    }
+
+    /// Deducts a send request from the prepaid units, and records it as usage.
+    #[inline]
+    fn deduct_prepaid_send(&self, messages: u64, bytes: u64) {
+        self.record_usage(
+            QuotaKind::MessagesIn,
+            messages,
+            QuotaRateLimiter::use_prepaid,
+        );
+        self.record_usage(QuotaKind::BytesIn, bytes, QuotaRateLimiter::use_prepaid);
+    }
 }
 
 /// A permit for one connection or waiting poll. It counts against the quota until it is dropped.
@@ -213,8 +233,8 @@ impl Drop for QuotaPermit {
     }
 }
 
-/// The permits that one connection holds in the quotas of the users, topics and groups that it
-/// uses. The permits are dropped with the connection.
+/// The quota permits of one connection. The connection holds a permit in the quota of each user,
+/// topic and group that it uses. The permits are dropped with the connection.
 #[derive(Debug, Default)]
 pub struct ConnectionQuotaPermits(Mutex<Vec<QuotaPermit>>);
 
@@ -231,8 +251,8 @@ pub struct LongPollQuotaPermits {
     _slots: [Option<QuotaPermit>; 3],
 }
 
-/// The quotas that apply to a request. A request that one quota rejects is not charged to the
-/// others.
+/// The quotas that apply to a request. If one of these quotas rejects the request, the other quotas
+/// are not charged.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestQuotaLimiters<'a> {
     /// The quota of the user who signed the request.
@@ -295,15 +315,20 @@ impl<'a> RequestQuotaLimiters<'a> {
         let mut permits = connection_permits.0.lock();
         let previous_count = permits.len();
         for (limiter, limit) in limits.into_iter().flatten() {
-            // A permit points to the counters of the limiter that issued it. Compare those counters,
-            // because they stay the same when the quota changes.
+            // A permit points to the counters of the limiter that issued it. A change of the quota
+            // replaces the limiter but keeps its counters, so compare the counters.
             let is_from_limiter =
                 |permit: &QuotaPermit| Arc::ptr_eq(&permit.counters, &limiter.counters);
-            if !permits.iter().any(is_from_limiter) {
-                let permit = limiter
-                    .take_permit(QuotaKind::Connections, limit.get())
-                    .inspect_err(|_| permits.truncate(previous_count))?;
-                permits.push(permit);
+            if permits.iter().any(is_from_limiter) {
+                continue;
+            }
+
+            match limiter.take_permit(QuotaKind::Connections, limit.get()) {
+                Ok(permit) => permits.push(permit),
+                Err(exceeded) => {
+                    permits.truncate(previous_count);
+                    return Err(exceeded);
+                }
             }
         }
         Ok(())
@@ -325,19 +350,9 @@ impl<'a> RequestQuotaLimiters<'a> {
         // Fast path: each rate limiter may hold prepaid units, which were charged in advance. If
         // those units cover the request, deduct them without reading the clock. Only the user and
         // the topic are checked, because a send request has no group quota.
-        let is_prepaid = |limiter: &QuotaLimiter| {
-            limiter.is_prepaid(QuotaKind::MessagesIn, messages)
-                && limiter.is_prepaid(QuotaKind::BytesIn, bytes)
-        };
+        let is_prepaid = |limiter: &QuotaLimiter| limiter.is_send_prepaid(messages, bytes);
         if self.user.is_none_or(is_prepaid) && self.topic.is_none_or(is_prepaid) {
-            self.for_each_limiter(|limiter| {
-                limiter.record_usage(
-                    QuotaKind::MessagesIn,
-                    messages,
-                    QuotaRateLimiter::use_prepaid,
-                );
-                limiter.record_usage(QuotaKind::BytesIn, bytes, QuotaRateLimiter::use_prepaid);
-            });
+            self.for_each_limiter(|limiter| limiter.deduct_prepaid_send(messages, bytes));
             return Ok(Duration::ZERO);
         }
 
@@ -347,8 +362,9 @@ impl<'a> RequestQuotaLimiters<'a> {
         Ok(delay)
     }
 
-    /// Counts the rejection of a send request that has been queued for too long. Returns the limit
-    /// that is reported as the cause, or `None` if sends are no longer limited.
+    /// Refuses a send request that has waited too long for its quota, and counts the refusal.
+    /// Returns the error, which names the limit that is reported as the cause. Returns `None` if no
+    /// quota limits sends any more.
     pub fn refuse_send(self, now: Duration) -> Option<QuotaExceeded> {
         let longest = self.longest_delay(SEND_RATES, nanoseconds(now));
         let mut cause = longest.map(|(limiter, kind, _)| (limiter, kind));

@@ -1,9 +1,9 @@
 //! A limit of messages or bytes per second, as a token bucket that may be overdrawn.
 //!
-//! A request may pass once the cost of all earlier requests has been paid off, regardless of its
-//! own size. So a message that is larger than one second's quota gets through, and a pull can be
-//! charged after its size is known. The crate `governor` implements the bucket, and calls a token a
-//! *cell*.
+//! A request may pass once the cost of all earlier requests has been paid off. The request's own
+//! size does not matter. So a message that is larger than one second's quota gets through, and a
+//! pull can be charged after its size is known. The crate `governor` implements the bucket. That
+//! crate calls a token a *cell*.
 //!
 //! Reading the clock and the bucket takes about 450 instructions. So while the bucket has enough
 //! cells, a few are taken in advance, and most sends only decrement that prepaid amount.
@@ -18,24 +18,26 @@ use governor::nanos::Nanos;
 use governor::state::{InMemoryState, NotKeyed};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// The allowed burst. A client that was idle may use the quota for this much time all at once.
+/// The allowed burst, as a duration. A client that was idle may use this duration's worth of quota
+/// at once.
 const BURST_NS: u64 = SECOND_NS;
-/// The size of a prepayment. The quota for this much time is taken from the bucket in advance.
+/// The size of a prepayment, as a duration. This duration's worth of quota is taken from the bucket
+/// in advance.
 const ADVANCE_NS: u64 = SECOND_NS / 100;
 /// `governor` needs a whole number of nanoseconds per cell. With at most this many cells per
 /// second, rounding loses less than 1 %. At higher rates, a cell stands for several bytes.
 const MAX_CELLS_PER_SECOND: u64 = 10_000_000;
-/// The size of `governor`'s bucket, and so the maximum number of cells that can be owed. Refilling
-/// them takes at least 7 minutes.
+/// The size of `governor`'s bucket. This is also the maximum number of cells that can be owed.
+/// Refilling that many cells takes at least 7 minutes.
 const CAPACITY: NonZeroU32 = NonZeroU32::MAX;
 
 thread_local! {
     static REQUEST_TIME_NS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A clock for `governor` that returns the time which the caller has already read from the broker's
-/// clock. Reading the broker's clock again for each limit would cost more than the rest of the rate
-/// check.
+/// A clock for `governor`. It does not measure time itself, but returns the time that the caller
+/// has already read from the broker's clock. Reading the broker's clock again for each limit would
+/// cost more than the rest of the rate check.
 struct RateLimiterClock;
 
 impl governor::clock::Clock for RateLimiterClock {
@@ -99,7 +101,8 @@ impl QuotaRateLimiter {
             .fetch_sub(units.cast_signed(), Ordering::Relaxed);
     }
 
-    /// Charges messages or bytes: first to the prepaid amount, and the rest to the bucket.
+    /// Charges for this many messages or bytes. They are deducted from the prepaid amount first,
+    /// and the rest is taken from the bucket.
     pub(super) fn charge(&self, units: u64, now_ns: u64) {
         // If the prepaid amount becomes negative, reset it to 0 and take the shortfall from the
         // bucket.

@@ -30,17 +30,20 @@ impl ActingMasterState {
         self.inner.lock().is_acting
     }
 
-    /// Starts acting for the master, and returns true. `seen_return_time` is the value that the
-    /// caller has read from [`Self::master_returned`]. If a master has returned since then, does
-    /// not start, and returns false.
+    /// Starts acting for the master, unless a master has just returned. Returns whether this slave
+    /// is now acting.
+    ///
+    /// `seen_return_time` is the value that the caller read earlier from [`Self::master_returned`].
+    /// If that value has changed since, a master has returned.
     pub fn begin(&self, seen_return_time: Option<Duration>) -> bool {
         let mut state = self.inner.lock();
         state.is_acting = state.master_returned_at == seen_return_time;
         state.is_acting
     }
 
-    /// Records that this slave no longer acts for its master. A returning master then takes over
-    /// the slave's delivery progress. So call this only after that progress has stopped changing.
+    /// Records that this slave no longer acts for its master. After this call, a returning master
+    /// takes over the slave's progress in delivering delayed messages. So call this method only
+    /// once that progress has stopped changing.
     pub fn end(&self) {
         self.inner.lock().is_acting = false;
         self.changed.notify_all();
@@ -54,7 +57,7 @@ impl ActingMasterState {
     /// Asks this slave to stop acting for its master, and waits until it has stopped. This is
     /// called when the master returns, before the master takes over the slave's delivery progress.
     /// Returns false if the slave is still acting after `timeout`.
-    pub fn end_for_master(&self, now: Duration, timeout: Duration) -> bool {
+    pub fn stop_acting_and_wait(&self, now: Duration, timeout: Duration) -> bool {
         let mut state = self.inner.lock();
         state.master_returned_at = Some(now);
         self.signal.wake();

@@ -7,9 +7,9 @@ use controller::member::ReplicaStateMachine;
 use remoting::InvokeError;
 use runtime::sync::{Mutex, MutexGuard};
 
-/// Whether a send in controller mode waits for all in-sync slaves. Setting `brokerRole` to
-/// `SYNC_MASTER` is one way to enable the wait. This differs from upstream, which ignores
-/// `brokerRole` in controller mode.
+/// Whether a send in controller mode waits for all in-sync slaves. One way to enable this is to set
+/// `brokerRole` to `SYNC_MASTER`. Upstream differs here: it ignores `brokerRole` in controller
+/// mode.
 pub fn is_synchronous(config: &BrokerConfig) -> bool {
     config.broker_role == BrokerRole::SyncMaster
         || config.all_ack_in_sync_state_set

@@ -7,8 +7,8 @@ use runtime::sync::Mutex;
 pub struct HaClientStatus {
     /// The master's replication address, if the slave is connected to a master.
     pub master_ha_address: Option<String>,
-    /// The broker address that a returning master has announced with EXCHANGE_BROKER_HA_INFO. The
-    /// address is kept until a name server lists that master.
+    /// The broker address that a restarted master has announced to this slave with
+    /// EXCHANGE_BROKER_HA_INFO. The address is kept until a name server lists that master.
     pub announced_master_address: Option<String>,
     /// Whether the connection is open.
     pub connected: bool,
@@ -33,8 +33,8 @@ pub struct HaClientStatus {
     pub connect_count: u64,
     /// Number of connections that broke or could not be opened.
     pub failure_count: u64,
-    /// Whether the slave has refused the master's log because it has nothing in common with the
-    /// slave's own log. `None` if the logs have not been compared yet.
+    /// Whether the slave has refused the master's log because the two brokers' logs have nothing in
+    /// common. `None` if the logs have not been compared yet.
     pub is_master_log_unrelated: Option<bool>,
     /// Bytes that were truncated from this slave's log because the master did not have them.
     pub truncated_bytes: u64,
@@ -76,9 +76,9 @@ impl SharedHaClientStatus {
             ha_client.has_heard_master = false;
             ha_client.failure_count += 1;
             ha_client.bytes_per_second = 0;
-            // The next connection compares the slave's log with the master's again, so forget an
-            // earlier result of "related". A result of "unrelated" stays in the status until the
-            // next comparison.
+            // The next connection compares the slave's log with the master's log again. So if the
+            // logs were found to be related, forget that result. If they were found to be
+            // unrelated, keep that result in the status until the next comparison.
             ha_client.is_master_log_unrelated = ha_client
                 .is_master_log_unrelated
                 .filter(|is_unrelated| *is_unrelated);

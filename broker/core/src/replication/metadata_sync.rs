@@ -28,8 +28,8 @@ pub struct MetadataSyncState {
     master_connection: Mutex<Option<Arc<Connection>>>,
     is_master_responding: AtomicBool,
     is_initial_sync: AtomicBool,
-    /// The range of positions in the oldest log file, if retention is blocked from deleting that
-    /// file. The file still contains messages that wait for delivery, so it must be kept until the
+    /// The position range of the oldest log file, if retention may not delete that file yet. Such a
+    /// file still contains messages that wait for delivery. The slave must keep the file until the
     /// master has copied these messages.
     pub retention_blocked_range: Mutex<Option<Range<u64>>>,
     /// The master has confirmed that it no longer needs the log below this position.
@@ -69,9 +69,10 @@ impl MetadataSyncState {
         }
     }
 
-    /// Whether this replica is still making its initial copy: it has not caught up with the master
-    /// since it started, or since its log was emptied. During that time, its offsets may be far
-    /// older than the offsets that clients have seen.
+    /// Whether this replica is still making its initial copy. This is the case if the replica has
+    /// not caught up with the master since the replica started, or since its log was emptied.
+    /// During the initial copy, the replica's offsets may be far older than the offsets that
+    /// clients have seen.
     pub fn is_initial_copy(&self) -> bool {
         self.is_initial_sync.load(Ordering::Acquire)
     }

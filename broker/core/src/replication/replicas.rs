@@ -18,10 +18,10 @@ pub struct InSyncReplicaPolicy {
     pub in_sync_replicas: usize,
     /// Minimum number of replicas, including the master, that must be in sync.
     pub min_in_sync_replicas: usize,
-    /// Every slave that is in sync must have the message.
+    /// If set, a message is acknowledged only when every in-sync slave has it.
     pub needs_all_acks: bool,
-    /// If set, a message needs only as many copies as there are replicas in sync, but at least
-    /// `min_in_sync_replicas` copies.
+    /// If set, the required number of copies of a message drops to the number of replicas that are
+    /// in sync. It never drops below `min_in_sync_replicas`.
     pub auto_in_sync_replicas: bool,
     /// The maximum number of bytes by which a slave may lag behind the master and still count as in
     /// sync.
@@ -29,8 +29,8 @@ pub struct InSyncReplicaPolicy {
 }
 
 impl InSyncReplicaPolicy {
-    /// Derives the policy from the configuration. As in RocketMQ 4.9, the policy always requires at
-    /// least one slave to have a message before it is acknowledged.
+    /// Derives the policy from the configuration. As in RocketMQ 4.9, the policy always requires
+    /// that a message reaches at least one slave before the message is acknowledged.
     pub fn new(config: &BrokerConfig) -> Self {
         let count = |n: i32| usize::try_from(n).unwrap_or(0).max(2);
         Self {
@@ -48,7 +48,8 @@ impl InSyncReplicaPolicy {
 pub struct InSyncReplicaStatus {
     /// Number of connected slaves that are in sync.
     pub in_sync_slaves: usize,
-    /// Position up to which enough slaves have the log; `None` if too few are connected.
+    /// The log position that the required number of slaves have reached; `None` if too few slaves
+    /// are connected.
     pub replicated_offset: Option<u64>,
 }
 
@@ -63,7 +64,7 @@ pub fn evaluate(acked: &mut [u64], end: u64, policy: &InSyncReplicaPolicy) -> In
         .take_while(|acked| end.saturating_sub(**acked) <= policy.max_gap_bytes)
         .count();
 
-    // The policy's numbers include the master, so one slave fewer is required.
+    // `in_sync_replicas` includes the master, so subtract one to get the number of slaves.
     let mut required_slaves = policy.in_sync_replicas - 1;
     if policy.auto_in_sync_replicas {
         required_slaves = required_slaves
@@ -74,8 +75,8 @@ pub fn evaluate(acked: &mut [u64], end: u64, policy: &InSyncReplicaPolicy) -> In
         required_slaves = in_sync_slaves.max(policy.min_in_sync_replicas - 1);
     }
 
-    // `acked` is in descending order, so the position of the last required slave is one that all
-    // required slaves have reached.
+    // `acked` is sorted in descending order. So at least `required_slaves` slaves have reached the
+    // position at the index `required_slaves - 1`.
     InSyncReplicaStatus {
         in_sync_slaves,
         replicated_offset: acked.get(required_slaves - 1).copied(),
@@ -118,8 +119,8 @@ impl SlaveReplica {
 
 /// Maximum number of slaves whose addresses are recorded. A group has only a few.
 const MAX_SLAVE_ADDRESSES: usize = 64;
-/// How long a disconnected slave still counts as a replica, because it is expected to return. This
-/// period does not apply if `totalReplicas` sets the number of replicas.
+/// How long a disconnected slave still counts as a replica. During this period, the slave is
+/// expected to reconnect. The period does not apply if `totalReplicas` sets the number of replicas.
 const SLAVE_RETURN_PERIOD: Duration = Duration::from_secs(3600);
 /// The value of [`SlaveReplicaSet::in_sync_replicated_offset`] while too few slaves are in sync.
 const NOT_REPLICATED: i64 = -1;
@@ -133,12 +134,12 @@ pub struct SlaveReplicaSet {
     host_count_before_loss: Mutex<(usize, Duration)>,
     /// The highest position that enough slaves have ever reported.
     max_replicated_offset: AtomicU64,
-    /// When the lease of an asynchronous elected master expires, in ms on the monotonic clock; 0 if
-    /// there is no lease.
+    /// The time at which this master's lease expires, in ms on the monotonic clock; 0 if there is
+    /// no lease. Only an elected master with asynchronous replication holds a lease.
     master_lease_until_ms: AtomicU64,
     has_enough_in_sync: AtomicBool,
-    /// The position that enough of the current slaves have reported, or [`NOT_REPLICATED`]. Unlike
-    /// [`Self::max_replicated_offset`], it can decrease.
+    /// The log position that the required number of currently connected slaves have reached, or
+    /// [`NOT_REPLICATED`]. Unlike [`Self::max_replicated_offset`], this position can decrease.
     in_sync_replicated_offset: AtomicI64,
     /// Maps a slave's client-facing address to its broker-facing address. A slave is added when it
     /// contacts this broker to ask whether this broker is its master.
@@ -162,7 +163,7 @@ impl SlaveReplicaSet {
 
     /// Sets the replicated position and the master's lease. Controller mode calls this instead of
     /// [`Self::evaluate`]. See [`controller::in_sync::MasterWatermarks`].
-    pub fn set_marks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
+    pub fn set_watermarks(&self, replicated: u64, lease_until: Option<Duration>, has_enough: bool) {
         let until = lease_until.map_or(0, |until| until.as_millis() as u64);
         self.max_replicated_offset
             .store(replicated, Ordering::Release);
@@ -175,8 +176,9 @@ impl SlaveReplicaSet {
         self.has_enough_in_sync.load(Ordering::Acquire)
     }
 
-    /// Records both addresses of a slave that has contacted this broker. This is needed because the
-    /// name servers know only the slave's client-facing address.
+    /// Records the client-facing and the broker-facing address of a slave that has contacted this
+    /// broker. The mapping is needed because the name servers know only the slave's client-facing
+    /// address.
     pub fn record_slave_address(&self, for_clients: &str, for_brokers: &str) {
         let mut addresses = self.internal_by_external_address.lock();
         if addresses.len() < MAX_SLAVE_ADDRESSES || addresses.contains_key(for_clients) {
@@ -262,9 +264,10 @@ impl SlaveReplicaSet {
         self.max_replicated_offset.load(Ordering::Acquire)
     }
 
-    /// Whether enough slaves are available to replicate a send whose record ends at `end`. If so,
-    /// the send waits for them. If not, the send gets the response SLAVE_NOT_AVAILABLE.
-    pub fn may_wait(&self, config: &BrokerConfig, end: u64) -> bool {
+    /// Whether enough slaves are available to replicate a record that ends at `end`. If so, the
+    /// send request waits until these slaves have the record. If not, the request gets the response
+    /// SLAVE_NOT_AVAILABLE.
+    pub fn has_slaves_to_wait_for(&self, config: &BrokerConfig, end: u64) -> bool {
         let max_gap = u64::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0);
         self.available(end, max_gap)
     }

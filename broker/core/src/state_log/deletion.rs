@@ -32,12 +32,19 @@ impl StateLogInner {
 }
 
 impl StateLog {
-    /// Deletes a topic with its consumer offsets, request modes and delayed messages, and appends a
-    /// record of the deletion to the state log. The topic's queues are removed later, by
-    /// [`Self::remove_deleted_queues`].
+    /// Deletes a topic with its consumer offsets, request modes and delayed messages.
     ///
-    /// `end_consumption` is called after requests have stopped finding the topic, and before the
-    /// deletion record is appended.
+    /// The master replicates its metadata through the *state log*, which is a part of the commit
+    /// log. The master is called the *writer* of the state log. This function appends a *deletion
+    /// record* there.
+    ///
+    /// An election can still roll back the deletion record. So the topic's queues are only
+    /// *blocked* for now, which makes them refuse new messages. [`Self::remove_deleted_queues`]
+    /// removes the queues later.
+    ///
+    /// The callback `end_consumption` discards the state of the topic's consumers. It is called
+    /// after requests have stopped finding the topic, and before the deletion record is appended.
+    /// `self.inner` is unlocked during the callback, so this broker's role may change meanwhile.
     ///
     /// # Errors
     ///
@@ -53,14 +60,15 @@ impl StateLog {
         // error is ignored: a queue that cannot be loaded accepts no messages anyway.
         let _ = self.store.load_queues([topic]);
 
-        // Remove the topic from the topic table, so that requests no longer find it. Until the
-        // deletion record is in the log, snapshots of the metadata must still include the topic. So
-        // keep the topic's configuration in `topic_deletions_to_append`.
+        // Remove the topic from the topic table, so that requests no longer find it. But the state
+        // log also gets *snapshots* of all metadata, and a snapshot must include the topic until
+        // the deletion record is in the log. So keep the topic's configuration in
+        // `configs_awaiting_deletion_record`.
         let mut inner = self.inner.lock();
         self.prepare_deletion(&mut inner)?;
         let config = metadata.topics.table().get(topic).map(|t| t.config.clone());
         metadata.topics.delete(topic)?;
-        inner.topic_deletions_to_append.extend(config);
+        inner.configs_awaiting_deletion_record.extend(config);
         drop(inner);
 
         end_consumption();
@@ -70,37 +78,40 @@ impl StateLog {
         // record in the log.
         self.store.set_topic_blocked(topic, true);
 
-        // Append the deletion record. If that fails, `record_position` is `None`, and the deletion
-        // is deferred to the next snapshot.
+        // Append the deletion record. If that fails, `record_position` is `None` and the deletion
+        // is *deferred*: the next snapshot will record it.
         let row = StateLogRow::TopicDeleted {
             topic: topic.to_owned(),
-            // The deletion takes effect at the position of its own record.
+            // `None` means that the deletion takes effect at the position of this record.
             position: None,
         };
         let record_position = self.write_or_defer(&mut inner, row);
         inner
-            .topic_deletions_to_append
+            .configs_awaiting_deletion_record
             .retain(|t| t.topic_name != topic);
 
-        if record_position.is_none() && !self.is_writer() {
-            // This broker has meanwhile lost the master role or its master lease, so it will write
-            // no snapshot that records the deletion. Undo the deletion.
+        let is_deferred = record_position.is_none();
+        if is_deferred && !self.is_writer() {
+            // `prepare_deletion` has checked that this broker was the writer. Since then, the
+            // broker has lost the master role, or its lease on that role has expired. So no
+            // snapshot will record the deletion. Undo the deletion: unblock the queues, and have
+            // the topic table restored from the log.
             self.unblock(topic);
             self.discard_unlogged();
             return Err(PutError::NotLeader);
         }
 
         if metadata.topics.table().get(topic).is_some() {
-            // This broker has meanwhile lost and regained the master role. In doing so, it has
-            // restored the topic from the log. Remove the topic again; a configuration of `None`
-            // means deleted.
+            // The topic is back in the table. That happens if this broker has lost and regained the
+            // master role during `end_consumption`, because the table is then restored from the
+            // log. Remove the topic again; a configuration of `None` means deleted.
             let deletion = BTreeMap::from([(topic.to_owned(), None)]);
             metadata.topics.apply_logged(deletion);
         }
 
-        // Forget the topic's offsets and request modes now. The queues are removed once the
-        // deletion is durable. A deferred deletion has no record yet, so it takes effect at the
-        // current end of the log.
+        // Forget the topic's offsets and request modes now. Add the deletion to
+        // `pending_deletions`, so that the queues are removed once the deletion is durable. A
+        // deferred deletion has no record yet, so it takes effect at the current end of the log.
         let log_end = self.store.appended_offset();
         let deletion = PendingTopicDeletion {
             topic: topic.to_owned(),
@@ -125,8 +136,9 @@ impl StateLog {
         self.prepare_deletion(&mut inner)?;
         metadata.groups.delete(group, deletes_offsets)?;
 
-        // Log the deletion. `write_rows` always appends the pending changes to groups, so it needs
-        // no further rows here. If the write fails, the next snapshot logs the deletion.
+        // Log the deletion. `write_rows` always appends the pending changes to consumer groups, and
+        // those now include the deletion. So pass no further rows. If the write fails, the next
+        // snapshot logs the deletion.
         inner.needs_snapshot |= self.write_rows(&mut inner, Vec::new()).is_err();
         self.forget_group(group, deletes_offsets);
         Ok(())
@@ -149,22 +161,28 @@ impl StateLog {
         self.finish_deletions(&mut self.inner.lock())
     }
 
-    /// Finishes each pending topic deletion whose record in the state log is flushed and confirmed,
-    /// by removing the topic's queues. A deletion stays pending if its record is not durable yet,
-    /// or if the removal fails. Returns the last error of a removal.
+    /// Removes the queues of deleted topics.
+    ///
+    /// Deleting a topic appends a *deletion record* to the log, and only blocks the topic's queues,
+    /// because an election could still roll that record back. The deletion is then *pending*. This
+    /// function finishes each pending deletion whose record has become durable.
+    ///
+    /// A deletion stays pending if its record is not durable yet, or if removing its queues fails.
+    /// If any removal fails, the last error is returned.
     pub(super) fn finish_deletions(&self, inner: &mut StateLogInner) -> Result<(), StoreError> {
-        // The deletion record must be flushed as well as confirmed. After a power failure, only
-        // that record tells this broker that the queues were removed on purpose.
+        // A record is *durable* if it is both confirmed and flushed to this broker's disk. The
+        // flush is needed because, after a power failure, only the record shows that the queues
+        // were removed on purpose.
         let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
 
-        // Check that this broker is still the writer of the state log, and do so after reading the
-        // two offsets. Under a new master, the offsets could cover other records that the new
-        // master has written at the same positions.
+        // `is_writer` says whether this broker is still the master. If it is not, a new master's
+        // records may have replaced the deletion records. `durable_position` would then refer to
+        // those other records. So check the role, and do so after reading the position.
         if !self.is_writer() {
             return Ok(());
         }
 
-        // Keep (`true`) the deletions that stay pending.
+        // The closure returns `true` for a deletion that stays pending.
         let mut result = Ok(());
         inner.pending_deletions.retain(|deletion| {
             let is_durable = deletion

@@ -1,13 +1,15 @@
-//! Tracks the due messages that a slave, while acting as master, has sent to another master. The
-//! slave's delivery offsets cannot express this progress if only a part of a batch was sent.
+//! Tracks the due delayed messages that a slave has sent to another master while acting for its own
+//! master. If only a part of a batch was sent, the slave's delivery offsets cannot express that
+//! progress.
 
 use std::collections::BTreeSet;
 
 use runtime::sync::Mutex;
 
-/// The log positions of due messages that have *escaped*. A message has escaped if another master
-/// has stored it, while other messages of its batch are still waiting. The group member that
-/// delivers due messages next takes over these positions, and skips the escaped messages.
+/// The log positions of *escaped* messages. A due message has escaped if this broker has delivered
+/// it to another master, while other messages of its batch are still undelivered. When another
+/// member of the group takes over the delivery, it also takes over these positions, and skips the
+/// escaped messages.
 #[derive(Debug, Default)]
 pub struct EscapedDueMessages(Mutex<BTreeSet<u64>>);
 

@@ -1,5 +1,5 @@
-//! Finds out which due messages a batch has already delivered, when the end of that batch is
-//! missing from the log.
+//! Delayed messages that are due are delivered in batches. If the end of a batch is missing from
+//! the log, this module finds out which messages of that batch were already delivered.
 //!
 //! Outside of a dledger group, an append is not atomic. A power failure or the loss of a master can
 //! cut off the log between two records of one batch. So a batch begins with an *intent* record,
@@ -20,14 +20,18 @@ pub(super) struct DeliveryIntent {
 }
 
 impl DeliveryIntent {
-    /// Returns the prefix of [`Self::source_phy_offsets`] whose messages were delivered. Delivering
-    /// a waiting message (the *source*) appends a copy of it to the log.
+    /// Finds out how much of a batch of due delayed messages was delivered. A power failure or the
+    /// loss of a master may have cut off the batch in the log.
     ///
-    /// The copies of a batch directly follow the batch's intent record, in the order of their
-    /// sources. They have the same store timestamp as the intent record. The prefix is empty if the
-    /// intent record is missing.
-    pub(super) fn delivered(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
-        let Some(intent) = store.record_at_known(self.phy_offset)? else {
+    /// Delivering a delayed message (the *source*) appends a copy of the message to the log. A
+    /// batch begins with an *intent* record, `self`, which lists the sources. The copies follow
+    /// directly, in the order of their sources, and have the same store timestamp as the intent
+    /// record.
+    ///
+    /// Returns the prefix of [`Self::source_phy_offsets`] whose copies are in the log. The prefix
+    /// is empty if the intent record is missing.
+    pub(super) fn delivered_sources(&self, store: &MessageStore) -> Result<&[u64], ReadError> {
+        let Some(intent) = store.record_at_known_position(self.phy_offset)? else {
             return Ok(&[]);
         };
         let Ok(intent_timestamp) = MessageRecordView::parse(&intent).map(|r| r.store_timestamp)
@@ -38,21 +42,22 @@ impl DeliveryIntent {
         let mut copy_position = self.phy_offset + intent.len() as u64;
         let mut delivered_count = 0;
         for source_position in &self.source_phy_offsets {
-            let mut copy = store.record_at_known(copy_position)?;
+            let mut copy = store.record_at_known_position(copy_position)?;
             if copy.is_none() {
                 // The rest of the segment may be padding, so look at the start of the next segment.
                 copy_position = copy_position.next_multiple_of(store.segment_size());
-                copy = store.record_at_known(copy_position)?;
+                copy = store.record_at_known_position(copy_position)?;
             }
 
-            let (Some(copy), Some(source)) = (copy, store.record_at_known(*source_position)?)
+            let (Some(copy), Some(source)) =
+                (copy, store.record_at_known_position(*source_position)?)
             else {
                 break;
             };
             copy_position += copy.len() as u64;
 
-            // The record is not necessarily a copy: the batch may have been cut off here, and an
-            // earlier master may have appended other messages after the cut.
+            // The record in `copy` may be an unrelated message: the batch may have been cut off
+            // here, and a later append may have filled the position.
             if !is_copy_of(&copy, &source, intent_timestamp) {
                 break;
             }

@@ -1,5 +1,5 @@
-//! How the state log handles light queues. Snapshots store their end offsets and consumer offsets,
-//! and a removal record removes queues.
+//! How the state log handles light queues. Snapshots store the end offsets and the consumer offsets
+//! of light queues. Light queues are deleted by appending a *removal record*.
 
 use protocol::lite::parse_queue_name;
 use store::{PendingLightQueueRemoval, PutError};
@@ -14,7 +14,9 @@ use super::{StateLog, StateLogInner};
 const MAX_REMOVED_BYTES: usize = 16 * 1024;
 
 impl StateLog {
-    /// Adds the idle offsets and the ends of all light queues to a snapshot.
+    /// Adds the end offsets of all light queues to a snapshot, together with the *idle* consumer
+    /// offsets. An idle offset is a consumer offset in a light queue that is stored as a plain
+    /// number, without further state.
     pub(super) fn snapshot_light_queues(
         &self,
         inner: &StateLogInner,
@@ -73,10 +75,12 @@ impl StateLog {
     /// Sets the end of an empty lite queue to a consumer's offset, so that the queue's next message
     /// gets that offset. A new master calls this.
     ///
-    /// The former master may have removed the queue, but not yet its consumer offsets. Resetting
-    /// those offsets would be unsafe: the reset would reach the log after the next messages, so
-    /// after another crash consumers would have their old offsets and skip those messages. The
-    /// queue later expires again, together with its consumer offsets.
+    /// This is needed if the former master removed the queue, but did not get to remove the queue's
+    /// consumer offsets. Resetting those offsets instead would be unsafe, because the reset would
+    /// reach the log only after the queue's next messages. If another crash then lost the reset,
+    /// consumers would have their old offsets and would skip those messages.
+    ///
+    /// The queue later expires again, together with its consumer offsets.
     pub(crate) fn continue_lite_queue(&self, queue: &str, offset: i64) {
         // Ignore an impossible offset. A client can commit any number, but a queue cannot have had
         // more messages than the log has had bytes.
@@ -91,12 +95,13 @@ impl StateLog {
     }
 
     /// Removes the consumer offsets of removed queues, and appends that change to the log. The
-    /// queues may restart at offset 0 only after this call. That way, no prefix of the log has both
-    /// a new message and an old consumer offset.
+    /// queues may restart at offset 0 only after this call. This order ensures that a log that
+    /// loses its end never contains a queue's new messages together with the queue's old consumer
+    /// offsets.
     ///
     /// # Errors
     ///
-    /// As [`Self::flush`]. Call it again later.
+    /// Fails in the same cases as [`Self::flush`]. After an error, call this function again later.
     pub fn forget_lite_queues(&self, removed_queues: &[&str]) -> Result<(), PutError> {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;

@@ -18,13 +18,13 @@ impl StateLog {
         let now = self.clock.monotonic();
         self.forks.cross(consumer, fork, now, self.is_writer());
 
-        // Log the crossing at once. A replica that does not know about the crossing would rewind
-        // the consumer.
+        // Wake the writer of the state log, so that the crossing is logged at once. A replica that
+        // does not know that the consumer has crossed the fork would rewind the consumer.
         self.signal.wake();
     }
 
-    /// Records that a group's committed offset may come from lost messages, and so does not prove
-    /// that the group has crossed a fork. Does not block.
+    /// Records that a consumer group may have committed its offset after reading messages that were
+    /// later lost. Such an offset does not prove that the group has crossed a fork. Does not block.
     pub fn distrust_commit(&self, group: QueueReader) {
         self.forks.distrust_commit(group, self.is_writer());
     }
@@ -40,9 +40,9 @@ impl StateLog {
         }
     }
 
-    /// Applies fork rows that were read from the log. If the rows add a fork, the consumer offsets
-    /// that were committed to this slave are lowered. Each offset is lowered to the end that its
-    /// queue had at the fork.
+    /// Applies fork rows that were read from the log. If the rows add a fork, also checks the
+    /// offsets that consumers have committed to this slave. An offset beyond the end that its queue
+    /// had at the fork is lowered to that end.
     pub(super) fn apply_forks(&self, rows: Vec<ForkRow>, is_snapshot: bool) {
         let newest_before = self.forks.newest();
         self.forks.apply_logged(rows, is_snapshot);
@@ -59,15 +59,17 @@ impl StateLog {
         }
     }
 
-    /// Records a *fork*: the point at which this log may have lost its tail. Consumers may already
-    /// have read the lost messages. The fork lists where each queue ends now, so that a consumer
-    /// that is past the end of a queue can be rewound.
+    /// Records a *fork* in the state log. A fork is a point at which this log may have lost its
+    /// tail. Consumers may already have read the lost messages, and their offsets are then past the
+    /// ends of the queues. The fork lists where each queue ends now, so that these consumers can be
+    /// rewound.
     ///
     /// Call this before a new master accepts its first message.
     pub(super) fn fork_log(&self, inner: &mut StateLogInner) {
-        // The store has a mark that says that the log may have lost its tail. Move that mark to the
-        // current end of the log. `settle_lost_tail` clears the mark only once a state record
-        // beyond this position is confirmed.
+        // The store has a *lost-tail mark*: a log position that signals a possible loss. The mark
+        // must stay until the fork is safely in the log. `settle_lost_tail` can clear the mark once
+        // any state log record after the mark's position is confirmed. So move the mark to the
+        // current end of the log, where no older record can clear it.
         self.store.mark_lost_tail();
         let fork_id = ForkId {
             position: self.store.appended_offset(),
@@ -85,10 +87,11 @@ impl StateLog {
             ends.insert(topic.clone(), queue_ends.collect());
         }
 
-        // Add the light queues that have no parent topic, unless there are too many of them.
+        // `store.queues()` has not listed the light queues (LMQ), so add them, unless there are too
+        // many.
         //
-        // A light queue with a parent topic is a lite topic, and needs no fork. It is read with
-        // pops, so its consumers keep no offsets of their own.
+        // Light queues with a parent topic, called *lite topics*, are left out. They are read with
+        // pops, so their consumers keep no offsets that would have to be rewound.
         let no_parent = "";
         let light_queues = self.store.light_queue_pages(no_parent).flatten();
         let light_queues = Vec::from_iter(light_queues.take(MAX_LIGHT_QUEUES + 1));
@@ -105,6 +108,8 @@ impl StateLog {
             "the log may have lost its tail; consumers that have read past its end will continue with the first new message"
         );
         self.forks.create(fork_id, ends, includes_light_queues);
+
+        // Append the fork to the log. If that is not possible now, a later write appends it.
         if self.must_log_forks()
             && let Err(error) = self.write_changes(inner)
         {
@@ -114,16 +119,17 @@ impl StateLog {
 
     /// Whether the fork table has changes that must be appended to the log.
     ///
-    /// While the log is empty, a fork alone does not cause a record to be appended. The reason is
-    /// that a master's log may have been emptied by mistake, and a slave keeps its own copy only as
-    /// long as the master's log stays empty.
+    /// While the log is empty, a fork alone does not cause a record to be appended. A master's log
+    /// may have been emptied by mistake. In that case, a slave keeps its own copy of the log only
+    /// as long as the master's log stays empty.
     pub(super) fn must_log_forks(&self) -> bool {
         self.forks.has_unlogged() && self.store.appended_offset() > self.store.min_phy_offset()
     }
 
-    /// Clears the store's suspicion that the log has lost its tail. This happens once a master has
-    /// confirmed a state record that lies after the suspected loss. Such a record shows that the
-    /// master either recorded a fork or had the whole log.
+    /// Clears the store's mark that the log may have lost its tail, if that mark is no longer
+    /// needed. That is the case once a master has confirmed a state record beyond the position of
+    /// the suspected loss. Such a record shows that the master either recorded a fork or had the
+    /// whole log.
     ///
     /// A slave with a fixed role must not call this, because such a slave may lack the tail at any
     /// time.

@@ -1,9 +1,9 @@
 //! Converts topics, consumer groups and users to rows of the state log, and applies such rows.
 //!
-//! A broker derives its topics and groups from the log, as it does its offsets. It does not derive
-//! its users that way, because a slave that replicates an old part of the log would accept revoked
-//! passwords again. Instead, a slave requests the users from its master. A broker adopts the users
-//! in the log only when it has caught up, and only if they are newer than its own users.
+//! A broker derives its topics, groups and offsets from the log. Users are handled differently,
+//! because a slave that replicates an old part of the log would accept revoked passwords again. So
+//! a slave requests the users from its master. A broker adopts the users in the log only when it
+//! has caught up with the log, and only if those users are newer than its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct StateLogMetadataManagers {
     pub topics: Arc<TopicConfigManager>,
     pub groups: Arc<SubscriptionGroupManager>,
     pub users: Arc<AclUserManager>,
-    /// The changes of the three tables that are not in the log yet.
+    /// The changes to topics, consumer groups and users that are not in the state log yet.
     pub changes_pending_state_log: Arc<UnloggedMetadataChanges>,
     /// Encrypts users for the log. Without a cipher, users are not logged.
     pub user_cipher: Option<AclUserRecordCipher>,
@@ -95,14 +95,15 @@ impl StateLogMetadataManagers {
         self.groups.apply_logged(changes.groups);
     }
 
-    /// Replaces topics and groups by the result of a snapshot and the changes after it.
+    /// Replaces this broker's topics and consumer groups with those in `changes`. `changes` holds a
+    /// snapshot from the state log, merged with the changes that were logged after the snapshot.
     pub(super) fn replace(&self, mut changes: MergedMetadataChanges) {
         self.remove_unusable_topics(&mut changes.topics);
         let topics = Vec::from_iter(changes.topics.into_values().flatten());
         let groups = Vec::from_iter(changes.groups.into_values().flatten());
 
-        // Replace a table only if it differs. An unchanged table keeps its version, so it is
-        // neither saved nor registered again.
+        // Replace a table only if its new content differs. An unchanged table keeps its version, so
+        // it is neither saved to disk nor registered with the name servers again.
         if self.topics.rows() != topics {
             self.topics.replace(topics);
         }
@@ -160,8 +161,8 @@ impl StateLogMetadataManagers {
             return;
         };
 
-        // A snapshot may already include changes whose records come after it in the log. So skip
-        // changes that are older than the replayed version.
+        // A snapshot may already include a change whose record follows the snapshot in the log. So
+        // skip a change if its version is older than the version of the replayed table.
         if logged
             .version
             .is_none_or(|v| v.counter <= changes.version.counter)

@@ -3,18 +3,18 @@
 //! consumer offsets, offset resets, request modes, the progress of delayed messages, deletions,
 //! queue ends and forks.
 //!
-//! The master is the *writer*: it changes its tables in memory, and appends the changes to the log.
-//! So a value is logged after everything that it depends on, and every prefix of the log has a
-//! consistent state.
+//! The master is the *writer*: it changes its tables in memory, and then appends the changes to the
+//! log. A value is therefore logged after everything that it depends on, so replaying any prefix of
+//! the log gives a consistent state.
 //!
 //! Every other broker runs [`StateLog::catch_up`], which reads the newest snapshot and the records
 //! after it. This applies to a starting master, a slave, a follower, and a broker with an empty
 //! volume or a restored backup. Retention never deletes the newest snapshot.
 //!
 //! The state is *detached* while it is not derived from the log. This is the case before the first
-//! snapshot, and after another program has written one of the JSON files. It is also the case while
-//! a slave copies the state from a master that has no state log, and while a slave acts for its
-//! master. The next snapshot attaches the state again.
+//! snapshot, and after another program has written one of the broker's JSON files. It is also the
+//! case while a slave copies the state from a master that has no state log, and while a slave acts
+//! as master in its master's place. The next snapshot attaches the state again.
 
 mod deletion;
 mod escaped;
@@ -54,16 +54,18 @@ use crate::metadata::request_mode::MessageRequestModeManager;
 use crate::metadata::topic::STATE_TOPIC;
 use crate::service::ServiceWakeupSignal;
 
-/// Value of [`StateLog::master_lease_until_ms`] without a lease.
+/// The value of [`StateLog::master_lease_until_ms`] when the writer is not limited by a lease.
 const NO_LEASE: u64 = u64::MAX;
 /// Timeout for flushing a snapshot or a deletion to disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Receives the progress of delayed messages that was read from the log.
+/// A callback that is told how far delayed messages have been delivered, whenever that progress is
+/// read from the state log.
 pub type DelayProgressListener = Box<dyn Fn(&DelayProgress) + Send + Sync>;
 
-/// Writes the broker's state to the log on the master, and applies it on all other brokers; see the
-/// module documentation. Its functions may block, unless they say otherwise.
+/// On the master, writes the broker's state to the log. On all other brokers, reads the state from
+/// the log and applies it. See the module documentation. The methods may block, unless their
+/// documentation says otherwise.
 pub struct StateLog {
     store: Arc<MessageStore>,
     offsets: Arc<ConsumerOffsetManager>,
@@ -75,15 +77,16 @@ pub struct StateLog {
     /// The log position of each topic's last deletion. An entry is kept for as long as the log has
     /// records before that position.
     deletion_phy_offset_by_topic: RwLock<HashMap<String, u64>>,
-    /// The log positions of delayed messages that were already delivered by a delivery batch that
-    /// was then interrupted. The positions are kept for as long as the messages are in the log.
+    /// The log positions of delayed messages that were delivered as part of an interrupted delivery
+    /// batch. Each position is kept for as long as its message is in the log.
     delivered_delayed_phy_offsets: RwLock<BTreeSet<u64>>,
     escaped_due_messages: EscapedDueMessages,
     /// See [`Self::read_phy_offset`].
     applied_phy_offset: AtomicU64,
-    /// A log position inside the last record that has a deletion or an offset reset, or inside a
-    /// later snapshot. See [`Self::is_stale`].
-    last_delete_or_reset_phy_offset: AtomicU64,
+    /// The log position of the last *barrier*, which is a state record with a deletion, an offset
+    /// reset or a new fork. If a snapshot was written after that record, the position lies inside
+    /// the snapshot instead. See [`Self::is_stale`].
+    last_barrier_phy_offset: AtomicU64,
     /// The log position of the last topic deletion that removed queues, plus one. 0 if there is no
     /// such deletion.
     queues_deleted_below_phy_offset: AtomicU64,
@@ -97,7 +100,8 @@ pub struct StateLog {
     delay_progress_listener: OnceLock<DelayProgressListener>,
     signal: Arc<ServiceWakeupSignal>,
     metadata: OnceLock<StateLogMetadataManagers>,
-    /// The locks of ordered consumers. They are a part of the state only if the master is elected.
+    /// The queue locks that ordered consumers hold. The locks are stored in the state log only if
+    /// the broker group elects its master.
     locks: OnceLock<Arc<RebalanceLockManager>>,
     lite_subscriptions: Arc<LiteSubscriptionTable>,
     forks: ForkTable,
@@ -109,14 +113,15 @@ struct StateLogInner {
     next_queue_offset: i64,
     /// [`MessageStore::truncation_count`] when records were last applied.
     seen_log_truncation_count: u64,
-    /// Whether loading the next snapshot must also repeat the topic deletions that were already
-    /// applied.
+    /// Whether the queues of already deleted topics must be emptied again when the next snapshot is
+    /// loaded. This is needed after a log truncation, because the messages of a deleted topic may
+    /// have been replicated again.
     must_replay_topic_deletions: bool,
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
     snapshot_phy_range: Option<Range<u64>>,
-    /// Whether the state was detached by [`StateLog::detach`], rather than merely loaded from files
-    /// that were as new as the log.
+    /// Whether [`StateLog::detach`] was called to detach the state. The flag is false if the state
+    /// is detached only because it was loaded from JSON files that were as new as the log.
     is_explicitly_detached: bool,
     /// Position of the newest snapshot that is known to be confirmed and on disk.
     durable_snapshot_phy_offset: u64,
@@ -131,13 +136,13 @@ struct StateLogInner {
     unfinished_delivery_intent: Option<DeliveryIntent>,
     /// The users that were read from the log. Empty on the writer.
     users: ReplayedAclUserTable,
-    /// The end position of the last appended record that has topics, groups or users. It is
-    /// `Some(0)` if this writer has appended no such record. It is `None` if changes to topics,
-    /// groups or users were rolled back before they were logged.
+    /// The log position at which the last appended record with changes to topics, groups or users
+    /// ends. The value is `Some(0)` if this writer has appended no such record. It is `None` if
+    /// such changes were rolled back before they were logged.
     metadata_end_phy_offset: Option<u64>,
-    /// Topics that were removed from the table. Snapshots still include them until their deletion
-    /// is in the log.
-    topic_deletions_to_append: Vec<TopicConfig>,
+    /// The configs of topics that were removed from the topic table, but whose deletion is not in
+    /// the log yet. Until the deletion is logged, snapshots still include these topics.
+    configs_awaiting_deletion_record: Vec<TopicConfig>,
     pending_deletions: Vec<PendingTopicDeletion>,
 }
 
@@ -157,8 +162,9 @@ impl StateRecordEntry {
 }
 
 impl StateLog {
-    /// Creates the state log. `offsets` and `request_modes` hold what was read from their files.
-    /// Call [`Self::catch_up`] next, to apply the changes that are in the log.
+    /// Creates the *state log*, which keeps the broker's metadata and offsets as records in the
+    /// commit log. `offsets` and `request_modes` hold what was read from their files. Call
+    /// [`Self::catch_up`] next, to apply the changes that are in the log.
     pub fn new(
         store: Arc<MessageStore>,
         offsets: Arc<ConsumerOffsetManager>,
@@ -186,7 +192,7 @@ impl StateLog {
             delivered_delayed_phy_offsets: RwLock::default(),
             escaped_due_messages: EscapedDueMessages::default(),
             applied_phy_offset: AtomicU64::new(0),
-            last_delete_or_reset_phy_offset: AtomicU64::new(0),
+            last_barrier_phy_offset: AtomicU64::new(0),
             queues_deleted_below_phy_offset: AtomicU64::new(0),
             is_writer: AtomicBool::new(false),
             is_state_derived_from_log: AtomicBool::new(false),
@@ -206,14 +212,15 @@ impl StateLog {
         let _ = self.delay_progress_listener.set(listener);
     }
 
-    /// Makes these tables a part of the state. Only the first call has an effect.
+    /// Adds the metadata tables to the state that is stored in the log. Only the first call has an
+    /// effect.
     pub fn include_metadata(&self, metadata: StateLogMetadataManagers) {
         metadata.changes_pending_state_log.set_role(false);
         let _ = self.metadata.set(metadata);
     }
 
     /// Makes the locks of ordered consumers a part of the state. Only the first call has an effect.
-    pub fn include_locks(&self, locks: Arc<RebalanceLockManager>) {
+    pub fn include_queue_locks(&self, locks: Arc<RebalanceLockManager>) {
         let _ = self.locks.set(locks);
     }
 
@@ -227,7 +234,7 @@ impl StateLog {
         &self.signal
     }
 
-    /// Whether changes of users are a part of the state. Does not block.
+    /// Whether changes to ACL users are stored in the state log. Does not block.
     pub fn logs_users(&self) -> bool {
         self.metadata.get().is_some_and(|m| m.user_cipher.is_some())
     }
@@ -242,8 +249,8 @@ impl StateLog {
         self.is_writer.load(Ordering::Acquire) && !self.has_lease_expired()
     }
 
-    /// Whether the record at this position belongs to a topic that was deleted since, even if there
-    /// is a new topic of this name. Does not block.
+    /// Whether `topic` was deleted after the record at `position` was written. The result is true
+    /// even if a new topic with the same name has been created since. Does not block.
     pub fn is_deleted(&self, topic: &str, position: i64) -> bool {
         let deletions = self.deletion_phy_offset_by_topic.read();
         deletions
@@ -256,9 +263,9 @@ impl StateLog {
         !self.deletion_phy_offset_by_topic.read().is_empty()
     }
 
-    /// Whether a topic deletion at or after this position has removed queues. Truncating the log at
-    /// this position would bring the topic back, but its queues could be refilled only by copying
-    /// the whole log again.
+    /// Whether a topic deletion at or after `position` in the log has removed queues. If so,
+    /// truncating the log at `position` would bring the topic back without the content of its
+    /// queues. The queues could then be refilled only by copying the whole log again.
     pub fn has_deleted_queues_from(&self, position: u64) -> bool {
         self.queues_deleted_below_phy_offset.load(Ordering::Acquire) > position
     }
@@ -288,9 +295,12 @@ impl StateLog {
         &self.escaped_due_messages
     }
 
-    /// On a slave, the log position up to which deletions and offset resets have been applied to
-    /// the slave's own consumer offsets, which consumers committed directly to it. When the slave
-    /// hands those offsets back to its master, it sends this position along. Does not block.
+    /// On a slave, returns the log position up to which the slave has applied deletions and offset
+    /// resets. Does not block.
+    ///
+    /// Consumers may commit their offsets directly to a slave. When the slave later hands those
+    /// consumer offsets to its master, it also sends this position, so that the master can tell
+    /// whether the offsets are stale.
     pub fn read_phy_offset(&self) -> u64 {
         self.applied_phy_offset.load(Ordering::Acquire)
     }
@@ -299,16 +309,15 @@ impl StateLog {
     /// group, or predate an offset reset. `read_position` is the slave's [`Self::read_phy_offset`].
     /// Does not block.
     pub fn is_stale(&self, read_position: u64) -> bool {
-        self.is_attached()
-            && read_position <= self.last_delete_or_reset_phy_offset.load(Ordering::Acquire)
+        self.is_attached() && read_position <= self.last_barrier_phy_offset.load(Ordering::Acquire)
     }
 
     /// The queue offset after the last visible state record.
     pub fn end_offset(&self) -> i64 {
         let mut end = self.store.max_offset(STATE_TOPIC, 0);
-        // Exclude the records at the end that are not visible yet: a record is in its queue a
-        // moment before it becomes visible. Such entries are still in memory, so this does not read
-        // the disk.
+        // Exclude the records at the end of the queue that are not visible yet. A record is added
+        // to its queue a moment before it becomes visible. The queue entries of such records are
+        // still in memory, so this check does not read the disk.
         let is_hidden =
             |last: &StateRecordEntry| !self.store.is_visible(last.phy_offset, last.size);
         while self
@@ -327,9 +336,10 @@ impl StateLog {
         let mut inner = self.inner.lock();
         self.catch_up_before_writing(&mut inner);
 
-        // If this leader was wrongly believed to be deposed, it may have appended records that are
-        // not committed yet. The catch-up has not applied those records, so a new snapshot has to
-        // supersede them.
+        // This broker may have been the leader before, and have stopped writing because it was
+        // wrongly believed to be deposed. It may then have appended records that are not committed
+        // yet. The catch-up above has not applied those records, so a new snapshot has to supersede
+        // them.
         let appended_end = self.store.cached_end_offset(STATE_TOPIC, 0);
         inner.needs_snapshot |= appended_end.is_some_and(|end| end != self.end_offset());
 
@@ -391,10 +401,10 @@ impl StateLog {
         }
     }
 
-    /// Finds the due messages that were delivered although the logged progress does not include
-    /// them. These are the messages of an interrupted batch, and those that were sent to another
-    /// master. If the state is detached, the progress that was read from the log is discarded
-    /// first.
+    /// Finds the due messages that were already delivered but are missing from the logged delivery
+    /// progress. There are two kinds: the messages of an interrupted delivery batch, and the
+    /// messages that were sent to another master. If the state is detached, the progress that was
+    /// read from the log is discarded first.
     fn recover_delivered_messages(&self, inner: &mut StateLogInner) {
         let unfinished_intent = inner.unfinished_delivery_intent.take();
         if inner.snapshot_phy_range.is_none() {
@@ -402,7 +412,7 @@ impl StateLog {
             inner.logged_delay_progress = DelayProgress::default();
             self.delivered_delayed_phy_offsets.write().clear();
         } else if let Some(intent) = unfinished_intent {
-            let read_delivered = || intent.delivered(&self.store);
+            let read_delivered = || intent.delivered_sources(&self.store);
             match self.store.read_despite_descriptor_shortage(read_delivered) {
                 Ok(delivered) => self.delivered_delayed_phy_offsets.write().extend(delivered),
                 Err(_) => self.poison_unreadable_store(),
@@ -417,8 +427,8 @@ impl StateLog {
         }
     }
 
-    /// Poisons the store after a failed read, because a master that continued with an older state
-    /// would overwrite acknowledged changes.
+    /// Poisons the store after the state log could not be read. Otherwise the master would continue
+    /// with an outdated state, and would overwrite acknowledged changes.
     fn poison_unreadable_store(&self) {
         self.store
             .poison(StateLogRecordError::Unreadable.to_string());
@@ -452,8 +462,8 @@ impl StateLog {
     /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. Returns false
     /// if the lease has already expired. Does not block.
     ///
-    /// If a slave may act for its master, the master calls this function continually. The lease
-    /// therefore expires only while the master's process is frozen.
+    /// If the configuration lets a slave take over for an absent master, the master calls this
+    /// function continually. The lease therefore expires only if the master's process is frozen.
     pub fn renew_lease(&self, duration: Option<Duration>) -> bool {
         // Read the clock before checking the lease. If the process freezes after the check, the new
         // lease then still counts from before the freeze.

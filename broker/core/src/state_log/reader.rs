@@ -18,15 +18,23 @@ use crate::metadata::topic::STATE_TOPIC;
 /// Number of queue entries that are read together.
 const READ_UNITS: usize = 1_024;
 
+/// Whether this broker's state still follows the state log after a batch of records has been
+/// applied.
+enum Attachment {
+    Attached,
+    /// The state ignores the log's changes until the next snapshot.
+    Detached,
+}
+
 impl StateLog {
     /// Applies the state log records that have become visible. Does nothing on the broker that
     /// writes the state log.
     ///
     /// # Errors
     ///
-    /// Fails if a record cannot be read. In that case, no record is applied. If the read itself has
-    /// failed, the next call tries it again. After any other error, the state is detached: it no
-    /// longer follows the log.
+    /// Fails if a record cannot be read or is unusable. In that case, no record is applied. If
+    /// reading from the store has failed, the next call retries the read. After any other error,
+    /// the state is detached, which means that it no longer follows the log.
     pub fn catch_up(&self) -> Result<(), StateLogRecordError> {
         self.apply_new_records(&mut self.inner.lock())
     }
@@ -44,44 +52,47 @@ impl StateLog {
         true
     }
 
-    /// Brings the state up to date with the visible records. Loads the newest snapshot if there is
-    /// a new one or a reload is due, and otherwise applies the new changes.
+    /// Brings the broker's *state* (topics, groups, offsets and more) up to date with the visible
+    /// records of the state log. These records hold snapshots of the state, and changes to it. If
+    /// there is a new snapshot, or if the state must be reloaded, this function loads the newest
+    /// snapshot. Otherwise it applies the new changes.
     ///
-    /// If no snapshot is usable, the state becomes *detached*: it stops following the log until the
+    /// The state is *attached* while it is derived from a snapshot and follows the changes after
+    /// it. If no snapshot is usable, the state becomes *detached*: it ignores the log until the
     /// next snapshot. See [`Self::catch_up`] for the errors.
     fn apply_new_records(&self, inner: &mut StateLogInner) -> Result<(), StateLogRecordError> {
+        // The master writes the state log, so it has nothing to catch up with.
         if self.is_writer.load(Ordering::Acquire) {
             return Ok(());
         }
+
+        // If this broker was the master before, drop the topic deletions that it left unfinished.
         self.abandon_deletions(inner);
 
-        // Reload the state if it may have changes that the log lacks, for example after a
-        // truncation.
+        // A *reload* derives the state from the log anew. It is needed if the state may contain
+        // changes that the log lacks, for example because the log was truncated.
         let truncation_count = self.store.truncation_count();
         let was_truncated = inner.seen_log_truncation_count != truncation_count;
         inner.seen_log_truncation_count = truncation_count;
         let is_reload = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
 
-        // Consumers can commit offsets directly to a slave. Drop those commits that a deletion or
-        // an offset reset in the new records invalidates.
-        let visible_position = self.store.confirm_offset();
-        let end = self.end_offset();
-        let checked_offset = self.offsets.slave_commits_checked_offset();
-        self.drop_stale_commits(checked_offset.load(Ordering::Acquire)..end);
-        checked_offset.store(end, Ordering::Release);
-        self.applied_phy_offset
-            .store(visible_position, Ordering::Release);
+        // Consumers may have committed offsets directly to this slave. Drop the commits that a new
+        // record invalidates with a deletion or an offset reset. `end` is the queue offset after
+        // the last visible record.
+        let end = self.check_slave_commits();
 
-        // The current state may have come from files or from a master. Records before `usable_from`
-        // are older than that state, and must not replace it. If another program has written the
-        // file of consumer offsets, `state_log_offset` is `None`, and the state counts as newer
-        // than the whole log.
+        // The current state may have come from files or from a master. Records that are older than
+        // the state must not replace it, so find the first record that is newer. `state_log_offset`
+        // returns the queue offset of that record.
+        //
+        // The file of consumer offsets is *foreign* if another program has written it.
+        // `state_log_offset` then returns `None`, and the state counts as newer than the whole log.
         let has_foreign_offsets = self.offsets.state_log_offset().is_none();
-        let usable_from = self
+        let first_newer_than_state = self
             .offsets
             .state_log_offset()
             .map_or(end, |offset| offset.min(end));
-        self.offsets.set_state_log_offset(usable_from);
+        self.offsets.set_state_log_offset(first_newer_than_state);
 
         if was_truncated {
             // After a truncation, the messages of a deleted topic may have been replicated again,
@@ -97,42 +108,62 @@ impl StateLog {
         let start = inner.next_queue_offset;
         inner.next_queue_offset = end;
 
-        // A state that was merely loaded from files is stale as soon as the master appends a
-        // change. It then has to be replaced by the newest snapshot, even one before `start`.
-        let is_file_state_stale =
-            inner.snapshot_phy_range.is_none() && !inner.is_explicitly_detached && start < end;
+        // Normally only the new records are searched for a snapshot. The exception is a state that
+        // is detached only because it was loaded from files. Any new record makes that state stale.
+        // But changes can be applied only on top of a snapshot, so the whole log is then searched
+        // for one.
+        let is_attached = inner.snapshot_phy_range.is_some();
+        let is_file_state_stale = !is_attached && !inner.is_explicitly_detached && start < end;
         let search_from = if is_file_state_stale { 0 } else { start };
         let attach_result = match self.newest_snapshot(search_from..end) {
             Ok(Some(last_snapshot_record)) => self.load_snapshot(
                 inner,
                 last_snapshot_record,
-                usable_from..end,
+                first_newer_than_state..end,
                 has_foreign_offsets,
             ),
             // Without a snapshot, there is nothing to reload from.
-            Ok(None) if is_reload => Ok(false),
+            Ok(None) if is_reload => Ok(Attachment::Detached),
             // A detached state ignores changes until the next snapshot.
-            Ok(None) if inner.snapshot_phy_range.is_none() => return Ok(()),
-            Ok(None) => self.apply_changes(inner, start..end).map(|()| true),
+            Ok(None) if !is_attached => return Ok(()),
+            Ok(None) => self
+                .apply_changes(inner, start..end)
+                .map(|()| Attachment::Attached),
             Err(error) => Err(error),
         };
 
         match attach_result {
-            // The state is attached, so it follows the log.
-            Ok(true) => {}
+            Ok(Attachment::Attached) => {}
             // The next call retries the read.
             Err(StateLogRecordError::Unreadable) => {
                 inner.next_queue_offset = start;
                 self.must_reload.fetch_or(is_reload, Ordering::AcqRel);
             }
             // No snapshot is usable, or a record cannot be decoded: detach the state.
-            Ok(false) | Err(_) => self.set_snapshot(inner, None),
+            Ok(Attachment::Detached) | Err(_) => self.set_snapshot(inner, None),
         }
         attach_result.map(drop)
     }
 
+    /// Checks the offsets that consumers have committed directly to this slave against the newly
+    /// visible records. A record with a deletion or an offset reset can invalidate such a commit,
+    /// and the commit is then dropped.
+    ///
+    /// Also advances `applied_phy_offset` past these records. Returns the queue offset after the
+    /// last visible record.
+    fn check_slave_commits(&self) -> i64 {
+        let visible_position = self.store.confirm_offset();
+        let end = self.end_offset();
+        let checked_offset = self.offsets.slave_commits_checked_offset();
+        self.drop_stale_commits(checked_offset.load(Ordering::Acquire)..end);
+        checked_offset.store(end, Ordering::Release);
+        self.applied_phy_offset
+            .store(visible_position, Ordering::Release);
+        end
+    }
+
     /// Applies the changes to user accounts that were read from the log. Call this only after the
-    /// broker has caught up with the log. Before that, a change may contain a password that a later
+    /// broker has caught up with the log. An earlier call could activate a password that a later
     /// record revokes.
     pub fn apply_users(&self) {
         let users = &mut self.inner.lock().users;
@@ -230,7 +261,7 @@ impl StateLog {
         mut visit: impl FnMut(StateLogRow, u64),
     ) -> Result<(), StateLogRecordError> {
         for record in records {
-            let bytes = self.store.record_at_known(record.phy_offset)?;
+            let bytes = self.store.record_at_known_position(record.phy_offset)?;
             let view = bytes
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok())
@@ -259,31 +290,36 @@ impl StateLog {
         Ok(records)
     }
 
-    /// Replaces the state with a snapshot from the log, plus the changes that follow the snapshot.
-    /// Returns whether the state was replaced. A replaced state is *attached*: it follows the log.
+    /// Loads a snapshot of the broker's state (topics, groups, offsets and more) from the state
+    /// log, together with the changes that follow the snapshot.
     ///
-    /// `last_record` is the snapshot's last record. `usable` has the queue offsets of the records that are
-    /// newer than the current state. `has_foreign_offsets` says that another program has written
-    /// the file of consumer offsets.
+    /// The current state may have come from JSON files, so it may be newer than the log. The result
+    /// says which of the two has won:
     ///
-    /// Returns false in two cases:
+    /// - `Attached`: the log is newer. The loaded state has replaced the current state.
+    /// - `Detached`: the log is not newer, or the snapshot's beginning is no longer in the log. The
+    ///   current state is kept.
     ///
-    /// - The beginning of the snapshot is no longer in the log.
-    /// - The snapshot and its changes all lie before `usable.start`. Deletions, queue ends, forks
-    ///   and lite subscriptions still take effect then, because only the log has them.
+    /// `last_record` is the snapshot's last record. `newer_than_state` holds the queue offsets of
+    /// the records that are newer than the current state, up to the end of the log.
+    ///
+    /// `has_foreign_offsets` says that another program has written the file of consumer offsets. In
+    /// that case, the current state counts as newer than the whole log.
     fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
         last_record: StateRecordEntry,
-        usable: Range<i64>,
+        newer_than_state: Range<i64>,
         has_foreign_offsets: bool,
-    ) -> Result<bool, StateLogRecordError> {
-        // The last row of a snapshot gives the queue offset at which the snapshot begins.
+    ) -> Result<Attachment, StateLogRecordError> {
+        // The last row of a snapshot gives the queue offset of the snapshot's first record. The
+        // snapshot also lists the end offset of each queue, and `queue_ends_position` is the log
+        // position for which these queue ends are valid.
         let mut end_row = None;
         self.visit_rows(&[last_record], |row, _| end_row = Some(row))?;
         let Some(StateLogRow::SnapshotEnd {
             first: first_queue_offset,
-            position,
+            position: queue_ends_position,
         }) = end_row
         else {
             return Err(StateLogRecordError::Damaged);
@@ -294,68 +330,110 @@ impl StateLog {
             .first()
             .filter(|first_record| first_record.queue_offset == first_queue_offset)
         else {
-            return Ok(false);
+            return Ok(Attachment::Detached);
         };
 
+        // Merge the snapshot and the later changes into `update`.
         let mut update = MergedStateLogChanges::default();
         self.visit_rows(&snapshot_records, |row, position| {
             update.push(row, position)
         })?;
-        let changes = self.read_changes(last_record.queue_offset + 1..usable.end, &mut update)?;
+        let changes = self.read_changes(
+            last_record.queue_offset + 1..newer_than_state.end,
+            &mut update,
+        )?;
 
-        // The log is newer than the current state if the snapshot or a later change lies in
-        // `usable`. A change is enough even if the snapshot is older, because a master appends
-        // changes only while the log describes its whole state.
-        let is_log_newer = first_queue_offset >= usable.start
+        // The log is newer than the current state if the snapshot or any later change is newer. One
+        // newer change is enough, because a master appends changes only while the log describes the
+        // master's whole state.
+        let is_log_newer = first_queue_offset >= newer_than_state.start
             || changes
                 .last()
-                .is_some_and(|change| change.queue_offset >= usable.start);
+                .is_some_and(|change| change.queue_offset >= newer_than_state.start);
 
-        // Apply the parts of the state that only the log has, even if the log is older.
-        self.replace_topic_deletions(inner, &update, is_log_newer);
-        self.apply_queue_ends(&update, position);
-        drop(update.light_queue_max_offsets);
-        inner.users = ReplayedAclUserTable::default();
-        inner.users.encrypted_rows = update.encrypted_users;
-        let is_snapshot = true;
-        self.lite_subscriptions
-            .apply_logged(&update.lite_subscriptions, is_snapshot);
-        self.apply_forks(update.forks, is_snapshot);
+        // Some parts of the state, such as the queue ends, have no JSON file. So take them from the
+        // log even if the log is older.
+        self.apply_log_only_state(inner, &mut update, queue_ends_position, is_log_newer);
 
         if !is_log_newer {
-            // The current state is kept, with two exceptions. First, a file of offsets from another
-            // program does not show that the files of topics and groups are up to date. This broker
-            // wrote those files, and they may lag behind the log.
+            // The current state is kept, with two exceptions.
+            //
+            // First, a foreign file of offsets makes the whole state count as newer. But the files
+            // of topics and groups may still lag behind the log. So take these two tables from the
+            // log.
             if has_foreign_offsets && let Some(metadata) = self.metadata.get() {
                 metadata.replace(update.metadata);
             }
 
-            // Second, the file of offsets may have omitted the offsets in light queues.
+            // Second, the file of offsets may have been written without the offsets in light
+            // queues. Take those from the log too.
             self.offsets.restore_omitted(update.offsets);
-            return Ok(false);
+            return Ok(Attachment::Detached);
         }
 
-        // The log is newer, so it replaces the rest of the state, too.
         inner.snapshot_bytes = total_size(&snapshot_records);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
+        self.replace_state(inner, update, last_record.phy_offset);
+
+        let snapshot_range =
+            first_record.phy_offset..last_record.phy_offset + u64::from(last_record.size);
+        self.set_snapshot(inner, Some(snapshot_range));
+        Ok(Attachment::Attached)
+    }
+
+    /// Applies the parts of a snapshot that are stored only in the log and in no other file. These
+    /// parts are topic deletions, queue ends, users, lite subscriptions and forks. The queue ends
+    /// are valid for the log position `position`.
+    fn apply_log_only_state(
+        &self,
+        inner: &mut StateLogInner,
+        update: &mut MergedStateLogChanges,
+        position: u64,
+        is_log_newer: bool,
+    ) {
+        self.replace_topic_deletions(inner, update, is_log_newer);
+        self.apply_queue_ends(update, position);
+        drop(std::mem::take(&mut update.light_queue_max_offsets));
+
+        inner.users = ReplayedAclUserTable::default();
+        inner.users.encrypted_rows = std::mem::take(&mut update.encrypted_users);
+
+        let is_snapshot = true;
+        self.lite_subscriptions
+            .apply_logged(&update.lite_subscriptions, is_snapshot);
+        self.apply_forks(std::mem::take(&mut update.forks), is_snapshot);
+    }
+
+    /// Replaces the broker's state (topics, groups, offsets and more) with `update`. `update` holds
+    /// a snapshot from the log, merged with the changes that follow the snapshot. The caller has
+    /// already applied the parts of the state that are stored only in the log.
+    ///
+    /// `snapshot_phy_offset` is the log position of the snapshot's last record.
+    fn replace_state(
+        &self,
+        inner: &mut StateLogInner,
+        update: MergedStateLogChanges,
+        snapshot_phy_offset: u64,
+    ) {
         inner.delay_progress = DelayProgress::default();
         inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
         *self.delivered_delayed_phy_offsets.write() =
             update.delivered_delayed_phy_offsets.into_iter().collect();
 
-        // Remember the position of the last deletion or offset reset. A snapshot does not record
-        // when those happened. So use the snapshot's own position, unless a later record has a
-        // deletion or reset.
-        let delete_or_reset_position = update
-            .last_delete_or_reset_phy_offset
-            .unwrap_or(last_record.phy_offset);
-        self.last_delete_or_reset_phy_offset
-            .store(delete_or_reset_position, Ordering::Release);
+        // The *barrier* is the log position of the last deletion or offset reset. Offsets that a
+        // slave reports from before the barrier may be stale. If a change after the snapshot is a
+        // deletion or reset, `update` has the barrier. Otherwise use the snapshot's own position,
+        // because a snapshot does not record when the last deletion or reset happened.
+        let barrier_phy_offset = update
+            .last_barrier_phy_offset
+            .unwrap_or(snapshot_phy_offset);
+        self.last_barrier_phy_offset
+            .store(barrier_phy_offset, Ordering::Release);
 
-        // Replacing the tables of topics and groups rolls back any changes that are not in the log
-        // yet. Record the rollback as `None`, so that `flush_metadata` fails for the requests that
-        // made those changes.
+        // Replacing the tables of topics and groups discards any changes that are not in the log
+        // yet, so the requests that made those changes must fail. Those requests wait for the log
+        // in `flush_metadata`. Setting `metadata_end_phy_offset` to `None` makes that call fail.
         if self.has_unlogged_metadata() {
             inner.metadata_end_phy_offset = None;
         }
@@ -365,14 +443,10 @@ impl StateLog {
         self.offsets.replace_from_log(update.offsets);
         self.request_modes.replace(update.request_modes);
         if let Some(locks) = self.locks.get() {
+            let is_snapshot = true;
             locks.apply(update.locks, is_snapshot, self.clock.monotonic());
         }
         self.apply_progress(inner, &update.progress);
-
-        let snapshot_range =
-            first_record.phy_offset..last_record.phy_offset + u64::from(last_record.size);
-        self.set_snapshot(inner, Some(snapshot_range));
-        Ok(true)
     }
 
     /// Replaces the list of known topic deletions with the list from a snapshot, and applies the
@@ -407,8 +481,9 @@ impl StateLog {
         }
     }
 
-    /// Applies the change records at `queue_offsets` in the state log to the current state. All
-    /// records are read and merged first, so nothing is applied if one of them cannot be read.
+    /// Applies the change records at `queue_offsets` in the state log to the broker's state
+    /// (topics, groups, offsets and more). All records are read and merged first, so nothing is
+    /// applied if one of them cannot be read.
     fn apply_changes(
         &self,
         inner: &mut StateLogInner,
@@ -421,8 +496,8 @@ impl StateLog {
         }
         inner.bytes_since_snapshot += total_size(&records);
 
-        // Apply the deletions first, because all other values in `update` are newer than the
-        // deletions.
+        // Apply the deletions first. The merge has dropped the values that a deletion made
+        // obsolete, so the remaining values in `update` must survive the deletions.
         for (topic, position) in &update.deletion_phy_offset_by_topic {
             self.forget_topic(topic, *position);
             self.clear_queues(topic, *position);
@@ -431,6 +506,7 @@ impl StateLog {
             self.forget_group(group, *deletes_offsets);
         }
 
+        // Set the end offsets of the light queues.
         update.light_queue_max_offsets.visit(|queue, end| {
             let light_queue_id = 0;
             report_queue_error(
@@ -439,9 +515,16 @@ impl StateLog {
                 self.store.set_light_queue_end(queue, *end),
             );
         });
+
+        // Remember whether the last record announces a delivery of due messages that is not
+        // confirmed yet.
         inner.unfinished_delivery_intent = update.unfinished_delivery_intent;
-        self.last_delete_or_reset_phy_offset.fetch_max(
-            update.last_delete_or_reset_phy_offset.unwrap_or(0),
+
+        // A *barrier* is a change that can invalidate consumer offsets, such as a deletion or an
+        // offset reset. Remember the log position of the last barrier, because a slave's consumer
+        // offsets count as stale until the slave has read past that position.
+        self.last_barrier_phy_offset.fetch_max(
+            update.last_barrier_phy_offset.unwrap_or(0),
             Ordering::AcqRel,
         );
 
@@ -511,11 +594,11 @@ impl StateLog {
         }
     }
 
-    /// Sets the end offset of each queue to the value that it had on the master when the commit log
-    /// had reached `position`.
+    /// Sets the end offset of each queue to the value in `update`, which is a snapshot of the
+    /// master's state. The master read these values when its commit log had reached `position`.
     ///
-    /// A slave may have begun to replicate in the middle of the commit log. It then has no other
-    /// way to learn the end of a queue whose messages have all expired.
+    /// This is needed because a slave may have begun to replicate in the middle of the commit log.
+    /// Such a slave has no other way to learn the end of a queue whose messages have all expired.
     fn apply_queue_ends(&self, update: &MergedStateLogChanges, position: u64) {
         let queue_ends = &update.queue_max_offsets;
         let light_queue_ends = &update.light_queue_max_offsets;
@@ -565,13 +648,18 @@ impl StateLog {
         inner.snapshot_phy_range = snapshot;
     }
 
-    /// Detaches the state from the log, and calls `change` to replace it with a state that was
+    /// Detaches the state from the log, without changing the state.
+    pub fn detach(&self) {
+        self.detach_unless_grown(self.end_offset(), || {});
+    }
+
+    /// Detaches the state from the log, and calls `change` to replace the state with one that was
     /// fetched from another source. `end_offset` is the value that [`Self::end_offset`] had before
     /// that fetch.
     ///
-    /// Does nothing if records have arrived since then, because they may be newer than the fetched
-    /// state. Also does nothing if records cannot be read.
-    pub fn detach(&self, end_offset: i64, change: impl FnOnce()) {
+    /// Does nothing if the state log has grown beyond `end_offset`, because the new records may be
+    /// newer than the fetched state. Also does nothing if records cannot be read.
+    pub fn detach_unless_grown(&self, end_offset: i64, change: impl FnOnce()) {
         let mut inner = self.inner.lock();
         if self.is_writer.load(Ordering::Acquire) || self.end_offset() != end_offset {
             return;
@@ -586,8 +674,8 @@ impl StateLog {
     }
 
     /// Catches up with the log, and reattaches this broker's state to the log if the state is
-    /// detached. Call this when the master's own state is attached. Returns false if this broker's
-    /// log has no snapshot.
+    /// detached. Call this on a slave once the master's state follows the state log. Returns false
+    /// if this broker's log has no snapshot.
     pub fn attach(&self) -> bool {
         let mut inner = self.inner.lock();
         self.catch_up_or_detach(&mut inner);

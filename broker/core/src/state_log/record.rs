@@ -32,7 +32,8 @@ pub(super) const ITEMS_PER_ROW: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StateLogRecordKind {
     Changes,
-    /// A part of a snapshot. It takes effect only if the snapshot's `SnapshotEnd` record follows.
+    /// A part of a snapshot. The part takes effect only if the log also contains the `SnapshotEnd`
+    /// record of that snapshot.
     SnapshotPart,
     /// The last part of a snapshot.
     SnapshotEnd,
@@ -74,12 +75,12 @@ pub(super) enum StateLogRow {
     Timers(TimerDeliveryProgress),
     /// See [`DeliveryIntent::source_phy_offsets`].
     Delivering(Vec<u64>),
-    /// The log positions of delayed messages that have already been delivered, although the
-    /// recorded delivery progress may not cover them. This row occurs only in snapshots.
+    /// The log positions of delayed messages that have already been delivered. The recorded
+    /// delivery progress may not include these messages yet. This row occurs only in snapshots.
     Delivered(Vec<u64>),
-    /// The topic was deleted. The deletion covers everything of the topic that lies before
-    /// `position` in the log. If `position` is `None`, the position of this row's own record is
-    /// used.
+    /// The topic was deleted. The deletion applies to all of the topic's data that lies before
+    /// `position` in the log. If `position` is `None`, the log position of the record that contains
+    /// this row is used.
     TopicDeleted {
         topic: String,
         position: Option<u64>,
@@ -109,8 +110,7 @@ pub(super) enum StateLogRow {
     SnapshotEnd {
         /// Queue offset of the snapshot's first record.
         first: i64,
-        /// The queue ends in the snapshot were read when the log had reached at least this
-        /// position.
+        /// A log position. The log was at least this long when the snapshot's queue ends were read.
         position: u64,
     },
     /// Wraps a row that a broker may skip if it does not know that kind of row. This version of the
@@ -158,9 +158,9 @@ impl OffsetsByLightQueueName {
 }
 
 impl StateLogRow {
-    /// Whether this row is a *barrier*: a deletion, an offset reset or a new fork. Consumers may
-    /// have committed offsets to a slave before the slave received the barrier. The barrier
-    /// invalidates or limits those offsets.
+    /// Whether this row is a *barrier*: a deletion, an offset reset or a new fork of the log. A
+    /// slave receives a barrier with a delay, and consumers may commit offsets to the slave in the
+    /// meantime. When the barrier arrives, it invalidates or limits those offsets.
     pub(super) fn is_barrier(&self) -> bool {
         match self {
             Self::Offsets(row) => !row.reset_queue_ids.is_empty(),
@@ -223,8 +223,8 @@ impl From<ReadError> for StateLogRecordError {
     }
 }
 
-/// Encodes rows incrementally into record bodies of about `max_body_bytes` bytes, with at least one
-/// row each.
+/// Encodes rows incrementally into record bodies. Each body has about `max_body_bytes` bytes, and
+/// contains at least one row.
 pub(super) struct StateLogRecordEncoder {
     max_body_bytes: usize,
     pub(super) bodies: Vec<Vec<u8>>,
@@ -279,8 +279,8 @@ pub(super) fn decode(body: &[u8]) -> Result<Vec<StateLogRow>, StateLogRecordErro
     }
 }
 
-/// Decodes a record and merges its rows. Also checks that the rows survive encoding and decoding
-/// again.
+/// Fuzz target: decodes a record and merges its rows. Also checks that the rows can be encoded and
+/// decoded again.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(body: &[u8]) {
     let Ok(rows) = decode(body) else {
@@ -325,7 +325,8 @@ impl DelayProgress {
         self.timers = newer.timers.or(self.timers);
     }
 
-    /// Rows for the values that differ from those of `before`.
+    /// Returns a row for each value in `self` that differs from the corresponding value in
+    /// `before`.
     pub(super) fn rows_since(&self, before: &Self) -> Vec<StateLogRow> {
         let levels = self
             .offset_by_level
@@ -348,8 +349,8 @@ pub(super) struct MergedMetadataChanges {
     pub(super) groups: BTreeMap<String, Option<SubscriptionGroupRow>>,
 }
 
-/// The combined effect of a sequence of rows. It consists of all deletions, and of the latest value
-/// of each item that was not deleted afterwards.
+/// The combined effect of a sequence of state log rows. It contains all deletions. It also contains
+/// the latest value of each item, unless a later row has deleted the item.
 #[derive(Debug, Default)]
 pub(super) struct MergedStateLogChanges {
     pub(super) metadata: MergedMetadataChanges,
@@ -364,13 +365,13 @@ pub(super) struct MergedStateLogChanges {
     /// Rows about forks, in their order.
     pub(super) forks: Vec<ForkRow>,
     pub(super) progress: DelayProgress,
-    /// Set if the last merged row announces the delivery of a batch of due messages, and no row has
-    /// confirmed that delivery yet.
+    /// The announced delivery of a batch of due messages. This field is set if the last merged row
+    /// is such an announcement, and no row has confirmed the delivery yet.
     pub(super) unfinished_delivery_intent: Option<DeliveryIntent>,
     /// See [`StateLogRow::Delivered`].
     pub(super) delivered_delayed_phy_offsets: Vec<u64>,
     /// Position of the last record with a [barrier](StateLogRow::is_barrier).
-    pub(super) last_delete_or_reset_phy_offset: Option<u64>,
+    pub(super) last_barrier_phy_offset: Option<u64>,
     /// The position of each topic's last deletion.
     pub(super) deletion_phy_offset_by_topic: BTreeMap<String, u64>,
     /// The deleted groups, each with a flag that says whether its offsets are deleted, too.
@@ -381,19 +382,24 @@ pub(super) struct MergedStateLogChanges {
 }
 
 impl MergedStateLogChanges {
-    /// Merges one row of the state log into the state that was collected so far. `record_position`
-    /// is the log position of the record that contains the row.
+    /// Merges one row of a state log record into the state that was collected so far. The *state
+    /// log* consists of the records in the commit log that carry the broker's metadata and offsets.
+    /// `record_position` is the log position of the row's record.
     ///
     /// Rows must be pushed in log order, because a row overrides earlier values. The deletion of a
-    /// topic or group also removes the earlier values that belong to that topic or group.
+    /// topic or group also removes the earlier values that belong to that topic or group. In
+    /// `self.metadata`, the value `None` marks a deleted topic or group.
     pub(super) fn push(&mut self, row: StateLogRow, record_position: u64) {
         // A `Delivering` row announces a delivery of delayed messages. That delivery counts as
-        // unfinished only if no other row follows.
+        // unfinished only while its row is the last one. So every new row clears the earlier
+        // announcement.
         self.unfinished_delivery_intent = None;
 
-        // A barrier is a deletion, an offset reset or a new fork.
+        // A *barrier* is a row that invalidates or limits the offsets that consumers have committed
+        // to a slave. Barriers are deletions, offset resets, and rows that say that the log has
+        // lost its tail.
         if row.is_barrier() {
-            self.last_delete_or_reset_phy_offset = Some(record_position);
+            self.last_barrier_phy_offset = Some(record_position);
         }
 
         match row {
@@ -433,6 +439,9 @@ impl MergedStateLogChanges {
                 self.light_queue_max_offsets.remove_topic(&topic);
                 self.request_modes.retain(|mode| mode.topic != topic);
                 self.queue_max_offsets.remove(&topic);
+
+                // The deletion applies to the topic's data before `position`. Without a `position`,
+                // it applies to the data before this record.
                 self.deletion_phy_offset_by_topic
                     .insert(topic, position.unwrap_or(record_position));
             }

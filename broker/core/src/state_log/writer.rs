@@ -17,12 +17,11 @@ use crate::metadata::topic::STATE_TOPIC;
 const MAX_RECORD_BYTES: u64 = 64 * 1024;
 /// A segment has room for at least this many records.
 const MIN_RECORDS_PER_SEGMENT: u64 = 8;
-/// A new snapshot is due when the changes since the last snapshot are larger than this many bytes,
-/// and also more than twice as large as that snapshot. This limits how much a broker has to read at
-/// startup.
+/// A new snapshot is due when the changes since the last snapshot exceed both this many bytes and
+/// twice the size of that snapshot. The rule limits how much a broker has to read at startup.
 const MIN_CHANGE_BYTES: u64 = 4 << 20;
-/// When the log reaches a new segment, a snapshot is written, but only after the log has grown by
-/// this many times the size of the last snapshot.
+/// Limits how often a new log segment triggers a snapshot. Since the last snapshot, the log must
+/// have grown by more than this factor times the size of that snapshot.
 const LOG_BYTES_PER_SNAPSHOT_BYTE: u64 = 16;
 /// How many times an append to a busy log is retried, with [`BUSY_PAUSE`] before each retry.
 const BUSY_RETRIES: u32 = 50;
@@ -82,9 +81,9 @@ impl StateLog {
         inner.metadata_end_phy_offset.ok_or(PutError::NotLeader)
     }
 
-    /// Makes the next [`Self::tick`] write a snapshot if the state is detached from the log and has
-    /// topics, groups or users. Until that snapshot is written, this metadata exists only in the
-    /// broker's files.
+    /// Makes the next [`Self::tick`] write a snapshot if the broker has topics, groups or users,
+    /// but its state is detached (not derived from the log). Until that snapshot is written, this
+    /// metadata exists only in the broker's files.
     pub(crate) fn log_detached_metadata(&self) {
         let has_rows = |tables: &StateLogMetadataManagers| {
             !(tables.topics.rows().is_empty()
@@ -123,8 +122,8 @@ impl StateLog {
         metadata.map_or(0, |metadata| metadata.changes_pending_state_log.len())
     }
 
-    /// Records that the first `count` pending metadata changes are now in the log, before the
-    /// position `end`.
+    /// Records that the first `count` pending metadata changes have been appended to the log. `end`
+    /// is the log position at which those changes end.
     fn mark_metadata_logged(&self, inner: &mut StateLogInner, count: usize, end: u64) {
         if count > 0
             && let Some(metadata) = self.metadata.get()
@@ -134,8 +133,8 @@ impl StateLog {
         }
     }
 
-    /// Records progress in the delivery of delayed messages, for cases in which no message was
-    /// appended. The next [`Self::tick`] writes the progress to the log.
+    /// Records progress in the delivery of delayed messages. Use this method if the progress was
+    /// made without appending a message. The next [`Self::tick`] writes the progress to the log.
     pub fn note_progress(&self, progress: &DelayProgress) {
         let mut inner = self.inner.lock();
         if self.is_writer() {
@@ -143,9 +142,9 @@ impl StateLog {
         }
     }
 
-    /// Appends delayed messages that are due, followed by a record of the delivery progress that
-    /// covers them. The messages are copies of waiting messages, and `sources` has the log
-    /// positions of those originals.
+    /// Delivers delayed messages that are due, by appending copies of them. A state record with the
+    /// resulting delivery progress follows the copies. `sources` has the log positions of the
+    /// original, waiting messages.
     ///
     /// # Errors
     ///
@@ -161,7 +160,8 @@ impl StateLog {
         let mut inner = self.inner.lock();
         self.prepare_append(&mut inner)?;
 
-        // An append to a Raft log is atomic, so it needs no intent record.
+        // Normally, an intent record announces the delivery ahead of the messages. A Raft log needs
+        // no intent record, because its appends are atomic.
         let encode = |rows: &[StateLogRow]| record::encode(rows, usize::MAX).concat();
         let intent =
             (!self.store.is_raft_log()).then(|| encode(&[StateLogRow::Delivering(sources)]));
@@ -178,7 +178,7 @@ impl StateLog {
     }
 
     /// Sets the request mode (pull or pop) in which a group consumes a topic. If the log rejects
-    /// the change, a later snapshot contains it.
+    /// the append, the change is written later as part of a snapshot.
     pub fn set_request_mode(&self, mode: SetMessageRequestModeRequestBody) {
         let mut inner = self.inner.lock();
         self.write_or_defer(&mut inner, StateLogRow::RequestMode(mode.clone()));
@@ -197,13 +197,19 @@ impl StateLog {
         result.ok()
     }
 
-    /// Whether retention may delete `range` of the log. The state must survive the deletion, so a
-    /// flushed and confirmed snapshot must exist after the range. If this broker is the writer of
-    /// the state log, it appends such a snapshot when necessary.
+    /// Whether retention may delete `range` of the log.
     ///
-    /// A detached state is not derived from the log, so it allows any deletion.
+    /// The broker's state (metadata and consumer progress) is stored in the log too, and must
+    /// survive the deletion. So a *durable* snapshot of the state must exist after the range. A
+    /// snapshot is durable once it is both flushed and confirmed. If this broker is the writer of
+    /// the state log, it appends a snapshot when necessary.
+    ///
+    /// The state can also be *detached*, which means that it is not derived from the log. Any range
+    /// may be deleted then.
     pub fn can_release(&self, range: &Range<u64>) -> bool {
         let mut inner = self.inner.lock();
+
+        // Apply the new state records of the log first. An invalid record detaches the state.
         self.catch_up_or_detach(&mut inner);
 
         // Any durable snapshot after the range is enough, even if a newer snapshot is not durable
@@ -220,41 +226,45 @@ impl StateLog {
             return true;
         }
 
-        // The writer appends a snapshot if there is none, or if the newest snapshot begins before
-        // the end of the range. It does not if that snapshot also ends within the range and nothing
-        // follows it in the log, because a new snapshot would only repeat it.
-        let is_at_log_end = |snapshot_range: &Range<u64>| {
-            snapshot_range.end <= range.end && snapshot_range.end == self.store.appended_offset()
-        };
-        let blocks_retention = |snapshot_range: &Range<u64>| {
-            snapshot_range.start < range.end && !is_at_log_end(snapshot_range)
-        };
-        let needs_new_snapshot = self.is_writer()
-            && inner
-                .snapshot_phy_range
-                .as_ref()
-                .is_none_or(blocks_retention);
+        let needs_new_snapshot = self.is_writer() && self.needs_snapshot_after(&inner, range);
         if needs_new_snapshot && let Err(error) = self.write_snapshot(&mut inner) {
             tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
         }
 
-        // Without a snapshot, the state is detached.
+        // If the state is based on no snapshot, it is detached and needs nothing in `range`.
         let Some(snapshot) = inner.snapshot_phy_range.clone() else {
             return true;
         };
 
-        // Wait for the newest snapshot to become durable, without holding the lock.
+        // The newest snapshot allows the deletion if it lies after the range and becomes durable.
+        // Wait for the flush without holding the lock.
         drop(inner);
         snapshot.start >= range.end
             && self.store.wait_flushed(snapshot.end, FLUSH_TIMEOUT)
             && self.store.confirm_offset() >= snapshot.end
     }
 
+    /// Whether a new snapshot must be appended before `range` of the log can be deleted.
+    fn needs_snapshot_after(&self, inner: &StateLogInner, range: &Range<u64>) -> bool {
+        let Some(newest_snapshot) = &inner.snapshot_phy_range else {
+            return true;
+        };
+        if newest_snapshot.start >= range.end {
+            return false;
+        }
+
+        // If the newest snapshot ends within `range` and is also the last thing in the log, a new
+        // snapshot would only repeat the newest one.
+        let would_repeat_snapshot =
+            newest_snapshot.end <= range.end && newest_snapshot.end == self.store.appended_offset();
+        !would_repeat_snapshot
+    }
+
     /// Whether a new snapshot should be written. That is the case after many changes, or when the
     /// log has reached a new segment.
     ///
     /// A replica can delete a segment only if a snapshot follows that segment, and a replica cannot
-    /// request a snapshot. So nearly every segment gets one.
+    /// request a snapshot. So the master writes a snapshot in nearly every segment.
     fn is_snapshot_due(&self, inner: &StateLogInner) -> bool {
         let log_start = self.store.min_phy_offset();
         let log_end = self.store.appended_offset();
@@ -287,8 +297,9 @@ impl StateLog {
         Ok(())
     }
 
-    /// Appends all unlogged changes to the log. If that fails, the changes are kept for the next
-    /// attempt.
+    /// Appends all *unlogged* changes to the state log. The state log records the broker's metadata
+    /// and the progress of its consumers, and a change is unlogged while it exists only in memory.
+    /// If the append fails, the changes are kept for the next attempt.
     pub(super) fn write_changes(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
         let has_changes = self.offsets.has_unlogged()
             || self.has_unlogged_metadata()
@@ -297,22 +308,24 @@ impl StateLog {
             || self.must_log_forks()
             || inner.delay_progress != inner.logged_delay_progress;
 
-        // Only the writer of the state log may return early. Any other broker must get the error
-        // that `prepare_append` returns.
+        // Only the *writer*, which is the master, may write the state log. Any other broker must
+        // get an error even if there is nothing to write. So such a broker continues to
+        // `prepare_append`, which returns that error.
         if !has_changes && !inner.needs_snapshot && self.is_writer() {
             return Ok(());
         }
         self.prepare_append(inner)?;
 
-        // The log must not show an unlock or a subscription before the offset that belongs to it: a
-        // consumer commits its offset before it unlocks its queue, and a subscription depends on
-        // the offset at which it begins. So collect the locks and subscriptions before the offsets,
-        // but append them after the offsets.
+        // Two kinds of changes depend on a consumer offset. A consumer commits its offset before it
+        // unlocks its queue, and a subscription to a lite topic needs the offset at which it
+        // begins. The log must never show such a change without its offset. So take the locks and
+        // subscriptions first: their offsets are then sure to be among the offsets taken next.
         let unlogged_locks = self.locks.get().map(|locks| (locks, locks.take_unlogged()));
         let subscription_rows = self.lite_subscriptions.take_unlogged();
         let has_subscription_rows = !subscription_rows.is_empty();
         let offset_rows = self.offsets.take_unlogged(ITEMS_PER_ROW);
 
+        // In the log, the offsets must precede the locks and subscriptions that depend on them.
         let mut rows = inner
             .delay_progress
             .rows_since(&inner.logged_delay_progress);
@@ -344,9 +357,9 @@ impl StateLog {
         Ok(())
     }
 
-    /// Appends the unlogged changes of topics, groups and users, and then `rows`. The order
-    /// matters, because `rows` may depend on those changes. Returns the log position at which the
-    /// last appended record starts.
+    /// Appends `rows` to the state log. Any changes of topics, groups and users that are not logged
+    /// yet are appended first, because `rows` may depend on those changes. Returns the log position
+    /// at which the last appended record starts, or 0 if there was nothing to append.
     pub(super) fn write_rows(
         &self,
         inner: &mut StateLogInner,
@@ -363,19 +376,21 @@ impl StateLog {
         }
         all_rows.extend(rows);
 
-        // A barrier is a row, such as a deletion or a reset, that invalidates earlier consumer
-        // offsets. The position of the last record with a barrier is remembered below.
+        // A *barrier* is a row, such as a deletion or a reset, that invalidates earlier consumer
+        // offsets. If there is a barrier among the rows, the loop below records the position of the
+        // last appended record in `last_barrier_phy_offset`.
         let has_barrier = all_rows.iter().any(StateLogRow::is_barrier);
 
-        // The log range of the last appended record. If there are no rows, nothing is appended, and
-        // the initial value stands in: it ends where the logged metadata ends.
+        // The log range of the last appended record. The initial value matters only if nothing is
+        // appended. The function then returns 0, and the end of the logged metadata stays where it
+        // is.
         let mut last_record = 0..inner.metadata_end_phy_offset.unwrap_or(0);
         for body in record::encode(&all_rows, self.record_limit()) {
             let appended = self.write_record(StateLogRecordKind::Changes, &body)?;
             inner.bytes_since_snapshot += appended.end_phy_offset - appended.phy_offset;
             last_record = appended.phy_offset..appended.end_phy_offset;
             if has_barrier {
-                self.last_delete_or_reset_phy_offset
+                self.last_barrier_phy_offset
                     .store(last_record.start, Ordering::Release);
             }
         }
@@ -384,12 +399,15 @@ impl StateLog {
         Ok(last_record.start)
     }
 
-    /// Appends a snapshot of the whole state. Afterwards the state is *attached*, which means that
-    /// it can be derived from the log.
+    /// Appends a snapshot of the whole state (metadata and consumer progress) to the log.
+    ///
+    /// The state is *detached* while it cannot be derived from the log, for example before the
+    /// first snapshot. A detached state is stored only in the JSON metadata files. A snapshot
+    /// *attaches* the state, because the state can be derived from the log again.
     fn write_snapshot(&self, inner: &mut StateLogInner) -> Result<(), PutError> {
-        // Encoding the snapshot marks the changed consumer offsets as logged, so from here on only
-        // a snapshot can log them. Set `needs_snapshot` first, so that another snapshot is
-        // attempted if this one fails.
+        // Encoding the snapshot marks the changed consumer offsets as logged. If the snapshot then
+        // fails, only another snapshot can log these offsets. So set `needs_snapshot` first, and
+        // clear it only after success.
         inner.needs_snapshot = true;
         let metadata_change_count = self.unlogged_metadata_count();
         let bodies = self.encode_snapshot(inner);
@@ -400,22 +418,9 @@ impl StateLog {
         self.store
             .check_writable(AppendPriority::Essential, total_size)?;
 
-        // Append the records, and track the log range that they span.
-        let mut snapshot_range = None::<Range<u64>>;
-        let mut snapshot_bytes = 0;
-        for (index, body) in bodies.iter().enumerate() {
-            let kind = if index + 1 == bodies.len() {
-                StateLogRecordKind::SnapshotEnd
-            } else {
-                StateLogRecordKind::SnapshotPart
-            };
-            let appended = self.write_record(kind, body)?;
-            let start = snapshot_range.map_or(appended.phy_offset, |range| range.start);
-            snapshot_range = Some(start..appended.end_phy_offset);
-            snapshot_bytes += appended.end_phy_offset - appended.phy_offset;
-            self.last_delete_or_reset_phy_offset
-                .store(appended.phy_offset, Ordering::Release);
-        }
+        // `snapshot_range` is the part of the log that the records span. It would be `None` only if
+        // there were no records.
+        let (snapshot_range, snapshot_bytes) = self.write_snapshot_records(&bodies)?;
 
         let was_detached = inner.snapshot_phy_range.is_none();
         if was_detached && let Some(snapshot_range) = &snapshot_range {
@@ -425,10 +430,12 @@ impl StateLog {
             self.store.wait_flushed(snapshot_range.end, FLUSH_TIMEOUT);
         }
 
-        // The snapshot includes the pending metadata changes, so mark them as logged. For a pending
-        // deletion that has no record of its own, the snapshot counts as that record.
+        // The snapshot includes the pending metadata changes, so mark them as logged.
         let snapshot_end = snapshot_range.as_ref().map_or(0, |range| range.end);
         self.mark_metadata_logged(inner, metadata_change_count, snapshot_end);
+
+        // A pending deletion has no `record_end_phy_offset` yet if its logging was deferred to the
+        // next snapshot. This snapshot counts as the record of such a deletion.
         for deletion in &mut inner.pending_deletions {
             deletion.record_end_phy_offset.get_or_insert(snapshot_end);
             inner.metadata_end_phy_offset = Some(snapshot_end);
@@ -442,12 +449,41 @@ impl StateLog {
         Ok(())
     }
 
-    /// Encodes the whole state as a snapshot, and returns the bodies of its records. Afterwards no
-    /// consumer offset counts as unlogged, because the snapshot includes them all.
+    /// Appends the records of a snapshot. Returns the log range that they span, and their total
+    /// size. The range may also contain other records.
+    fn write_snapshot_records(
+        &self,
+        bodies: &[Vec<u8>],
+    ) -> Result<(Option<Range<u64>>, u64), PutError> {
+        let mut snapshot_range = None::<Range<u64>>;
+        let mut snapshot_bytes = 0;
+        for (index, body) in bodies.iter().enumerate() {
+            let kind = if index + 1 == bodies.len() {
+                StateLogRecordKind::SnapshotEnd
+            } else {
+                StateLogRecordKind::SnapshotPart
+            };
+            let appended = self.write_record(kind, body)?;
+
+            let start = snapshot_range.map_or(appended.phy_offset, |range| range.start);
+            snapshot_range = Some(start..appended.end_phy_offset);
+            snapshot_bytes += appended.end_phy_offset - appended.phy_offset;
+            self.last_barrier_phy_offset
+                .store(appended.phy_offset, Ordering::Release);
+        }
+        Ok((snapshot_range, snapshot_bytes))
+    }
+
+    /// Encodes the whole state as a snapshot, and returns the bodies of the snapshot's records. The
+    /// state is the broker's metadata and the progress of its consumers. Each record holds a
+    /// sequence of *rows*, and each row holds one piece of the state.
+    ///
+    /// As a side effect, all consumer offsets are marked as logged, because the snapshot includes
+    /// them.
     fn encode_snapshot(&self, inner: &StateLogInner) -> Vec<Vec<u8>> {
-        // The snapshot contains the end offsets of the queues, and a log position. Readers rely on
-        // these end offsets covering every message before that position. So read the position
-        // first.
+        // The snapshot contains `position` and the end offset of each queue. A broker that loads
+        // the snapshot assumes that these end offsets include every message before `position`. So
+        // read `position` before the end offsets.
         let position = self.store.appended_offset();
         let log_start = self.store.min_phy_offset();
         let mut encoder = StateLogRecordEncoder::new(self.record_limit());
@@ -459,7 +495,7 @@ impl StateLog {
         // A topic that is being deleted is no longer in the topic table, but belongs in the
         // snapshot until its deletion is logged.
         if let Some(metadata) = self.metadata.get() {
-            let topics_being_deleted = inner.topic_deletions_to_append.iter();
+            let topics_being_deleted = inner.configs_awaiting_deletion_record.iter();
             encoder
                 .extend(topics_being_deleted.map(|topic| StateLogRow::Topics(vec![topic.clone()])));
             encoder.extend(metadata.snapshot_rows(self.row_limit()));
@@ -470,9 +506,14 @@ impl StateLog {
         encoder.extend(modes.into_iter().map(StateLogRow::RequestMode));
         self.snapshot_delivered_messages(log_start, &mut encoder);
 
-        // Read the idle offsets of light queues before the table of active offsets. An idle offset
-        // that changes meanwhile moves into that table, so this order does not miss it.
+        // The snapshot includes all consumer offsets, so none of them remains to be logged.
         self.offsets.clear_unlogged();
+
+        // A light queue is an additional queue that a message can enter, such as that of a lite
+        // topic. A consumer offset in such a queue may be *idle*: it is then kept outside the table
+        // of active offsets, and moves into that table when it changes. So encode the light queues
+        // with their idle offsets first, and the active offsets second. Otherwise an offset that
+        // moves in between would be missed.
         self.snapshot_light_queues(inner, &mut encoder);
         let offsets = self.offsets.rows(ITEMS_PER_ROW);
         encoder.extend(offsets.into_iter().map(StateLogRow::Offsets));
@@ -480,6 +521,8 @@ impl StateLog {
         if let Some(locks) = self.locks.get() {
             encoder.extend(locks.rows().into_iter().map(StateLogRow::QueueLock));
         }
+
+        // Encode the *forks*, which are the places at which the log has lost its tail.
         let forks = self.forks.snapshot_rows();
         encoder.extend(forks.into_iter().map(StateLogRow::Forks));
         let subscriptions = self.lite_subscriptions.snapshot_rows();
@@ -501,8 +544,8 @@ impl StateLog {
         encoder.bodies
     }
 
-    /// Encodes the topic deletions that lie after `log_start` into a snapshot. Older deletions are
-    /// forgotten.
+    /// Encodes the topic deletions whose log position is after `log_start` into a snapshot. Older
+    /// deletions are forgotten.
     fn snapshot_topic_deletions(&self, log_start: u64, encoder: &mut StateLogRecordEncoder) {
         self.deletion_phy_offset_by_topic
             .write()
@@ -563,15 +606,15 @@ impl StateLog {
         MAX_RECORD_BYTES.min(self.store.segment_size() / MIN_RECORDS_PER_SEGMENT) as usize
     }
 
-    /// Maximum size of a row that holds many topics, groups or users. The limit leaves room in the
-    /// record for the overhead of encryption.
+    /// The maximum size of a row that holds many topics, groups or users. The limit leaves room for
+    /// the overhead of encryption in the record that contains the row.
     fn row_limit(&self) -> u64 {
         self.record_limit() as u64 / 2
     }
 
     /// Appends one state record. If the log is busy, the append is retried for a while, so that a
-    /// large snapshot need not start again. An append to a Raft log is not retried, because that
-    /// log may stay busy for as long as the group has no majority.
+    /// large snapshot does not have to be written again from the start. An append to a Raft log is
+    /// not retried, because that log may stay busy for as long as the group has no majority.
     fn write_record(
         &self,
         kind: StateLogRecordKind,

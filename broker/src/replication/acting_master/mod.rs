@@ -6,10 +6,10 @@
 //! stays a copy of the master's.
 //!
 //! The slave records its progress in the metadata that it otherwise copies from its master:
-//! consumer offsets (request code 43), delay offsets (45) and the timer checkpoint (60). In its
-//! response to HA_PEER_INFO, the slave also lists the messages that it has sent beyond these
-//! positions. A returning master first asks the slave to stop (906), then copies all of this
-//! progress, and only then registers.
+//! consumer offsets (request code 43), delay offsets (45) and the timer checkpoint (60). The slave
+//! may have sent further messages that this metadata does not cover yet. It lists those in its
+//! response to HA_PEER_INFO. A returning master first asks the slave to stop (906), then copies all
+//! of this progress, and only then registers.
 
 mod rule;
 mod sender;

@@ -46,8 +46,8 @@ pub(super) struct MasterAbsenceTracker {
 
 impl MasterAbsenceTracker {
     /// Decides whether this slave begins or stops acting for its master. The slave acts if the
-    /// master has been absent for `master_absence_timeout`, and the slave has the smallest id of
-    /// all registered members.
+    /// master has been absent for `master_absence_timeout`, and the slave has the smallest id among
+    /// the group's members that are registered with the name servers.
     ///
     /// `fetch_members` asks the name servers for the members of the broker group, and returns
     /// `None` if no name server answers. It is called only after the timeout has passed.
@@ -56,6 +56,9 @@ impl MasterAbsenceTracker {
         view: &SlaveView,
         fetch_members: impl FnOnce() -> Option<MemberAddresses>,
     ) -> ActingMasterDecision {
+        // When a master returns, it asks this slave to stop acting, and only then registers with
+        // the name servers. To cover that gap, the master counts as present for a grace period
+        // after its request.
         let is_master_returning = view
             .master_returned_at
             .is_some_and(|returned_at| view.now.saturating_sub(returned_at) < MASTER_RETURN_GRACE);

@@ -1,5 +1,5 @@
-//! While a broker group has no master, sends the group's due messages to other masters of the
-//! cluster, as a producer would.
+//! While a broker group has no master, its acting master sends the group's due messages to other
+//! masters of the cluster, as a producer would.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ const ROUTE_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of cached routes.
 const MAX_ROUTES: usize = 10_000;
 
-/// Whether a response code means that the message is stored. That includes the codes with which a
-/// master reports a slow disk, or slow or missing slaves.
+/// Whether a response code means that the message is stored. Besides success, this is true for the
+/// codes that report a slow disk, a slow slave or a missing slave.
 fn is_stored(code: i32) -> bool {
     matches!(
         code,

@@ -12,7 +12,8 @@ const MAGIC: &[u8; 4] = b"RCDL";
 const VERSION: u8 = 2;
 /// The length of the head of a greeting: the magic, the version and the length field.
 pub(super) const HEAD: usize = 7;
-/// The maximum total size of the fields, in bytes. It is far above what they need.
+/// The maximum total size of a greeting's fields, in bytes. The limit is far above their actual
+/// size.
 pub(super) const MAX_FIELDS_BYTES: usize = 4096;
 
 // The numbers that identify the fields of a greeting.
@@ -45,7 +46,7 @@ pub struct RaftHandshakeMemberInfo {
 pub(crate) enum RaftChannelKind {
     /// Messages without frames: heartbeats, votes and responses.
     Control,
-    /// Entries, and messages that must stay in order with them.
+    /// Messages with log entries, and other messages that must stay in order with the entries.
     Entries,
 }
 

@@ -48,8 +48,9 @@ impl RaftDriverWatchdog {
         Duration::from_millis(self.now_ms().saturating_sub(last)) >= self.stall_timeout
     }
 
-    /// Locks the flag that says whether the watchdog took the broker's role away because the
-    /// group's thread was stalled. While the guard is held, no other thread can take the role away.
+    /// Locks the step-down flag. The flag is true if the watchdog has taken the broker's role away
+    /// because the group's thread was stalled. While the guard is held, no other thread can take
+    /// the role away.
     pub(super) fn lock_step_down_flag(&self) -> MutexGuard<'_, bool> {
         self.has_stepped_down_on_stall.lock()
     }

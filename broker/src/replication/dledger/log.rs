@@ -24,15 +24,15 @@ use tokio::time::Instant;
 
 /// How long the flush of the existing log may take at startup.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a slow disk before the leader's entries are rejected.
+/// How long a follower waits for its slow disk before it rejects the leader's entries.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
-/// The back-off after a wait for the disk has timed out. During the back-off, the leader's entries
-/// are rejected without waiting again. The member must not wait all the time, because it cannot
-/// handle heartbeats and votes while it waits.
+/// After a wait for the disk has timed out, a follower rejects the leader's entries for this long
+/// without waiting again. The follower needs this break because it cannot handle heartbeats and
+/// votes while it waits for the disk.
 const CAPACITY_BACKOFF: Duration = Duration::from_millis(200);
 
-// The store rewrites entries of these kinds when it restores a log. So the store's numbers for the
-// kinds must match those of `RaftEntryKind`.
+// When the store restores a log, it rewrites entries of the following kinds. So the store and
+// `RaftEntryKind` must use the same numbers for these kinds.
 const _: () = assert!(
     RaftEntryKind::Empty as u32 == RaftFrameHeader::EMPTY
         && RaftEntryKind::Change as u32 == RaftFrameHeader::CHANGE
@@ -55,7 +55,7 @@ pub struct RaftCommitLog {
     /// ascending order.
     unpersisted_ends_by_index: VecDeque<(u64, u64)>,
     /// When the member last waited for room in the store. `None` while there is room.
-    last_waited_for_space_at: Option<Instant>,
+    capacity_backoff_started_at: Option<Instant>,
     read_error_throttle: RefCell<LogThrottle>,
 }
 
@@ -72,7 +72,7 @@ impl RaftCommitLog {
             store,
             sync_flush,
             unpersisted_ends_by_index: VecDeque::new(),
-            last_waited_for_space_at: None,
+            capacity_backoff_started_at: None,
             read_error_throttle: RefCell::default(),
         })
     }
@@ -193,7 +193,7 @@ impl RaftEntryLog for RaftCommitLog {
         // heartbeats and votes while it waits. So after a wait that did not help, back off: do not
         // wait again for `CAPACITY_BACKOFF`.
         let is_backing_off = self
-            .last_waited_for_space_at
+            .capacity_backoff_started_at
             .is_some_and(|waited_at| waited_at.elapsed() < CAPACITY_BACKOFF);
         if !self.store.has_capacity(bytes) && !is_backing_off {
             self.store
@@ -201,12 +201,13 @@ impl RaftEntryLog for RaftCommitLog {
         }
 
         if self.store.has_capacity(bytes) {
-            self.last_waited_for_space_at = None;
+            self.capacity_backoff_started_at = None;
             return true;
         }
 
-        // There is no room. Warn only once until there is room again.
-        if self.last_waited_for_space_at.is_none() {
+        // There is no room. Warn only once until there is room again: `capacity_backoff_started_at`
+        // is `None` only at the first failure in a row.
+        if self.capacity_backoff_started_at.is_none() {
             tracing::warn!(
                 "entries of the leader are refused: the disk is full, or too far behind"
             );
@@ -214,7 +215,7 @@ impl RaftEntryLog for RaftCommitLog {
 
         // This call has waited in vain, unless it was backing off. So start a new backoff.
         if !is_backing_off {
-            self.last_waited_for_space_at = Some(Instant::now());
+            self.capacity_backoff_started_at = Some(Instant::now());
         }
         false
     }
@@ -222,11 +223,11 @@ impl RaftEntryLog for RaftCommitLog {
     fn append(&mut self, entry: &RaftEntryDescriptor, frame: &[u8]) -> io::Result<()> {
         let header = RaftFrameHeader::parse(frame).ok_or(io::ErrorKind::InvalidData)?;
 
-        // A former leader's store must stop accepting messages before it takes another leader's
-        // entries.
+        // This member may have been the leader until now. Its store must stop accepting messages
+        // from producers before it appends the new leader's entries.
         if !self.store.is_following() {
             self.store.close_gate();
-            self.store.follow_log().map_err(io_error)?;
+            self.store.start_dispatching_from_log().map_err(io_error)?;
         }
         self.store
             .append_received(&header, frame)
@@ -326,7 +327,7 @@ impl RaftFrameAppendHook for RaftEntryIndexAssigner {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError> {
         let assignment = self
             .gate
-            .stamp_as(
+            .register_frame_as(
                 entry.term,
                 entry.index,
                 RaftEntryKind::Records,
@@ -365,11 +366,12 @@ pub struct PersistedRaftState {
 
 impl PersistedRaftState {
     /// Whether the log may lack entries that this member has acknowledged. `end` is where the log
-    /// ended when it was opened. A loss is possible if acknowledged entries were only in memory
-    /// when the machine went down, or if entries that are known to be committed are missing.
+    /// ended when it was opened. A loss is possible in two cases. Either the machine went down
+    /// while acknowledged entries were only in memory, or the log ends before a position that is
+    /// known to be committed.
     ///
-    /// The store's own files cannot answer this question. They may not have been synced yet when
-    /// the member voted, and they do not record the flush mode.
+    /// The decision uses the Raft state file rather than the store's own files. The store's files
+    /// may not have been synced yet when the member voted, and they do not record the flush mode.
     pub fn may_have_lost(&self, last_shutdown: LastShutdown, end: u64) -> bool {
         let is_memory_lost = match last_shutdown {
             LastShutdown::Clean => false,
@@ -381,9 +383,9 @@ impl PersistedRaftState {
 }
 
 /// The member's state file, which is named `state` and lies in the directory of the log. The file
-/// contains Raft's hard state, which is synced before any message that depends on it is sent. The
-/// file also contains a position up to which the log was committed. After a restart, the queues
-/// need not be rebuilt before that position.
+/// contains Raft's hard state. The hard state is synced to disk before the member sends any Raft
+/// message that depends on it. The file also contains a position up to which the log was committed.
+/// After a restart, the queues do not have to be rebuilt for the records below that position.
 ///
 /// Layout: the committed position (8 bytes), the boot id (16 bytes), whether the flush mode is
 /// SYNC_FLUSH (1 byte), and the hard state.
@@ -401,9 +403,9 @@ fn state_path(directory: &Path) -> PathBuf {
 }
 
 impl RaftStateFile {
-    /// Creates a writer for the state file in `directory`. `committed` provides the position up to
-    /// which the log of `store` is committed, and is read on each save. `is_sync_flush` says
-    /// whether this member acknowledges only entries that are on disk.
+    /// Creates a writer for the state file in `directory`. On each save, the writer reads from
+    /// `committed` how far the log of `store` is committed. `is_sync_flush` says whether this
+    /// member acknowledges only entries that are on disk.
     pub fn new(
         directory: &Path,
         committed: Arc<AtomicU64>,
@@ -453,10 +455,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<PersistedRaftState> {
 
 impl HardStateStore for RaftStateFile {
     fn save(&mut self, state: &HardState) -> io::Result<()> {
-        // Save a committed position no higher than this member's persisted log. The other members
-        // may have committed entries that are still only in this member's memory. If a power cut
-        // destroyed these entries, a higher position would wrongly suggest that this member had
-        // lost entries that it acknowledged.
+        // Limit the saved commit position to the end of this member's persisted log. The other
+        // members may have committed entries that this member has only in memory. If a power cut
+        // destroyed these entries, a higher saved position would wrongly suggest that this member
+        // had lost acknowledged entries.
         let persisted_offset = if self.sync_flush {
             self.store.flushed_offset()
         } else {

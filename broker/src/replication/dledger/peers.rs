@@ -27,7 +27,8 @@ impl RaftPeerIdentities {
         }
     }
 
-    /// Records the identity that another member, `caller`, has announced in its handshake.
+    /// Records the identity and the settings that another member of the DLedger group, `caller`,
+    /// has announced in its handshake.
     ///
     /// Fails if the caller's segment size differs from this member's; the connection must then be
     /// rejected. A different flush mode only causes a warning.

@@ -5,8 +5,8 @@
 //! sends messages.
 //!
 //! After a truncation of the log, the pending send requests are answered with "outcome unknown"
-//! **before** the commit position moves. Otherwise a client could get a success for a message whose
-//! place in the log was taken by a message of another leader.
+//! **before** the commit position moves. Otherwise a client could be told that its message is
+//! stored, although a message from another leader has replaced that message in the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -48,26 +48,27 @@ use super::transport::{
 };
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 
-/// The maximum number of bytes that are appended but not committed. Further messages are rejected
-/// with SYSTEM_BUSY.
+/// The maximum number of bytes that may be appended but not yet committed. At this limit, new
+/// messages are rejected with SYSTEM_BUSY.
 const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
-/// The maximum number of missed ticks that the group's thread runs at once after a pause, such as a
-/// SIGSTOP or a disk that hangs.
+/// The group's thread misses ticks while it is paused, for example by a SIGSTOP or a hanging disk.
+/// This is the maximum number of missed ticks that the thread runs at once afterwards.
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// How long an admin request waits for the response of the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stopping leader waits for a member that could take over the leadership.
+/// How long a leader that is shutting down waits until some member is able to take over the
+/// leadership.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which the watchdog checks whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the leader waits before it registers with the name servers again, after an inactive
-/// member has returned. The returning member may still have registered as master, and a 4.x name
-/// server accepts that. The leader must overwrite that registration.
+/// When an inactive member returns, the leader waits this long and then registers with the name
+/// servers again. The returning member may have registered as master, and a 4.x name server accepts
+/// such a registration. The leader must overwrite it.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 /// How many times a leader tries to register if no name server lists it. After these attempts, it
 /// hands the leadership to another member.
 const REGISTRATION_ATTEMPTS: u32 = 3;
-/// The interval in which a leader checks that a name server lists it.
+/// The interval at which a leader checks that at least one name server lists it.
 const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type ReplySender<T> = mpsc::Sender<T>;
@@ -78,8 +79,8 @@ enum RaftDriverEvent {
     /// A connection to or from the member with this id was lost.
     PeerLost(u64),
     TransportFailed,
-    /// The broker is about to stop. The member must hand over the leadership, and must not seek it
-    /// again.
+    /// The broker is about to stop. The member must hand over the leadership, and must not try to
+    /// become leader again.
     Retire,
     /// Transfer the leadership to this member, or to the best successor if `None`.
     Transfer(Option<u64>, ReplySender<Result<(), RaftAdminRequestError>>),
@@ -290,8 +291,9 @@ impl DLedgerHandle {
             == config::broker::FlushDiskType::SyncFlush;
         let inbox = Arc::new(RaftDriverInbox::default());
 
-        // Make the store wake the driver when the log advances. The returned gate assigns Raft
-        // indexes to appended messages. Then open the Raft member on the store's log.
+        // Install hooks that make the store wake the driver when the log advances. The hooks come
+        // with the *proposal gate*, which assigns Raft indexes to appended messages. Then open the
+        // Raft member on the store's log.
         let proposal_gate = install_store_hooks(&store, &inbox);
         let (member, visible_phy_offset) =
             open_member(broker, &startup_state, &config, proposal_gate, sync_flush)?;
@@ -385,7 +387,7 @@ impl DLedgerHandle {
             .unwrap_or(Err(RaftAdminRequestError::Busy))
     }
 
-    /// The state of the member, as last published by its thread.
+    /// The status of the local Raft member, as last published by the group's thread.
     pub fn status(&self) -> Option<RaftStatus> {
         self.status.lock().clone()
     }
@@ -431,33 +433,15 @@ impl DLedgerHandle {
     /// Builds the row for the group member `id` in the response to DLEDGER_STATUS. `status` is the
     /// Raft status of the local member.
     fn member_report(&self, status: &RaftStatus, id: u64) -> DLedgerMember {
-        // There are three cases. For another member, `status.peers` has its progress, if the local
-        // member knows it. For the local member, `status` itself has the values. A member of
-        // unknown progress is reported as inactive.
-        let peer = status.peers.iter().find(|peer| peer.id == id);
-        let (match_index, is_active, may_vote_and_ack, may_lead) = match peer {
-            Some(peer) => (
-                peer.match_index,
-                peer.is_recently_active,
-                peer.may_vote_and_ack,
-                peer.may_lead,
-            ),
-            None if id == status.id => (
-                status.persisted_index,
-                true,
-                status.data_loss_state == RaftMemberDataLossState::Recovered,
-                status.ineligibility.is_none(),
-            ),
-            None => (0, false, false, false),
-        };
+        let progress = member_progress(status, id);
 
         let flush_disk_type = self.peers.flush_disk_type(id).unwrap_or_default();
         let address = status.membership.addresses.get(&id);
 
-        // The lag is the number of bytes in the local log after the last entry that the member `id`
-        // has. If the position of that entry is unknown or cannot be read, the lag is the whole
-        // local log.
-        let matched_entry_end = self.store.entry_end(match_index).ok().flatten();
+        // The lag is the number of local log bytes that the member `id` lacks. It is counted from
+        // the end of that member's last entry. If the position of that entry is unknown or cannot
+        // be read, the lag is the size of the whole local log.
+        let matched_entry_end = self.store.entry_end(progress.match_index).ok().flatten();
         let replicated_offset = matched_entry_end.unwrap_or(self.store.min_phy_offset());
         let lag_bytes = self
             .store
@@ -467,10 +451,10 @@ impl DLedgerHandle {
         DLedgerMember {
             id: name_of(id),
             address: address.cloned().unwrap_or_default(),
-            match_index: saturating_i64(match_index),
-            recently_active: is_active,
-            sure: may_vote_and_ack,
-            may_lead,
+            match_index: saturating_i64(progress.match_index),
+            recently_active: progress.is_recently_active,
+            sure: progress.may_vote_and_ack,
+            may_lead: progress.may_lead,
             flush_disk_type: flush_disk_type.to_owned(),
             voter: status.membership.voters.contains(&id),
             lag_bytes: saturating_i64(lag_bytes),
@@ -518,7 +502,8 @@ impl DLedgerHandle {
             };
 
             // Try to register a few more times before handing over the leadership. A name server
-            // may have just restarted, and the other member may simply have registered there first.
+            // may have just restarted, and the successor may simply have registered there before
+            // this leader did.
             broker.node.registrar.register_all();
             attempts += 1;
             if attempts > REGISTRATION_ATTEMPTS {
@@ -532,8 +517,8 @@ impl DLedgerHandle {
         }
     }
 
-    /// If this broker is a master that no name server lists, returns the id of a registered member
-    /// that could take over.
+    /// If this broker is a master that no name server lists, returns the id of a member that could
+    /// take over. That member must be registered with a name server.
     async fn registered_successor(&self, broker: &BrokerState) -> Option<u64> {
         if !broker.node.is_master() || broker.node.registrar.state().registered_servers() > 0 {
             return None;
@@ -609,11 +594,43 @@ fn install_store_hooks(
     gate
 }
 
+/// What the local member knows about one member of its group.
+#[derive(Default)]
+struct MemberProgress {
+    match_index: u64,
+    is_recently_active: bool,
+    may_vote_and_ack: bool,
+    may_lead: bool,
+}
+
+/// Returns the progress of the member `id`, from the Raft `status` of the local member.
+fn member_progress(status: &RaftStatus, id: u64) -> MemberProgress {
+    if let Some(peer) = status.peers.iter().find(|peer| peer.id == id) {
+        MemberProgress {
+            match_index: peer.match_index,
+            is_recently_active: peer.is_recently_active,
+            may_vote_and_ack: peer.may_vote_and_ack,
+            may_lead: peer.may_lead,
+        }
+    } else if id == status.id {
+        MemberProgress {
+            match_index: status.persisted_index,
+            is_recently_active: true,
+            may_vote_and_ack: status.data_loss_state == RaftMemberDataLossState::Recovered,
+            may_lead: status.ineligibility.is_none(),
+        }
+    } else {
+        // If the local member does not know the progress of the member `id`, report `id` as
+        // inactive.
+        MemberProgress::default()
+    }
+}
+
 /// Creates the Raft member from the log and the state file.
 ///
-/// Also returns the log position up to which clients may see messages. The caller and the state
-/// file share that position: the caller advances it, and the state file saves it as the committed
-/// position.
+/// Also returns a shared counter with the *committed position*, which is the log position up to
+/// which clients may see messages. The caller advances the counter. The state file reads the
+/// counter when it saves the position.
 fn open_member(
     broker: &BrokerState,
     startup_state: &DLedgerStartupState,
@@ -634,9 +651,10 @@ fn open_member(
         sync_flush,
     );
 
-    // The member may have lost entries in a crash, or because its log was replaced with an older
-    // copy. The state file is in the log's directory, so such a copy also lacks the member's newer
-    // votes.
+    // The member may have lost log entries that it had acknowledged. One cause is a crash. The
+    // other cause is that the log was replaced with an older copy. The state file cannot show such
+    // a replacement, because it is in the log's directory and was replaced too, so the member's
+    // newer votes are missing as well.
     let may_have_lost_entries = startup_state.raft_state.as_ref().is_some_and(|state| {
         store.was_log_replaced()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
@@ -656,6 +674,8 @@ fn open_member(
         election_timeout_seed: fastrand::u64(..),
     };
 
+    // Take the hard state from the state file. Without that file, a store that was restored from a
+    // backup derives the hard state from its log. Any other member starts without a hard state.
     let hard_state = match &startup_state.raft_state {
         Some(state) => Some(state.hard_state.clone()),
         None if startup_state.is_restored_backup => restored_state(store, &settings.membership),
@@ -676,9 +696,9 @@ fn open_member(
 /// The initial hard state of a member whose log was restored from a backup, or `None` if the log is
 /// empty.
 ///
-/// The member has no record of its votes, and it may lack entries that other members have restored.
-/// So it is treated like a member with an empty volume: the first election needs all members of the
-/// group, and the member with the longest log wins.
+/// A restored member has no record of its votes. It may also lack entries that other members have
+/// restored. So it is treated like a member with an empty volume: the first election needs all
+/// members of the group, and the member with the longest log wins.
 fn restored_state(store: &MessageStore, membership: &Membership) -> Option<HardState> {
     let last_entry = store.last_entry();
     (last_entry.index > 0).then(|| HardState {
@@ -751,11 +771,11 @@ struct RaftDriver {
     member: RaftMember<RaftCommitLog, RaftStateFile>,
     watchdog: Arc<RaftDriverWatchdog>,
     commit_log_health: CommitLogHealthMonitor,
-    /// Why this member must not lead, as last logged.
+    /// The reason why this member must not lead, as it was last logged.
     ineligibility: Option<LeaderIneligibility>,
     /// Set while this member leads the group.
     leader_term: Option<LeaderTerm>,
-    /// Members from which this leader got a message recently.
+    /// The members from which this leader has recently received a message.
     active_peers: BTreeSet<u64>,
     namesrv_registration_due_at: Option<Instant>,
     log_base_index: u64,
@@ -798,7 +818,7 @@ impl RaftDriver {
     /// to sync Raft's hard state to disk.
     async fn run(&mut self) -> Result<(), RaftMemberError> {
         let membership = self.member.status().membership;
-        self.connect(&membership);
+        self.connect_to_members(&membership);
 
         let mut next_tick = Instant::now() + Duration::from_millis(TICK_MS);
         let mut timer = pin!(sleep_until(next_tick));
@@ -826,24 +846,31 @@ impl RaftDriver {
             // Tell the watchdog that this thread is alive. If this thread hung earlier, the
             // watchdog has taken the broker's role away, so restore that role.
             self.watchdog.beat();
-            self.restore_role()?;
+            self.restore_role_after_hang()?;
 
-            // After a tick, do the periodic work and publish the member's status. A status that has
-            // changed is published even without a tick.
+            // Publish the member's status for other threads: after every tick, and also between
+            // ticks if the status has changed.
             let is_status_stale = std::mem::take(&mut self.is_status_stale);
             if has_ticked {
-                self.compact()?;
-            }
-            if has_ticked || is_status_stale {
-                let status = self.member.status();
-                let is_leader = self.leader_term.is_some();
-                if has_ticked && is_leader {
-                    self.promote_learners(&status)?;
-                    self.register_after_peer_returns(&status);
-                }
+                let status = self.run_periodic_work()?;
                 *self.status.lock() = Some(status);
+            } else if is_status_stale {
+                *self.status.lock() = Some(self.member.status());
             }
         }
+    }
+
+    /// Does the work that is due after each tick. Returns the member's status, for publishing.
+    fn run_periodic_work(&mut self) -> Result<RaftStatus, RaftMemberError> {
+        self.release_applied_entries()?;
+
+        let status = self.member.status();
+        let is_leader = self.leader_term.is_some();
+        if is_leader {
+            self.promote_learners(&status)?;
+            self.register_after_peer_returns(&status);
+        }
+        Ok(status)
     }
 
     /// Passes an event to the member. Returns `Break` if the thread must end.
@@ -926,7 +953,7 @@ impl RaftDriver {
         // Answer those producers with "outcome unknown" now. Otherwise the commit position would
         // later pass their positions, and their sends would be reported as successful.
         if actions.truncated_phy_offset.is_some() {
-            self.mark_pending_unknown();
+            self.answer_uncommitted_sends_as_unknown();
         }
 
         self.is_status_stale |= actions.new_role.is_some() || actions.new_membership.is_some();
@@ -934,8 +961,8 @@ impl RaftDriver {
             self.change_role(role)?;
         }
 
-        // If the log was emptied, this replica's consumer offsets are outdated. Mark the replica as
-        // making its initial copy, until it has caught up again.
+        // If the log was emptied, this replica's consumer offsets are outdated. The flag for the
+        // *initial copy* records that, and stays set until the replica has caught up again.
         if actions.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
@@ -953,12 +980,13 @@ impl RaftDriver {
             }
         }
         if let Some(membership) = actions.new_membership {
-            self.connect(&membership);
+            self.connect_to_members(&membership);
         }
 
         // These two steps may not be possible yet, so they are retried on every call. A leader
-        // becomes master only when the messages of earlier leaders are in their queues. A follower
-        // learns its master's address only when the leader has announced it.
+        // becomes master only once the messages of earlier leaders have been added to the consume
+        // queues. A follower learns the master's address only once the leader has announced that
+        // address.
         self.try_become_master();
         self.update_master_address();
 
@@ -1006,8 +1034,9 @@ impl RaftDriver {
                 .try_for_each(|entry| log.read(entry, bytes))
         });
         let is_queued = result.unwrap_or_else(|error| {
-            // Retention has deleted the entries meanwhile, or a read failed. In the first case the
-            // follower will be told where the log begins now.
+            // The entries could not be read. Either retention has deleted them in the meantime, or
+            // the read itself failed. If they were deleted, the follower will be told where the log
+            // now begins.
             let member = display_name(self.id, message.to);
             tracing::warn!(%error, member, "entries were not sent");
             false
@@ -1019,7 +1048,7 @@ impl RaftDriver {
     }
 
     /// Makes the transport keep connections to the members of this membership.
-    fn connect(&self, membership: &Membership) {
+    fn connect_to_members(&self, membership: &Membership) {
         let mut peers = BTreeMap::new();
         for id in membership.voters.iter().chain(&membership.learners) {
             let address = membership
@@ -1032,7 +1061,7 @@ impl RaftDriver {
         }
 
         if !peers.contains_key(&self.id) {
-            // This member does not belong to the group, or not yet. Connect to the configured
+            // This member is not in the given membership, or not yet. Connect to the configured
             // members instead, because they may know a newer membership.
             peers = self.configured_peers.clone();
         }
@@ -1040,7 +1069,7 @@ impl RaftDriver {
     }
 
     /// Responds with "outcome unknown" to the send requests whose messages are not committed.
-    fn mark_pending_unknown(&self) {
+    fn answer_uncommitted_sends_as_unknown(&self) {
         if let Some(broker) = self.broker.upgrade() {
             broker.mark_unknown_after(self.client_visible_phy_offset.load(Ordering::Acquire));
         }
@@ -1064,12 +1093,14 @@ impl RaftDriver {
         // Switch the store to follower mode last. The switch waits for the thread that is writing
         // the log, and that thread may be blocked on a hanging disk.
         if role != RaftRole::Elected {
-            self.store.follow_log().map_err(io::Error::other)?;
+            self.store
+                .start_dispatching_from_log()
+                .map_err(io::Error::other)?;
         }
         Ok(())
     }
 
-    /// Sets the role of the broker when its member does not lead.
+    /// Sets the broker's role while its Raft member is not the leader.
     fn set_non_leader_role(&self, role: RaftRole, term: u64, leader: Option<u64>) {
         let Some(broker) = self.broker.upgrade() else {
             return;
@@ -1104,9 +1135,9 @@ impl RaftDriver {
         }
     }
 
-    /// Gives the broker the current role of its Raft member, if the watchdog took the broker's role
-    /// away while the group's thread hung.
-    fn restore_role(&mut self) -> Result<(), RaftMemberError> {
+    /// Restores the broker's role after the group's thread has hung. If the watchdog took the role
+    /// away during the hang, the broker gets the current role of its Raft member.
+    fn restore_role_after_hang(&mut self) -> Result<(), RaftMemberError> {
         let has_stepped_down = std::mem::take(&mut *self.watchdog.lock_step_down_flag());
         if !has_stepped_down {
             return Ok(());
@@ -1145,8 +1176,8 @@ impl RaftDriver {
         }
     }
 
-    /// If this member leads, makes the broker the master of its group once all messages of earlier
-    /// leaders are in their queues.
+    /// If this member leads, makes the broker the master of its group. That happens only once all
+    /// messages from earlier leaders have been dispatched to their queues.
     fn try_become_master(&mut self) {
         let Some(LeaderTerm { term, is_master }) = self.leader_term else {
             return;
@@ -1193,8 +1224,8 @@ impl RaftDriver {
     /// Allows retention to delete the log entries that have been applied. If retention has deleted
     /// entries since the last call, the Raft member is notified, so that it can drop the
     /// memberships that it no longer needs.
-    fn compact(&mut self) -> Result<(), RaftMemberError> {
-        let first_needed_index = self.member.compactable();
+    fn release_applied_entries(&mut self) -> Result<(), RaftMemberError> {
+        let first_needed_index = self.member.applied_and_persisted_index();
         if first_needed_index != self.first_retained_index {
             self.first_retained_index = first_needed_index;
             if let Err(error) = self.store.allow_deletion_before(first_needed_index) {
@@ -1210,7 +1241,7 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Promotes each learner that has nearly all entries to a voter.
+    /// Promotes a learner to a voter once the learner has nearly all log entries.
     fn promote_learners(&mut self, status: &RaftStatus) -> Result<(), RaftMemberError> {
         for learner in status.peers.iter().filter(|m| !m.voter) {
             let id = learner.id;

@@ -41,10 +41,11 @@ pub use super::handshake::{RaftHandshakeMemberInfo, RaftPeerSegmentSizeMismatch}
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection that sends no greeting within this time is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection is closed if a message has arrived in part, and no more of it arrives for this
-/// long.
+/// The read timeout in the middle of a message. If no further bytes of a partly received message
+/// arrive for this long, the connection is closed.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// If a member accepts no data for this long, the connection is opened again.
+/// If a member accepts no data for this long, the connection to that member is closed and opened
+/// again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a member has been unreachable for this long, that fact is logged.
 const ABSENT_AFTER: Duration = Duration::from_secs(5);
@@ -60,7 +61,7 @@ const CONTROL_OUTBOX_BYTES: usize = 1024 * 1024;
 const ENTRY_RECEIVE_BYTES: usize = 8 * 1024 * 1024;
 /// The receive budget of a member's control connection, in bytes.
 const CONTROL_RECEIVE_BYTES: usize = 1024 * 1024;
-/// Each message counts against the receive budget with its size plus this many bytes.
+/// When a message is charged to the receive budget, this many bytes are added to its size.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
 /// The maximum number of connections that have not sent a greeting yet. At this limit, the oldest
 /// of them is closed to make room for a new connection.
@@ -72,7 +73,8 @@ const MAX_UNKNOWN_PEERS: usize = 8;
 const READ_BUFFER: usize = 256 * 1024;
 /// Small queued messages are combined into one write of up to this many bytes.
 const WRITE_BYTES: usize = 64 * 1024;
-/// The buffer size that is reserved for an encoded message without its frames. Most messages fit.
+/// The initial size of the buffer into which a message is encoded, not counting the message's
+/// frames. Most messages fit into this size.
 const ENVELOPE_BYTES: usize = 512;
 /// At most one warning about refused connections is logged in this time.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -105,6 +107,19 @@ pub struct InboundRaftMessage {
     _budget_permit: OwnedSemaphorePermit,
 }
 
+/// Encodes `message` after an 8-byte prefix, which holds the length of the message and the length
+/// of its frames (4 bytes each). The returned buffer has spare capacity for the frames.
+#[inline]
+fn encode_without_frames(message: &RaftPeerMessage, frames_len: u64) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(ENVELOPE_BYTES + usize::try_from(frames_len).unwrap_or(0));
+    bytes.resize(8, 0);
+    message.encode(&mut bytes);
+    let message_len = (bytes.len() - 8) as u32;
+    bytes[..4].copy_from_slice(&message_len.to_be_bytes());
+    bytes[4..8].copy_from_slice(&(frames_len as u32).to_be_bytes());
+    bytes
+}
+
 /// Messages that wait to be sent on one connection.
 struct RaftPeerOutbox {
     max_bytes: usize,
@@ -132,7 +147,7 @@ impl RaftPeerOutbox {
     }
 
     /// Whether a message of this size would exceed the limit. An empty outbox accepts any message.
-    fn is_full(&self, message_bytes: usize) -> bool {
+    fn lacks_room_for(&self, message_bytes: usize) -> bool {
         let queue = self.queue.lock();
         queue.total_bytes + message_bytes > self.max_bytes && !queue.messages.is_empty()
     }
@@ -226,8 +241,8 @@ impl RaftPeerTransport {
         })
     }
 
-    /// Keeps connections to exactly these members, given as `host:port` by id. This member's own id
-    /// is skipped.
+    /// Sets the members to which the transport keeps connections, and disconnects from all others.
+    /// `addresses` maps each member's id to its `host:port`. This member's own id is skipped.
     pub fn set_peers(&self, addresses: &BTreeMap<u64, String>) {
         self.inbound
             .lock()
@@ -312,20 +327,12 @@ impl RaftPeerTransport {
             }
         };
 
-        // Encode the message after an 8-byte prefix, which holds the length of the message and the
-        // length of its frames (4 bytes each).
         let frames_len = message.frames_len();
-        let mut bytes =
-            Vec::with_capacity(ENVELOPE_BYTES + usize::try_from(frames_len).unwrap_or(0));
-        bytes.resize(8, 0);
-        message.encode(&mut bytes);
-        let message_len = (bytes.len() - 8) as u32;
-        bytes[..4].copy_from_slice(&message_len.to_be_bytes());
-        bytes[4..8].copy_from_slice(&(frames_len as u32).to_be_bytes());
+        let mut bytes = encode_without_frames(message, frames_len);
 
         // Check for room before the frames are read from the log, so that an unreachable member
         // causes no reads.
-        if outbox.is_full(bytes.len() + frames_len as usize) {
+        if outbox.lacks_room_for(bytes.len() + frames_len as usize) {
             return Ok(false);
         }
         append_frames(&mut bytes)?;
@@ -465,8 +472,8 @@ struct InboundRaftConnection {
     stop: CancellationToken,
 }
 
-/// The accepted connections. These are the newest connection of each member on each channel, and a
-/// few connections from peers with unknown ids.
+/// The accepted connections. For each member and channel, only the newest connection is kept. A few
+/// connections from peers with unknown ids are kept as well.
 #[derive(Default)]
 struct InboundRaftConnections {
     last_accept_sequence: u64,
@@ -479,8 +486,8 @@ struct InboundRaftConnections {
     receive_budgets: BTreeMap<(u64, RaftChannelKind), RaftPeerReceiveBudget>,
 }
 
-/// The number of further bytes that may be received from a member. A message takes its bytes from
-/// this budget until it has been handled.
+/// The number of further bytes that may be received from a member. A received message holds permits
+/// for its bytes until the message has been handled.
 type RaftPeerReceiveBudget = Arc<Semaphore>;
 /// The placeholder id of the one receive budget that all peers with unknown ids share.
 const UNKNOWN_PEER_ID: u64 = 0;
@@ -519,9 +526,12 @@ impl InboundRaftConnections {
     /// member `id` on `channel`. Returns the receive budget, which limits the memory for the
     /// member's messages.
     ///
-    /// Returns `None` if the connection must close. That is the case if it was evicted from
-    /// `awaiting_handshake`, or if a newer connection of the same member and channel is already
-    /// established.
+    /// `accept_sequence` identifies the connection, and is higher for newer connections.
+    ///
+    /// Returns `None` if the connection must close, which happens in two cases:
+    ///
+    /// - The connection was evicted from `awaiting_handshake`, because too many were waiting.
+    /// - A newer connection of the same member and channel is already established.
     fn complete_handshake(
         &mut self,
         accept_sequence: u64,
@@ -547,6 +557,9 @@ impl InboundRaftConnections {
         if let Some(previous) = self.established.remove(&member_and_channel) {
             previous.stop.cancel();
         }
+
+        // A member whose id is not among this broker's peers is admitted too, but the number of
+        // such connections is limited.
         let is_known_peer = self.peer_ids.contains(&id);
         if !is_known_peer {
             self.make_room_for_unknown_peer();
@@ -671,8 +684,8 @@ async fn accept(listener: TcpListener, acceptor: Arc<RaftConnectionAcceptor>) {
         ));
         runtime::task::spawn(report_panic(task, handler));
 
-        // Yield, so that a connection that was just evicted closes before the next one takes a file
-        // descriptor.
+        // Accepting this connection may have evicted an older one. Yield, so that the evicted
+        // connection closes before the next `accept` takes another file descriptor.
         tokio::task::yield_now().await;
     }
 }
@@ -777,8 +790,9 @@ async fn serve_connection(
         .lock()
         .complete_handshake(accept_sequence, caller.id, channel);
 
-    // A connection gets no budget if it was evicted while it waited for the greeting, or if a newer
-    // connection has replaced it. Such a connection ends without an error.
+    // A connection gets no budget in two cases. Either it was evicted because too many connections
+    // were waiting for a greeting, or a newer connection has replaced it. Such a connection ends
+    // without an error.
     match budget {
         Some(budget) => {
             receive_messages(&mut stream, caller.id, channel, &budget, &*acceptor.handler).await
@@ -808,9 +822,16 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io:
 /// Reads the messages of the member `id` and passes them to `handler`, until the connection breaks
 /// or a message is invalid.
 ///
-/// On the wire, a message consists of four parts: the length of the encoded message (4 bytes), the
-/// length of the frames (4 bytes), the encoded message, and the frames, which hold its log entries.
-/// The last two parts are read only when the member's `budget` has room for them.
+/// On the wire, a message is followed by its *frames*, which hold the message's log entries. The
+/// parts are, in order:
+///
+/// 1. the length of the encoded message (4 bytes);
+/// 2. the length of the frames (4 bytes);
+/// 3. the encoded message;
+/// 4. the frames.
+///
+/// `budget` limits the memory for the member's received messages, with one permit per byte. Parts 3
+/// and 4 are read only when the budget has room for them.
 async fn receive_messages(
     stream: &mut BufReader<MaybeTlsStream>,
     id: u64,
@@ -842,8 +863,8 @@ async fn receive_messages(
             .await
             .map_err(io::Error::other)?;
 
-        // The message must have the sender and the channel of this connection. It must also state
-        // the same length of its frames as `frames_len`.
+        // Check the message against what is already known: its sender must be `id`, its frames must
+        // be `frames_len` bytes long, and its kind must belong on `channel`.
         let message = RaftPeerMessage::decode(&read_bytes(stream, message_len).await?)
             .filter(|m| m.from == id && m.frames_len() == u64::from(frames_len))
             .filter(|m| RaftChannelKind::of(m.kind) == channel)
@@ -1071,7 +1092,8 @@ mod tests {
             member.transport.set_peers(&ports);
         }
 
-        // Sends far more than the limits allow, until nothing more is accepted.
+        // Member 2 sends far more than the limits allow, until member 1 accepts nothing more from
+        // it.
         let events = || {
             let events = one.handler.kept.lock().len();
             (
@@ -1153,7 +1175,8 @@ mod tests {
             RecordedEvent::Message(2, RaftPeerMessageType::Heartbeat)
         );
 
-        // The other channel has a connection of its own.
+        // A member has one connection per channel, so a connection on the entries channel does not
+        // replace the member's control connection.
         let mut beside = open(&one);
         greet(&mut beside, 2, RaftChannelKind::Entries);
         assert_eq!(one.next(), RecordedEvent::Greeted(2));
@@ -1214,7 +1237,8 @@ mod tests {
             ends(&mut stream);
         }
 
-        // Every byte arrives in time, but the greeting as a whole does not.
+        // Send only the first byte of a greeting. The timeout applies to the greeting as a whole,
+        // even if its single bytes arrive in time.
         let mut slow = silent.pop().unwrap();
         let bytes = handshake::encode(&identity(2), RaftChannelKind::Control);
         slow.write_all(&bytes[..1]).unwrap();

@@ -32,15 +32,16 @@ use super::peer::{self, PeerReplicationInfo};
 use super::protocol::HaStreamStartPosition;
 use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, slave};
 
-/// The content of the [marker file](marker_path) if the volume was empty.
+/// The text that is written to the [marker file](marker_path) if the broker has started with an
+/// empty volume.
 const VOLUME_LOST: &[u8] = b"volume lost";
-/// The minimum duration of a master's lease. A busy machine may pause a process for a shorter time,
-/// which should not end the lease.
+/// The minimum duration of a master's lease. A busy machine may pause a process briefly, and such a
+/// pause should not end the lease.
 const MIN_LEASE: Duration = Duration::from_secs(3);
 /// The pause between two polls of the slaves.
 const PAUSE: Duration = Duration::from_millis(300);
-/// How long a master waits for its slaves if it has lost no messages, or if it is not a synchronous
-/// master.
+/// How long a master waits for its slaves when the wait is not critical. That is the case if the
+/// master has lost no messages, or if it is not a synchronous master.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two checks whether a slave has connected.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
@@ -48,17 +49,17 @@ const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
 const NAMESRV_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a master must poll its slaves before it serves. Polling is needed even after a clean
-/// shutdown. The master then has all messages that it acknowledged, but lacks the offsets that
-/// consumers have committed to the slaves since. Somebody may also have restored an older copy of
-/// the volume.
+/// shutdown, although the master then has all messages that it acknowledged. The master still lacks
+/// the offsets that consumers committed to the slaves while it was down. Somebody may also have
+/// restored an older copy of the master's volume.
 pub(super) fn is_needed(config: &BrokerConfig, role: &RoleState) -> bool {
     role.role == ReplicaRole::Master
         && !config.enable_dleger_commit_log
         && !config.namesrv_addr.is_empty()
 }
 
-/// Whether acknowledged messages may be missing from this broker's store. That includes an empty
-/// store, because its volume may have been lost.
+/// Whether acknowledged messages may be missing from this broker's store. This is also true for an
+/// empty store, because the broker may have lost its volume.
 pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool {
     store.last_shutdown() == LastShutdown::PowerLost
         || is_empty(store)
@@ -66,14 +67,15 @@ pub(super) fn may_have_lost(config: &BrokerConfig, store: &MessageStore) -> bool
 }
 
 /// The path of the marker file that records a possible loss of messages. The file exists from the
-/// moment a loss is suspected until the master serves. If the broker were stopped during that time
-/// and had no marker file, its log would look complete at the next start.
+/// moment a loss is suspected until the master serves. The broker may be stopped during that time.
+/// Without the marker file, its log would then look complete at the next start.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
 
-/// Whether the volume was empty at this start (`was_empty`), or when the marker file was written.
-/// In that case the metadata was lost too, even if a part of the log has been copied back since.
+/// Whether the broker has lost its volume. That is the case if the volume was empty at this start
+/// (`was_empty`), or if it was empty when the marker file was written. With the volume, the broker
+/// has also lost its metadata, even if a part of the log has been copied back since.
 fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     if was_empty {
         return Ok(true);
@@ -93,7 +95,7 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
 
     let path = marker_path(config);
     let write_file = || -> io::Result<()> {
-        // Keep the content that an earlier start has written.
+        // If an earlier start of the broker has already written the file, keep its content.
         let mut file = File::options()
             .write(true)
             .create(true)
@@ -123,8 +125,9 @@ struct SlavePoll {
     /// The main addresses of the slaves that are Apache RocketMQ brokers.
     apache_slaves: Vec<String>,
     /// The RocketCluster slaves whose logs differ from this broker's log, or could not be compared
-    /// with it. The progress that these slaves have recorded is not copied. It may refer to
-    /// different records, so adopting it could skip records in this broker's log.
+    /// with it. This broker does not copy the progress that these slaves have recorded. Their
+    /// progress may refer to different records, so a broker that adopted it could skip records of
+    /// its own log.
     diverged_slaves: Vec<String>,
     /// The main address and the response of the RocketCluster slave with the longest matching log.
     longest_log_slave: Option<(String, PeerReplicationInfo)>,
@@ -151,8 +154,8 @@ impl SlavePoll {
     /// counts as responding unless the comparison has failed.
     fn record_comparison(&mut self, address: String, comparison: SlaveLogComparison) {
         match comparison {
-            // An Apache slave cannot send its log back to the master, so it is only counted as
-            // responding.
+            // An Apache slave cannot send its log back to the master, so the length of its log does
+            // not matter.
             SlaveLogComparison::Apache => {
                 self.responding_slaves += 1;
                 self.apache_slaves.push(address);
@@ -165,12 +168,12 @@ impl SlavePoll {
             SlaveLogComparison::Matching(info) => {
                 self.responding_slaves += 1;
                 self.rocketcluster_slaves.push(address.clone());
-                let is_longest =
-                    self.longest_log_slave
-                        .as_ref()
-                        .is_none_or(|(_, longest_so_far)| {
-                            info.confirm_offset > longest_so_far.confirm_offset
-                        });
+                let is_longest = match &self.longest_log_slave {
+                    Some((_, longest_so_far)) => {
+                        info.confirm_offset > longest_so_far.confirm_offset
+                    }
+                    None => true,
+                };
                 if is_longest {
                     self.longest_log_slave = Some((address, *info));
                 }
@@ -211,8 +214,8 @@ fn may_serve(poll: &SlavePoll, may_lack_messages: bool, may_be_new: bool, is_syn
 }
 
 /// Makes this broker the master when it starts, and again each time it resumes after being frozen.
-pub(super) async fn run(node: &HaContext) {
-    let broker = &node.broker;
+pub(super) async fn run(context: &HaContext) {
+    let broker = &context.broker;
     let config = &broker.node.settings.raw_config;
     let role = RoleState::configured(config);
     if broker.node.role.current().role != ReplicaRole::Undecided || !is_needed(config, &role) {
@@ -220,7 +223,7 @@ pub(super) async fn run(node: &HaContext) {
     }
 
     let is_sync = config.broker_role == BrokerRole::SyncMaster;
-    become_master(node, is_sync, may_have_lost(config, &broker.store)).await;
+    become_master(context, is_sync, may_have_lost(config, &broker.store)).await;
 
     // Keep renewing the lease. The lease expires only if this process was frozen. A slave may then
     // have acted as master in the meantime, so step down and catch up again.
@@ -234,7 +237,7 @@ pub(super) async fn run(node: &HaContext) {
         tracing::warn!("this master was frozen: asking its slaves what they have done meanwhile");
         broker.node.allow_slaves(false);
         Leadership::of(broker).step_down(RoleAfterStepDown::Undecided, 0);
-        become_master(node, is_sync, false).await;
+        become_master(context, is_sync, false).await;
     }
 }
 
@@ -250,28 +253,31 @@ fn lease_duration(config: &BrokerConfig) -> Option<Duration> {
 ///
 /// `is_sync` says whether this broker is a synchronous master. `may_lack_messages` says whether
 /// acknowledged messages may be missing from its log.
-pub(super) async fn become_master(node: &HaContext, is_sync: bool, may_lack_messages: bool) {
-    let broker = &node.broker;
+pub(super) async fn become_master(context: &HaContext, is_sync: bool, may_lack_messages: bool) {
+    let broker = &context.broker;
     let SlavePoll {
         rocketcluster_slaves,
         apache_slaves,
         diverged_slaves,
         ..
-    } = CatchUp::new(node, is_sync, may_lack_messages).run().await;
+    } = CatchUp::new(context, is_sync, may_lack_messages)
+        .run()
+        .await;
 
-    // Slaves must stop acting for this master before their progress is copied.
+    // A slave may be acting as master in this broker's place. It must stop doing so before this
+    // broker copies its progress.
     join_all(
         rocketcluster_slaves
             .iter()
-            .map(|slave| peer::end_acting(&node.client, broker, slave)),
+            .map(|slave| peer::end_acting(&context.client, broker, slave)),
     )
     .await;
     let mut progress_sources = [rocketcluster_slaves.as_slice(), &apache_slaves].concat();
     progress_sources.retain(|slave| !diverged_slaves.contains(slave));
-    metadata_sync::recover_offsets(broker, &node.client, &progress_sources).await;
+    metadata_sync::recover_offsets(broker, &context.client, &progress_sources).await;
 
     if is_sync && !rocketcluster_slaves.is_empty() {
-        wait_for_replica(node, &rocketcluster_slaves).await;
+        wait_for_replica(context, &rocketcluster_slaves).await;
     }
     start_serving(broker, may_lack_messages);
 }
@@ -291,7 +297,7 @@ enum MetadataRecoveryError {
 /// The first phase of [`become_master`], which polls the slaves and copies back the log and the
 /// metadata that this broker lacks.
 struct CatchUp<'a> {
-    node: &'a HaContext,
+    context: &'a HaContext,
     /// Whether this broker is a synchronous master.
     is_sync: bool,
     /// Whether acknowledged messages may be missing from this broker's log.
@@ -306,8 +312,8 @@ struct CatchUp<'a> {
 }
 
 impl<'a> CatchUp<'a> {
-    fn new(node: &'a HaContext, is_sync: bool, may_lack_messages: bool) -> Self {
-        let config = &node.broker.node.settings.raw_config;
+    fn new(context: &'a HaContext, is_sync: bool, may_lack_messages: bool) -> Self {
+        let config = &context.broker.node.settings.raw_config;
         let timeout = if is_sync && may_lack_messages {
             Duration::from_millis(u64::try_from(config.master_catch_up_timeout_ms).unwrap_or(0))
         } else {
@@ -315,10 +321,10 @@ impl<'a> CatchUp<'a> {
         };
 
         Self {
-            node,
+            context,
             is_sync,
             may_lack_messages,
-            was_empty: is_empty(&node.broker.store),
+            was_empty: is_empty(&context.broker.store),
             timeout,
             waiting_since: Instant::now(),
             has_recovered_metadata: false,
@@ -326,45 +332,50 @@ impl<'a> CatchUp<'a> {
         }
     }
 
-    /// Polls the slaves and copies back their log and metadata. Repeats that until this broker has
-    /// caught up, or is allowed to stop waiting. Returns the result of the last poll.
+    /// Lets a starting master catch up with its slaves. The master may lack data that the slaves
+    /// have, for example after a power cut.
+    ///
+    /// Polls the slaves and copies back their log and metadata, until this broker has caught up or
+    /// may stop waiting. Returns the result of the last poll.
     async fn run(mut self) -> SlavePoll {
-        let context = self.node;
+        let context = self.context;
         let config = &context.broker.node.settings.raw_config;
         loop {
             let poll = poll_slaves(context).await;
-            let mut problem = poll.summary();
-            let mut is_caught_up = self.has_enough_responses(&poll);
+            let poll_summary = poll.summary();
+            let has_enough_responses = self.has_enough_responses(&poll);
+            let mut recovery_error = None;
 
             // The slave with the longest log may have data that this broker lacks. Copy that data
             // back: first the log, and then the metadata.
             if let Some((address, slave_info)) = &poll.longest_log_slave {
                 match self.recover_log(address, slave_info).await {
-                    // The slave has nothing that is missing here.
-                    Ok(0) => {}
-                    // Some bytes were copied. Poll again, because another slave may have even more.
-                    Ok(_) => continue,
-                    Err(error) => {
-                        is_caught_up = false;
-                        problem = format!("{address} is ahead, but: {error}");
+                    // Poll again, because another slave may have even more.
+                    Ok(copied_bytes) if copied_bytes > 0 => continue,
+                    Ok(_) if has_enough_responses => {
+                        let result = self.recover_metadata(address, slave_info).await;
+                        recovery_error = result.err().map(|error| error.to_string());
                     }
-                }
-                if is_caught_up && let Err(error) = self.recover_metadata(address, slave_info).await
-                {
-                    is_caught_up = false;
-                    problem = error.to_string();
+                    // The metadata is copied only once enough slaves have responded.
+                    Ok(_) => {}
+                    Err(error) => {
+                        recovery_error = Some(format!("{address} is ahead, but: {error}"))
+                    }
                 }
             }
 
             // If this broker started without its log, it has caught up only once it has the whole
             // log of a slave.
             let is_log_missing = self.is_log_missing(&poll);
-            if is_caught_up && !is_log_missing {
+            if has_enough_responses && recovery_error.is_none() && !is_log_missing {
                 return poll;
             }
 
-            // After the timeout, serve without having caught up, unless that could lose messages.
-            // `masterCatchUpGoOn` accepts even that risk.
+            // This broker has not caught up yet, and `problem` says why.
+            let problem = recovery_error.unwrap_or(poll_summary);
+
+            // After the timeout, serve anyway, unless that could lose messages. With the setting
+            // `masterCatchUpGoOn`, serve even then.
             let has_timed_out = self.has_timed_out();
             let risks_data_loss = is_log_missing || self.may_lack_sync_messages();
             if has_timed_out && (!risks_data_loss || config.master_catch_up_go_on) {
@@ -381,15 +392,21 @@ impl<'a> CatchUp<'a> {
         self.waiting_since.elapsed() >= self.timeout
     }
 
-    /// Whether messages that this broker acknowledged as a synchronous master may now be on its
-    /// slaves only.
+    /// Whether this broker is a synchronous master that may have lost acknowledged messages. Such
+    /// messages would now exist only on its slaves.
     fn may_lack_sync_messages(&self) -> bool {
         self.is_sync && self.may_lack_messages
     }
 
     /// Whether enough slaves have responded to this poll for the master to serve.
     fn has_enough_responses(&self, poll: &SlavePoll) -> bool {
-        let total_replicas = self.node.broker.node.config().total_replicas.unsigned_abs() as usize;
+        let total_replicas = self
+            .context
+            .broker
+            .node
+            .config()
+            .total_replicas
+            .unsigned_abs() as usize;
 
         // Until the timeout, wait for every slave that has not responded, or whose log could not be
         // compared with this broker's. Such a slave may have more messages than the others.
@@ -411,17 +428,18 @@ impl<'a> CatchUp<'a> {
         address: &str,
         info: &PeerReplicationInfo,
     ) -> Result<u64, ReplicationError> {
-        let node = self.node;
-        let previous_end = node.broker.store.written_offset();
+        let context = self.context;
+        let previous_end = context.broker.store.written_offset();
         if info.confirm_offset <= previous_end {
             return Ok(0);
         }
 
-        let result = recover_log_tail(node, address, info).await;
+        let result = recover_log_tail(context, address, info).await;
 
-        // If the copy failed after making progress, restart the timeout. If the master began to
-        // serve now, the slave would truncate the part of its log that has not been copied yet.
-        if result.is_err() && node.broker.store.written_offset() > previous_end {
+        // If the copy failed after making progress, restart the timeout. The master must not begin
+        // to serve now, because the slave would then truncate the part of its log that has not been
+        // copied yet.
+        if result.is_err() && context.broker.store.written_offset() > previous_end {
             self.waiting_since = Instant::now();
         }
         result
@@ -441,11 +459,11 @@ impl<'a> CatchUp<'a> {
             return Ok(());
         }
 
-        let node = self.node;
-        let broker = &node.broker;
+        let context = self.context;
+        let broker = &context.broker;
         let was_volume_lost = is_volume_lost(&broker.node.settings.raw_config, self.was_empty)
             .map_err(MetadataRecoveryError::Marker)?;
-        metadata_sync::recover_metadata(broker, &node.client, (address, info), was_volume_lost)
+        metadata_sync::recover_metadata(broker, &context.client, (address, info), was_volume_lost)
             .await
             .map_err(|error| MetadataRecoveryError::Copy {
                 address: address.to_owned(),
@@ -456,11 +474,11 @@ impl<'a> CatchUp<'a> {
         Ok(())
     }
 
-    /// Whether this broker still lacks its log. A broker whose log is missing may start only
-    /// because it can copy the log from a slave. It must therefore have that slave's whole log
-    /// before it serves.
+    /// Whether this broker started without its log and has not yet copied all of it back. Such a
+    /// broker was allowed to start only because it can copy the log from a slave. So it must have
+    /// that slave's whole log before it serves.
     fn is_log_missing(&self, poll: &SlavePoll) -> bool {
-        let broker = &self.node.broker;
+        let broker = &self.context.broker;
         let has_whole_copy = poll.longest_log_slave.as_ref().is_some_and(|(_, slave)| {
             !is_empty(&broker.store) && broker.store.written_offset() >= slave.confirm_offset
         });
@@ -485,20 +503,20 @@ impl<'a> CatchUp<'a> {
             }
         }
 
-        self.node.broker.node.set_catch_up_reason(Some(reason));
+        self.context.broker.node.set_catch_up_reason(Some(reason));
     }
 }
 
-/// Asks `slaves` to follow this master, and waits briefly until one of them does. The slaves are
-/// known to be up, so the wait is short. Without it, the first messages would be answered with
+/// Asks `slaves` to follow this master, and waits until one of them does. The slaves are known to
+/// be up, so the wait is short. Without the wait, the first sends would be answered with
 /// SLAVE_NOT_AVAILABLE.
-async fn wait_for_replica(node: &HaContext, slaves: &[String]) {
-    let broker = &node.broker;
+async fn wait_for_replica(context: &HaContext, slaves: &[String]) {
+    let broker = &context.broker;
     broker.node.allow_slaves(true);
     let reason = "waiting for a slave to connect";
     broker.node.set_catch_up_reason(Some(reason.to_owned()));
     for slave in slaves {
-        peer::request_follow(&node.client, broker, slave).await;
+        peer::request_follow(&context.client, broker, slave).await;
     }
 
     let max_gap = InSyncReplicaPolicy::new(&broker.node.config()).max_gap_bytes;
@@ -517,8 +535,9 @@ fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
     let config = &broker.node.settings.raw_config;
     broker.node.set_catch_up_reason(None);
     if may_lack_messages && !is_empty(&broker.store) {
-        // Record that the end of the log may still be missing: before the loss, consumers may have
-        // read messages that no slave had received.
+        // Record that the end of the log may still be missing, even after the catch-up. Messages
+        // that no slave had received cannot be copied back, but consumers may already have read
+        // them.
         broker.store.mark_lost_tail();
     }
     let _ = fs::remove_file(marker_path(config));
@@ -533,8 +552,9 @@ fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
     leadership.lead(prepared, 0);
 }
 
-/// Returns the broker id of each slave that any name server lists, keyed by the address that
-/// clients use for the slave. Returns `None` if no name server responds.
+/// Asks the name servers for the slaves of this broker group. Returns a map from each slave's
+/// client-facing address to its broker id. A slave is included if any name server lists it. Returns
+/// `None` if no name server responds.
 pub(super) async fn registered_slaves(
     broker: &BrokerState,
     client: RemotingClient,
@@ -545,9 +565,10 @@ pub(super) async fn registered_slaves(
     Some(members)
 }
 
-/// Returns the broker id of each group member that any name server lists, keyed by the address that
-/// clients use for the member. If name servers disagree about a member, that member is treated as a
-/// slave. Returns `None` if no name server responds.
+/// Asks the name servers for the members of this broker group. Returns a map from each member's
+/// client-facing address to its broker id. A member is included if any name server lists it. If the
+/// name servers disagree about a member's id, that member is treated as a slave. Returns `None` if
+/// no name server responds.
 pub(super) async fn registered_members(
     config: &BrokerConfig,
     client: RemotingClient,
@@ -612,10 +633,11 @@ async fn poll_slaves(context: &HaContext) -> SlavePoll {
     poll
 }
 
-/// Prepares to copy the log of the slave at `address`, and returns whether the slave's log
-/// continues this broker's log.
+/// Returns whether the log of the slave at `address` continues this master's log. Only then can the
+/// master copy a lost end of its log back from that slave.
 ///
-/// If this broker's log is empty, it is set to begin at the same position as the slave's log.
+/// If this master's log is empty, moves its start to the start of the slave's log, and returns
+/// true.
 pub(super) async fn prepare_recovery(
     context: &HaContext,
     address: &str,
@@ -624,7 +646,7 @@ pub(super) async fn prepare_recovery(
     let store = &context.broker.store;
     slave::check_segment_size(store, address, slave_info.segment_size)?;
     if is_empty(store) {
-        slave::begin_at(store, slave_info.min_phy_offset).await?;
+        slave::start_empty_log_at(store, slave_info.min_phy_offset).await?;
         return Ok(true);
     }
 
@@ -648,11 +670,11 @@ pub(super) async fn prepare_recovery(
     Ok(false)
 }
 
-/// Copies the part of a slave's log that lies past the end of this broker's log. Returns the number
-/// of copied bytes, which is 0 if the slave's log does not continue this broker's log.
+/// On a starting master: copies back the part of a slave's log that lies past the end of this
+/// broker's log. The copy goes up to the slave's `confirm_offset`. Returns the number of copied
+/// bytes, which is 0 if the slave's log does not continue this broker's log.
 ///
-/// Fails if the copy ends before the slave's confirmed offset. The complete messages that were
-/// copied until then are kept.
+/// Fails if the copy ends early. The complete messages that were copied until then are kept.
 async fn recover_log_tail(
     context: &HaContext,
     address: &str,
@@ -670,18 +692,20 @@ async fn recover_log_tail(
         to = slave_info.confirm_offset,
         "copying missing messages back from a slave"
     );
+    // Only a RocketCluster slave can send its log back, so the caller never passes an Apache slave.
     let is_rocketcluster = true;
     let mut stream = slave::connect(context, &slave_info.ha_address, is_rocketcluster).await?;
+    let stop_at = Some(slave_info.confirm_offset);
     let copy_result = slave::copy(
         context,
         &mut stream,
         HaStreamStartPosition::Exactly(from),
-        Some(slave_info.confirm_offset),
+        stop_at,
     )
     .await;
 
-    // The copy may have ended in the middle of a message. Remove that incomplete message, even if
-    // the copy has failed.
+    // The copy may have ended in the middle of a message. The store confirms only complete
+    // messages, so remove everything past its confirm offset. Do that even if the copy has failed.
     let last_message_end = store.confirm_offset();
     if last_message_end < store.written_offset() {
         let blocking_store = Arc::clone(store);

@@ -15,8 +15,8 @@ use store::MessageStore;
 use super::error::ReplicationError;
 use super::peer::{self, MAX_RANGE_BYTES, PeerReplicationInfo};
 
-/// How many bytes of two logs are compared at the end of the range that both logs contain. It is
-/// also the maximum number of bytes that are compared at the beginning of a message.
+/// The number of bytes that are compared at the end of the range where two logs overlap. When a
+/// single message is compared, at most this many of its first bytes are used.
 const WINDOW_BYTES: u64 = 64 << 10;
 /// The number of bytes that are compared at the beginning of each file.
 const FILE_HEAD_BYTES: u64 = 4 << 10;
@@ -26,7 +26,8 @@ const FILE_HEAD_BYTES: u64 = 4 << 10;
 pub(super) enum CommitLogComparison {
     /// The two logs are equal up to the end of the shorter one.
     Same,
-    /// The logs are equal up to this position, the end of a message, and differ after it.
+    /// The logs are equal up to this position, and differ after it. The position is the end of a
+    /// message.
     SameUntil(u64),
     /// The logs have nothing in common, or one of them has already deleted the common part.
     NothingInCommon,
@@ -109,8 +110,8 @@ async fn last_common_file(
             let (file_start, _) = file_heads[index];
             (file_start, (file_start + file_size).min(high))
         }
-        // Even the first file differs within its first bytes. Return the range of these bytes for
-        // the search, because it may begin with a few messages that are equal in both logs.
+        // No file begins with the same bytes in both logs. Return the head of the first file as the
+        // range to search, because the head may still begin with a few equal messages.
         None => file_heads[0],
     })
 }
@@ -139,7 +140,8 @@ async fn last_common_record_end(
     let (begin, end) = records[index];
     Ok(match records.get(index + 1) {
         Some(&(next_begin, _)) => next_begin,
-        // A blank record fills the rest of its file.
+        // The last equal record is a blank record. It fills the rest of its file, so the logs are
+        // equal up to `to`.
         None if end - begin == BLANK_HEADER_BYTES => to,
         None => end,
     })
@@ -148,10 +150,10 @@ async fn last_common_record_end(
 /// The size of the header of a blank record, in bytes.
 const BLANK_HEADER_BYTES: u64 = 8;
 
-/// Looks for the first file that is missing in the middle of this broker's log. Returns the start
-/// position of that file if the other broker has data there. The log must be copied again from that
-/// position.
-pub(super) async fn missing_here(
+/// Looks for the first file that is missing in the middle of this broker's log. If the other broker
+/// has data for that file, returns the file's start position. The log must be copied again from
+/// that position.
+pub(super) async fn first_gap_to_refill(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,
     info: &PeerReplicationInfo,
@@ -235,9 +237,9 @@ pub(super) fn is_empty(store: &MessageStore) -> bool {
 pub(super) enum SlaveLogComparison {
     /// The slave is an Apache RocketMQ broker, whose log cannot be compared.
     Apache,
-    /// One log continues the other, or one of them is empty.
+    /// One log is a continuation of the other, or one of the logs is empty.
     Matching(Box<PeerReplicationInfo>),
-    /// Both logs have records, and neither is known to continue the other.
+    /// Both logs have records, and neither log is known to be a continuation of the other.
     Diverged,
     /// The slave returned information about its log, but comparing the two logs failed with this
     /// error.
@@ -254,8 +256,8 @@ pub(super) async fn compare_with_slave(
     let Some(info) = peer::fetch_peer_info(client, address).await? else {
         return Ok(SlaveLogComparison::Apache);
     };
-    // If the slave is gone, another broker may have taken over its address, so check the broker
-    // group.
+    // Check that the broker at this address belongs to this group. If the slave is gone, a broker
+    // of another group may have taken over its address.
     info.check_group(broker, address)?;
 
     let divergence = has_diverged(&broker.store, client, address, &info).await;
@@ -266,7 +268,8 @@ pub(super) async fn compare_with_slave(
     })
 }
 
-/// Whether both logs have records, and neither is known to continue the other.
+/// Whether the logs have diverged: both have records, and neither is known to be a continuation of
+/// the other.
 async fn has_diverged(
     store: &Arc<MessageStore>,
     client: &RemotingClient,

@@ -1,12 +1,13 @@
 //! Makes this broker master or slave, as the controller assigns it ([`super::failover`]).
 //!
-//! A step that changes the log or the member's files is never cancelled, so that it cannot run
-//! concurrently with the next assignment.
+//! Steps that change the log or this member's files are never cancelled. A cancelled step could
+//! still be running when the next assignment begins.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::BrokerState;
 use broker_core::leadership::{Leadership, RoleAfterStepDown};
 use controller::HEARTBEAT_INTERVAL;
 use controller::member::AssignedReplicaRole;
@@ -23,16 +24,17 @@ use super::peer::{self, PeerReplicationInfo};
 use super::protocol::{HaStreamStartPosition, ReplicaHandshake};
 use super::{HaContext, slave};
 
-/// Interval of the checks during a handover, and during the wait for the first slaves of an epoch.
+/// The polling interval of a master while it hands its role over, and while it waits for the first
+/// slaves of its epoch.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How long the flush of the log may take before an epoch begins.
+/// The timeout for flushing the log before a new epoch begins.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before the first retry to reach the master. It doubles with each further failure, up
 /// to [`MAX_RETRY_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a slave may be without a master before that is logged. Shorter outages are normal
-/// during an election.
+/// A slave logs that it has no master only after this long. Shorter outages are normal during an
+/// election.
 const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Carries out the roles that the controller assigns, one after the other.
@@ -77,8 +79,8 @@ enum FollowAttemptEnd {
     Reassigned,
 }
 
-/// Carries out one assignment of the controller. Its methods that return an `Option` return `None`
-/// when the assignment has changed.
+/// Carries out one role that the controller has assigned to this member. Where a method returns an
+/// `Option`, `None` means that the assignment has changed.
 struct AssignmentRunner<'a> {
     ha_context: &'a HaContext,
     failover: &'a FailoverService,
@@ -90,7 +92,7 @@ impl AssignmentRunner<'_> {
         i64::try_from(self.failover.member().id()).unwrap_or(i64::MAX)
     }
 
-    fn may_lead(&self) -> bool {
+    fn is_fit_to_serve(&self) -> bool {
         self.failover.member().last_report().may_lead
     }
 
@@ -117,34 +119,38 @@ impl AssignmentRunner<'_> {
         self.failover.member().successor().is_some()
     }
 
-    /// Serves as the master of `epoch`, and then hands the master role over to a successor.
+    /// Makes this member of the broker group serve as the master of `epoch`. Once another member is
+    /// chosen as its *successor*, hands the master role over and resigns.
     ///
-    /// Returns `Some(())` once this member has resigned. Returns `None` if the controller gives the
-    /// member another assignment first; each `?` below is such an early return.
+    /// Returns `Some(())` once this member has resigned. Returns `None` if the controller first
+    /// gives this member another *assignment*, that is, another role or epoch. Each `?` below is
+    /// such an early return.
     async fn lead(&mut self, epoch: u64) -> Option<()> {
         match self.begin_epoch(epoch).await {
             Ok(BeginMasterEpochOutcome::Saved) => {}
             Ok(BeginMasterEpochOutcome::Unsaved(reason)) => {
                 tracing::warn!(epoch, %reason, "cannot begin to serve as master");
 
-                // This member cannot accept messages, but may have the only complete log. Let the
-                // slaves copy that log, so that one of them can take over.
+                // The epoch could not be saved to disk, so this member must not accept messages.
+                // But this member may have the only complete log. Let the slaves copy that log, so
+                // that one of them can take over.
                 self.let_slaves_copy().await?;
                 return self.hand_over(epoch).await;
             }
             Ok(BeginMasterEpochOutcome::Reassigned) => return None,
             Err(reason) => {
                 tracing::warn!(epoch, %reason, "cannot begin to serve as master");
-                // Do nothing until the assignment changes. A member that fails to begin its epoch
-                // resigns after a timeout, which leads to a new assignment.
+                // Do nothing until the assignment changes. That will happen, because a member that
+                // has not begun its epoch resigns after a timeout.
                 return self.unless_reassigned(std::future::pending()).await;
             }
         }
 
+        // Wait until the slaves have confirmed the existing log, or until a successor is chosen.
         self.wait_log_confirmed(epoch).await?;
 
-        // The store's gate, which admits appends, opens when the log is confirmed. If a successor
-        // appeared before that, the gate is still closed, and this member hands over without ever
+        // In the first case, the wait has opened the store's *gate*, so the store accepts appends.
+        // In the second case, the gate is still closed, and this member hands over without ever
         // serving.
         if self.ha_context.broker.store.gate_is_open() {
             self.serve(epoch).await;
@@ -155,7 +161,7 @@ impl AssignmentRunner<'_> {
     }
 
     /// Gives slaves time to copy the log after this member has failed to save its epoch. Waits
-    /// until there is a successor, or until this member may lead again.
+    /// until another member is to take over as master, or until this member may lead again.
     ///
     /// If no slave connects, the wait ends after the election timeout. This member then resigns,
     /// which tells the controller that the group is stuck.
@@ -165,25 +171,25 @@ impl AssignmentRunner<'_> {
         let deadline = Instant::now() + broker.node.settings.election_timeout.duration();
         let expects_slave = || Instant::now() < deadline || !broker.replicas.slaves().is_empty();
 
-        while !self.has_successor() && !self.may_lead() && expects_slave() {
+        while !self.has_successor() && !self.is_fit_to_serve() && expects_slave() {
             self.unless_reassigned(sleep(HEARTBEAT_INTERVAL)).await?;
         }
         Some(())
     }
 
-    /// Waits until the existing log is confirmed and the store accepts messages, or until there is
-    /// a successor.
+    /// Waits until the existing log is confirmed and the store accepts messages. The wait also ends
+    /// if another member is to take over as master.
     ///
-    /// A new Raft leader waits for its first entry in the same way. The existing messages must be
-    /// confirmed before they become visible. They must also be in their queues before a new message
-    /// gets a queue offset.
+    /// The existing messages must be confirmed before they become visible. They must also be in
+    /// their queues before a new message gets a queue offset. A new Raft leader waits in the same
+    /// way until its first entry is committed.
     async fn wait_log_confirmed(&mut self, epoch: u64) -> Option<()> {
         let node = self.ha_context;
         let failover = self.failover;
         let store = &node.broker.store;
         let epoch_start = store.written_offset();
         let is_confirmed = || {
-            let marks = failover.with_slaves(epoch, |_| ());
+            let marks = failover.update_slave_tracker(epoch, |_| ());
             marks.is_some_and(|((), marks)| marks.confirm_offset >= epoch_start)
                 && store.open_gate(epoch).is_ok()
         };
@@ -196,7 +202,8 @@ impl AssignmentRunner<'_> {
         Some(())
     }
 
-    /// Waits until there is a successor, and the slaves have nearly the whole log.
+    /// Waits until this master can hand its role over: a successor has been chosen, and the slaves
+    /// have nearly the whole log.
     async fn wait_for_handover(&mut self, epoch: u64) -> Option<()> {
         let failover = self.failover;
         loop {
@@ -220,17 +227,17 @@ impl AssignmentRunner<'_> {
     /// Begins an epoch in which this member is the elected master: removes a partial record from
     /// the end of the log, syncs the log, saves the epoch, and lets slaves connect.
     ///
-    /// Saving the epoch can fail because the disk is full. A member with a full disk is elected
-    /// only if no other member has the whole log. So the member still lets slaves connect and copy
-    /// the log, and returns [`BeginMasterEpochOutcome::Unsaved`].
+    /// Saving the epoch can fail because the disk is full. But a member with a full disk is elected
+    /// only if no other member has the whole log. So this function then still lets slaves connect
+    /// and copy the log, and returns [`BeginMasterEpochOutcome::Unsaved`].
     async fn begin_epoch(&self, epoch: u64) -> Result<BeginMasterEpochOutcome, ReplicationError> {
         slave::wait_persisted(self.ha_context).await?;
 
         // Make the log end with a whole record, and sync the log. The closure returns the range of
         // positions in the log, or `None` if the sync times out.
         let trim_and_sync = self.with_store(|store| {
-            store.hold_confirm();
-            store.follow_log()?;
+            store.cap_confirm_at_log_end();
+            store.start_dispatching_from_log()?;
             let end = store.last_record_end()?;
             if end < store.written_offset() {
                 store.truncate_to(end)?;
@@ -240,21 +247,27 @@ impl AssignmentRunner<'_> {
         });
         let log_range = trim_and_sync.await?.ok_or(ReplicationError::FlushTimeout)?;
 
-        // Add the epoch to the member's history. This fails if the assignment has changed.
+        // Add the epoch to the member's epoch history. This fails if the controller has meanwhile
+        // assigned this member another role or epoch.
         let failover = self.failover;
         if !failover.member().begin_epoch(epoch, log_range) {
-            failover.refresh();
+            failover.publish_member_state();
             return Ok(BeginMasterEpochOutcome::Reassigned);
         }
 
-        // Start leading, which lets slaves connect. If the epoch could not be saved, lead only so
-        // that slaves can copy the log. That requires a member that is unfit to serve clients (its
-        // disk is full), and whose log id is already saved.
+        // Save the epoch, and call `lead`, which lets slaves connect. If the save fails, slaves may
+        // connect only if both of these hold:
+        //
+        // - This member reports itself as unfit to serve, as it does when its disk is full.
+        // - The id that identifies this log was saved earlier, so a restart would not change that
+        //   id.
         let save_result = failover.save().await;
-        if save_result.is_ok() || (!self.may_lead() && failover.is_log_id_saved().await) {
+        let may_accept_slaves =
+            save_result.is_ok() || (!self.is_fit_to_serve() && failover.is_log_id_saved().await);
+        if may_accept_slaves {
             failover.member().lead(epoch, failover.now());
         }
-        failover.refresh();
+        failover.publish_member_state();
 
         let accepts_slaves = failover.member().leading_epoch() == Some(epoch);
         match save_result {
@@ -264,7 +277,8 @@ impl AssignmentRunner<'_> {
         }
     }
 
-    /// Gives the broker the master role for this epoch, unless the epoch ends meanwhile.
+    /// Makes the broker start serving as the master of `epoch`. First prepares the broker for that
+    /// role, and then gives it the role, unless the epoch has ended during the preparation.
     async fn serve(&self, epoch: u64) {
         let broker = &self.ha_context.broker;
         let broker_for_thread = Arc::clone(broker);
@@ -275,9 +289,9 @@ impl AssignmentRunner<'_> {
             .map(|state| state.election.reason);
 
         let prepare = move || {
-            // Only a clean election guarantees that this log has every acknowledged message. After
-            // an unclean election, consumers may already have read messages that this log lacks. So
-            // record that the tail of the log may be lost.
+            // An election is *clean* if it guarantees that the new master has every acknowledged
+            // message. After any other election, consumers may already have read messages that this
+            // log lacks. So record that the tail of the log may be lost, unless the log is empty.
             let is_clean_election = election_reason.is_some_and(|reason| reason.is_clean());
             if !is_clean_election && !super::divergence::is_empty(&broker_for_thread.store) {
                 broker_for_thread.store.mark_lost_tail();
@@ -308,12 +322,13 @@ impl AssignmentRunner<'_> {
         Leadership::of(broker).lead(prepared, epoch);
     }
 
-    /// Hands the master role over: stops accepting requests, lets the slaves copy the rest of the
-    /// log, and resigns. Returns `Some(())` after the resignation, or `None` if the controller
-    /// gives this member another assignment first.
+    /// Hands this member's master role over: stops accepting requests, lets the slaves copy the
+    /// rest of the log, and resigns. Returns `Some(())` after the resignation, or `None` if the
+    /// controller first assigns this member another role or epoch.
     ///
-    /// The resignation waits until each slave has either copied the log or left the in-sync set. If
-    /// all slaves have left the set, this member may be elected again.
+    /// The controller elects the next master from the *in-sync set*. So the resignation waits until
+    /// each slave has either copied the whole log or left that set. If all slaves have left the
+    /// set, the controller may elect this member again.
     async fn hand_over(&mut self, epoch: u64) -> Option<()> {
         let broker = &self.ha_context.broker;
         let failover = self.failover;
@@ -327,25 +342,13 @@ impl AssignmentRunner<'_> {
         tracing::info!(epoch, successor, "handing the role of master over");
         Leadership::of(broker).begin_handover(self.broker_id());
 
-        // Drain the broker. First append the latest consumer offsets to the log (`tick`). Then
-        // close the store's gate, so that nothing more is appended. Finally wait until the whole
-        // log is confirmed and all send requests are answered.
-        let drain = async {
-            let state_log = Arc::clone(&broker.state_log);
-            let _ = spawn_blocking(move || state_log.tick()).await;
-            broker.store.close_gate();
-            broker.store.drive();
-            while broker.store.confirm_offset() < broker.store.appended_offset()
-                || broker.pending_send_acks.waiting() > 0
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        // Limit the time of the drain, because a full or hanging disk may never write the rest of
-        // the log. The unwritten messages are then not acknowledged.
+        // `drain_appends` closes the store's *gate*, so that new appends are refused. It then waits
+        // until the earlier appends are confirmed. Limit that wait, because a full or hanging disk
+        // may never write the rest of the log. After a timeout, the unwritten messages are not
+        // acknowledged.
         let drain_timeout = broker.node.settings.election_timeout.duration() / 2;
         let drain_result = self
-            .unless_reassigned(timeout(drain_timeout, drain))
+            .unless_reassigned(timeout(drain_timeout, drain_appends(broker)))
             .await?;
         if drain_result.is_err() {
             tracing::warn!("the end of the log is not confirmed yet: the handover takes longer");
@@ -354,7 +357,7 @@ impl AssignmentRunner<'_> {
             broker.store.close_gate();
         }
 
-        // Resigning fails while a member that could be elected lacks part of the log.
+        // `resign` returns false while a member that could be elected lacks part of the log.
         while !failover.resign(epoch) {
             self.unless_reassigned(sleep(POLL_INTERVAL)).await?;
         }
@@ -364,11 +367,11 @@ impl AssignmentRunner<'_> {
     async fn step_down(&self) {
         let broker = &self.ha_context.broker;
         broker.store.close_gate();
-        broker.store.hold_confirm();
+        broker.store.cap_confirm_at_log_end();
         // A former master becomes a slave at once, because all of its visible messages are
         // confirmed.
         Leadership::of(broker).step_down(RoleAfterStepDown::Slave(self.broker_id()), 0);
-        self.failover.refresh();
+        self.failover.publish_member_state();
     }
 
     /// Copies the master's log, and reconnects with exponential backoff whenever the connection
@@ -398,8 +401,9 @@ impl AssignmentRunner<'_> {
                 return;
             };
 
-            // The end of a working connection starts a new outage. Failed attempts are logged only
-            // once that outage has lasted for a while.
+            // An *outage* is the time without a working connection. If this connection was working,
+            // a new outage starts now. Otherwise the outage continues, and the failed attempt is
+            // logged only if the outage has lasted longer than `QUIET_OUTAGE`.
             let is_refused = matches!(error, ReplicationError::MasterRefused(_));
             let reason = error.to_string();
             if was_working {
@@ -417,8 +421,9 @@ impl AssignmentRunner<'_> {
             ha_client.set_disconnected(reason);
             failover.member().master_disconnected(epoch, is_refused);
             if retry_delay < MAX_RETRY_DELAY {
-                // Report the first few failures to the controller at once. The controller may know
-                // a newer master, or may need this report before it elects a new master.
+                // The delay is below its maximum only for the first few failures of an outage.
+                // Report these failures to the controller at once. The controller may know a newer
+                // master, or may need this report before it elects a new master.
                 failover.report_now();
             }
 
@@ -435,7 +440,6 @@ impl AssignmentRunner<'_> {
     async fn follow_once(&mut self, epoch: u64, master: &ReplicaAddresses) -> FollowAttemptEnd {
         let context = self.ha_context;
         let failover = self.failover;
-        let broker = &context.broker;
         let master_address = &master.for_brokers;
 
         let request = peer::fetch_elected_master_info(&context.client, master_address, epoch);
@@ -445,48 +449,29 @@ impl AssignmentRunner<'_> {
             None => return FollowAttemptEnd::Reassigned,
         };
 
-        // `align` may truncate the log, so it runs outside of `unless_reassigned`, which could
-        // cancel it halfway.
-        let align_result = self.align(master_address, &master_info).await;
+        // Aligning the log with the master's log may truncate it, and must not be cancelled
+        // halfway. So this step runs outside of `unless_reassigned`.
+        let align_result = self
+            .align_log_with_master(master_address, &master_info)
+            .await;
 
-        // Copying may be cancelled at any time.
         let copy = async {
             align_result?;
-            // An elected master is never an Apache broker.
-            let is_rocketcluster = true;
-            let mut stream = slave::connect(context, &master.replication, is_rocketcluster).await?;
-            let start = HaStreamStartPosition::Member(ReplicaHandshake {
-                master_epoch: epoch,
-                replica_id: failover.member().id(),
-                max_phy_offset: broker.store.appended_offset(),
-            });
-            // Copy without an end position.
-            let copy_until = None;
-            slave::record_connection(context, &master.replication, is_rocketcluster);
-            broker
-                .ha_client
-                .update(|ha_client| ha_client.master_max_offset = Some(master_info.written_offset));
-
-            // During the copy, `poll_master_end` keeps asking for the end of the master's log, to
-            // measure the lag. It never returns.
-            tokio::select! {
-                copy_result = slave::copy(context, &mut stream, start, copy_until) => copy_result,
-                () = slave::poll_master_end(context, Some(master_address), is_rocketcluster) => Ok(()),
-            }
+            copy_master_log(context, failover, epoch, master, &master_info).await
         };
-
-        // Copying ends without an error only if the master has closed the connection.
-        let copy_result: Option<Result<(), ReplicationError>> = self.unless_reassigned(copy).await;
-        match copy_result {
+        match self.unless_reassigned(copy).await {
             Some(Ok(())) => FollowAttemptEnd::Failed(ReplicationError::ClosedByMaster),
             Some(Err(error)) => FollowAttemptEnd::Failed(error),
             None => FollowAttemptEnd::Reassigned,
         }
     }
 
-    /// Truncates this broker's log to a prefix of the master's log, and adopts the master's epoch
-    /// history. `master_info` is what the master at `master_address` has reported about its log.
-    async fn align(
+    /// Prepares this broker to follow a master. After an election, this broker's log may end with
+    /// records that the master does not have. So this function truncates the log to a prefix of the
+    /// master's log, and adopts the master's epoch history (where in the log each epoch begins).
+    ///
+    /// `master_info` is what the master at `master_address` has reported about its log.
+    async fn align_log_with_master(
         &self,
         master_address: &str,
         master_info: &PeerReplicationInfo,
@@ -499,7 +484,8 @@ impl AssignmentRunner<'_> {
             .member()
             .master_answered(master_info.epochs.highest(), failover.now());
 
-        // Fail if the store cannot be written. A full disk is tolerated while its reserve has room.
+        // Fail if the store cannot be written. The priority `Essential` may use the disk's reserved
+        // space, so a full disk is no error until that space is used up too.
         let priority = store::AppendPriority::Essential;
         let bytes_to_append = || 0;
         broker.store.check_writable(priority, bytes_to_append)?;
@@ -507,11 +493,13 @@ impl AssignmentRunner<'_> {
         // Make sure that the log no longer changes: write what was received from the previous
         // master, and switch the store to follower mode.
         slave::wait_persisted(context).await?;
-        broker.store.hold_confirm();
-        self.with_store(MessageStore::follow_log).await?;
+        broker.store.cap_confirm_at_log_end();
+        self.with_store(MessageStore::start_dispatching_from_log)
+            .await?;
 
-        // Compare the two epoch histories to find where the logs diverge. If the histories do not
-        // show that, keep the whole log for now; `slave::align` compares checksums below.
+        // Compare the two epoch histories to find `common_end`, the position at which the logs
+        // diverge. If the histories cannot be compared, assume that the whole log is common. The
+        // checksum comparison further below verifies the result.
         let log_start = broker.store.min_phy_offset();
         let log_end = broker.store.written_offset();
         let common_end = failover
@@ -520,18 +508,24 @@ impl AssignmentRunner<'_> {
             .unwrap_or(log_end)
             .max(log_start);
 
-        // Save the bytes that will be truncated to a file, for manual recovery.
+        // The part after `common_end` will be truncated. Save that part in a separate file first,
+        // so that an administrator can recover its messages.
         if common_end < log_end {
-            failover.keep_truncated(common_end..log_end).await;
+            failover
+                .save_copy_before_truncation(common_end..log_end)
+                .await;
         }
 
-        // Normally the log is kept up to `common_end`. But if the truncated part contains the
-        // deletion of a topic, the whole log is discarded, because only a full copy rebuilds that
-        // topic's queues. This member then lacks confirmed messages, and must not be elected until
-        // it has copied them again.
-        let kept_end = slave::kept_end(context, common_end);
+        // Normally `kept_end` equals `common_end`. The exception is a topic deletion after
+        // `common_end`. The master still has the deleted topic, and this broker can rebuild the
+        // topic's queues only by copying the master's whole log. So `kept_end` is then the start of
+        // the log.
+        //
+        // Discarding the whole log also discards confirmed messages. The mark *untrusted* keeps
+        // this broker from being elected until it has copied those messages again.
+        let kept_end = slave::safe_truncation_point(context, common_end);
         if kept_end < common_end {
-            failover.distrust().await?;
+            failover.mark_log_untrusted().await?;
         }
         if kept_end < log_end {
             broker
@@ -541,16 +535,19 @@ impl AssignmentRunner<'_> {
                 .await?;
         }
 
-        // If the log is empty now, it will be copied from the start. That also rebuilds the queues
-        // of deleted topics, so forget that these queues were deleted.
+        // `state_log` remembers that topic deletions have removed queues. If the log is empty now,
+        // that note is obsolete, because copying the master's log from the start rebuilds all
+        // queues.
         if kept_end == log_start {
             broker.state_log.forget_deleted_queues();
         }
 
         // Verify by checksums that the remaining log is a prefix of the master's log, and truncate
         // further if it is not.
-        slave::align(context, master_address, master_info).await?;
+        slave::align_by_checksums(context, master_address, master_info).await?;
 
+        // The two logs now agree, so adopt the master's history. Also reset
+        // `is_master_log_unrelated`, which an earlier attempt may have set.
         if !failover.member().adopt(master_info.epochs.clone()) {
             return Err(ReplicationError::EpochEnded);
         }
@@ -558,5 +555,55 @@ impl AssignmentRunner<'_> {
             .ha_client
             .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
         Ok(failover.save().await?)
+    }
+}
+
+/// Drains the broker: appends the latest consumer offsets to the log, and closes the store's gate,
+/// so that nothing more is appended. Then waits until the whole log is confirmed and all send
+/// requests are answered.
+async fn drain_appends(broker: &BrokerState) {
+    let state_log = Arc::clone(&broker.state_log);
+    let _ = spawn_blocking(move || state_log.tick()).await;
+    broker.store.close_gate();
+    broker.store.drive();
+    while broker.store.confirm_offset() < broker.store.appended_offset()
+        || broker.pending_send_acks.waiting() > 0
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Connects to the master of `epoch` and copies its log. Ends without an error only if the master
+/// has closed the connection. May be cancelled at any time.
+async fn copy_master_log(
+    context: &HaContext,
+    failover: &FailoverService,
+    epoch: u64,
+    master: &ReplicaAddresses,
+    master_info: &PeerReplicationInfo,
+) -> Result<(), ReplicationError> {
+    let broker = &context.broker;
+    let master_address = &master.for_brokers;
+
+    // In controller mode, the master is always a RocketCluster broker, never an Apache broker.
+    let is_rocketcluster = true;
+    let mut stream = slave::connect(context, &master.replication, is_rocketcluster).await?;
+    let start = HaStreamStartPosition::Member(ReplicaHandshake {
+        master_epoch: epoch,
+        replica_id: failover.member().id(),
+        max_phy_offset: broker.store.appended_offset(),
+    });
+    slave::record_connection(context, &master.replication, is_rocketcluster);
+    broker
+        .ha_client
+        .update(|ha_client| ha_client.master_max_offset = Some(master_info.written_offset));
+
+    // The copy has no end position. While the copy runs, `poll_master_end` measures the lag by
+    // repeatedly asking where the master's log ends. `poll_master_end` never returns, so only the
+    // copy can end the `select!`.
+    let copy_until = None;
+    tokio::select! {
+        copy_result = slave::copy(context, &mut stream, start, copy_until) => copy_result,
+        () = slave::poll_master_end(context, Some(master_address), is_rocketcluster) => Ok(()),
     }
 }

@@ -41,7 +41,8 @@ const MAX_SLAVES: usize = 64;
 const WRITE_FROM_MEMORY: usize = 256 << 10;
 /// Approximate limit of the bytes per socket write, for data that is read from disk.
 const WRITE_FROM_DISK: usize = 1 << 20;
-/// How far disk reads may run ahead of the rate limit before they pause.
+/// Disk reads may briefly exceed the rate limit. They pause once they are ahead of the allowed rate
+/// by more than this time.
 const BURST: Duration = Duration::from_millis(50);
 /// Interval at which a master without slaves checks whether a slave has connected.
 const IDLE_TICK: Duration = Duration::from_secs(1);
@@ -105,8 +106,8 @@ impl HaDiskReadLimiter {
 /// Returns the catch-up rate limit for a slave, in bytes per second; 0 means no limit. The slave is
 /// `lag` bytes behind, and the log grows by `growth` bytes per second.
 ///
-/// A slave that is in sync has no limit. Any other limit is at least twice the growth, so that
-/// every slave catches up.
+/// A slave that is in sync has no limit. For any other slave, the limit is at least twice `growth`,
+/// so that every slave catches up.
 fn catch_up_rate(config: &BrokerConfig, lag: u64, growth: u64) -> u64 {
     let bytes = |value: i64| u64::try_from(value).unwrap_or(0);
     match bytes(config.ha_catch_up_bytes_per_second) {
@@ -116,14 +117,17 @@ fn catch_up_rate(config: &BrokerConfig, lag: u64, growth: u64) -> u64 {
     }
 }
 
-/// Accepts replication connections until the broker stops, and serves each in its own task. At most
-/// [`MAX_SLAVES`] connections are open at a time.
+/// Accepts replication connections until the broker stops, and serves each in its own task.
+///
+/// At most [`MAX_SLAVES`] connections are open at a time. At that limit, a new connection *evicts*
+/// an open connection whose peer has not begun to replicate. If there is no such connection, the
+/// new one is refused.
 pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
     let mut connection_tasks = ConnectionTaskSet::for_servers(MAX_SLAVES);
     loop {
-        // If `make_room` has evicted a connection, let that connection close its socket before the
-        // next one is accepted.
-        connection_tasks.let_replaced_close().await;
+        // If the previous iteration has evicted a connection, let that connection close its socket
+        // before the next one is accepted.
+        connection_tasks.let_evicted_close().await;
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
@@ -134,9 +138,9 @@ pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
                         continue;
                     };
 
-                    // At the limit, `make_room` evicts a connection whose `is_slave` returns
-                    // false, that is, whose peer has not begun to replicate. All tasks run on this
-                    // thread, so the peer cannot begin between that check and the eviction.
+                    // Later calls of `make_room` may evict this connection while `is_slave`
+                    // returns false. All tasks run on this thread, so the peer cannot begin to
+                    // replicate between that check and the eviction.
                     let broker = Arc::clone(&context.broker);
                     let is_slave = move || {
                         broker.replicas.slaves().iter().any(|slave| slave.peer == peer)
@@ -168,8 +172,9 @@ pub(super) async fn tick_loop(context: &HaContext) {
             broker.pending_send_acks.waiting() == 0 && broker.replicas.slaves().is_empty();
         sleep(if is_idle { IDLE_TICK } else { TICK }).await;
 
-        // Measure how fast the log grows. The rate limit for lagging slaves must stay above this
-        // rate, or they would never catch up.
+        // Measure how fast the log grows, at most once per `IDLE_TICK`. Disk reads for lagging
+        // slaves are rate-limited. That limit must stay above the log's growth rate, or these
+        // slaves would never catch up.
         if sampled_at.elapsed() >= IDLE_TICK {
             let log_end = broker.store.written_offset();
             let elapsed_seconds = sampled_at.elapsed().as_secs_f64();
@@ -199,8 +204,9 @@ pub(super) async fn tick_loop(context: &HaContext) {
     }
 }
 
-/// With fixed roles: re-evaluates the slaves, and releases the responses whose messages are
-/// replicated now. In controller mode, [`FailoverService::with_slaves`] does this instead.
+/// Re-evaluates the slaves' progress, and releases the send responses whose messages are now
+/// replicated. This is for groups with fixed roles. In controller mode,
+/// [`FailoverService::update_slave_tracker`] does this instead.
 fn release_acks(context: &HaContext) {
     let broker = &context.broker;
     let policy = InSyncReplicaPolicy::new(&broker.node.config());
@@ -251,17 +257,24 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
         context.broker.replicas.remove(&replica);
         release_acks(context);
     }
-    if let (Some(failover), Some((epoch, connection_id))) =
-        (context.failover(), slave.member_session)
+    if let (
+        Some(failover),
+        Some(MemberSession {
+            epoch,
+            connection_id,
+        }),
+    ) = (context.failover(), slave.member_session)
     {
-        failover.with_slaves(epoch, |slaves| slaves.disconnect(connection_id));
-        failover.refresh();
+        failover.update_slave_tracker(epoch, |slaves| slaves.disconnect(connection_id));
+        failover.publish_member_state();
     }
 
     match outcome {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
         // In controller mode, an ended connection does not deserve a warning, because every
-        // election ends all connections. If a slave does not reconnect, the in-sync set shows that.
+        // election ends all connections. A slave that stays away is still noticed, because it drops
+        // out of the in-sync set. Controller mode shows here as a `member_session`, or as the
+        // reason `EpochEnded`.
         Err(reason)
             if slave.member_session.is_some()
                 || matches!(reason, HaSlaveDisconnectReason::EpochEnded) =>
@@ -272,8 +285,9 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
     }
 }
 
-/// Sends new log data to the slaves that are waiting for it, without waking the tasks of their
-/// connections. If a send cannot complete immediately, the tasks are woken to finish it.
+/// Sends new log data to the slaves that are waiting for it. The data is written directly, without
+/// waking the tasks of the slaves' connections. The tasks are woken only if a write cannot complete
+/// immediately.
 pub(super) fn send_new_data(ha: &HaService) {
     let connections: SmallVec<[_; 4]> = ha
         .slave_connections
@@ -308,12 +322,18 @@ async fn run(
     let mut disk_pause_end = pin!(sleep_until(Instant::now()));
 
     loop {
-        // `may_fill` is true if the send buffer is drained and the log has more data. Then refill
-        // the buffer from memory. If the data is no longer in memory, read it from disk.
+        // If the send buffer is drained and the log has more data, refill the buffer from memory.
+        // `fill_from_memory` returns false if the data is no longer in memory, and the data is then
+        // read from disk. `fill_from_disk` returns a time if disk reads must pause until then.
         let needs_disk_read = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = false;
-            slave.may_fill() && !slave.fill_from_memory()?
+            if slave.needs_refill() {
+                let is_filled = slave.fill_from_memory()?;
+                !is_filled
+            } else {
+                false
+            }
         };
         if needs_disk_read && let Some(until) = fill_from_disk(context, connection).await? {
             disk_pause_end.as_mut().reset(until);
@@ -322,7 +342,7 @@ async fn run(
         // Wait for socket I/O, new log data, the end of a pause of disk reads, or the next tick.
         let (is_waiting_for_data, are_disk_reads_paused, next_offset) = {
             let mut slave = connection.lock();
-            slave.is_waiting_for_data = slave.is_idle();
+            slave.is_waiting_for_data = slave.is_ready_for_data();
             let are_disk_reads_paused = slave.disk_reads_paused_until.is_some();
             (
                 slave.is_waiting_for_data,
@@ -342,7 +362,7 @@ async fn run(
                     connection.lock().handle_member_reports(failover, &input[..length])?;
                 }
                 (HaSocketIoOutcome::Received(length), None) => {
-                    connection.lock().handle_reports(&input[..length])?;
+                    connection.lock().handle_fixed_role_reports(&input[..length])?;
                 }
                 (HaSocketIoOutcome::Sent, _) => {}
             },
@@ -375,12 +395,13 @@ async fn fill_from_disk(
     };
 
     let max_chunk_bytes = batch_size(&config);
+    let approximate_max_bytes = WRITE_FROM_DISK;
     let read_task = runtime::task::spawn_blocking(move || {
         append_chunks(
             &store,
             start_offset,
             max_chunk_bytes,
-            WRITE_FROM_DISK,
+            approximate_max_bytes,
             &mut buffer,
         )
         .map(|next_offset| (buffer, next_offset))
@@ -419,6 +440,15 @@ enum HaSocketIoOutcome {
     Sent,
 }
 
+/// Identifies the stream to a slave in controller mode.
+#[derive(Clone, Copy)]
+struct MemberSession {
+    /// The master epoch in which the stream began. The stream ends with that epoch.
+    epoch: u64,
+    /// The id by which the tracker of the in-sync set knows this connection.
+    connection_id: SlaveConnectionId,
+}
+
 /// The master's end of the replication connection to one slave.
 ///
 /// Only [`HaConnection::try_send`] is called from threads other than the replication thread.
@@ -426,13 +456,13 @@ pub(super) struct HaConnection {
     ha_context: HaContext,
     stream: MaybeTlsStream,
     peer: SocketAddr,
-    /// Set after the slave's first report.
+    /// The master's record of this slave. It is `None` until the slave has sent its first report.
     replica: Option<Arc<SlaveReplica>>,
     reports: SlaveOffsetReportReader,
     /// In controller mode: the handshake reports that have been received so far.
     handshake_reports: Vec<i64>,
-    /// In controller mode: the epoch and the connection's id, once the handshake is accepted.
-    member_session: Option<(u64, SlaveConnectionId)>,
+    /// In controller mode: set once the handshake is accepted.
+    member_session: Option<MemberSession>,
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
     send_buffer: Vec<u8>,
@@ -484,7 +514,7 @@ impl HaConnection {
                 result.map(|()| HaSocketIoOutcome::Received(read_buffer.filled().len())),
             );
         }
-        if self.send_buffer_sent_bytes == self.send_buffer.len() {
+        if self.is_send_buffer_drained() {
             return Poll::Pending;
         }
         self.poll_send(cx).map_ok(|()| HaSocketIoOutcome::Sent)
@@ -498,14 +528,14 @@ impl HaConnection {
     }
 
     /// Sends new data without blocking, if the connection's task is waiting for data. Returns false
-    /// if work remains for which the task must be woken; the task then registers its own waker and
-    /// handles any error.
+    /// if work remains, in which case the caller must wake the task. The task then registers its
+    /// own waker and handles any error.
     fn try_send(&mut self) -> bool {
         if !self.is_waiting_for_data {
             return true;
         }
 
-        if self.may_fill() {
+        if self.needs_refill() {
             let cx = &mut Context::from_waker(Waker::noop());
             let is_sent = self.fill_from_memory().is_ok_and(|has_filled| has_filled)
                 && matches!(self.poll_send(cx), Poll::Ready(Ok(())))
@@ -518,27 +548,34 @@ impl HaConnection {
             }
         }
 
-        self.is_idle() && !self.may_fill()
+        self.is_ready_for_data() && !self.needs_refill()
     }
 
     /// Whether the stream has begun and can accept more data: the send buffer is drained and disk
     /// reads are not paused.
-    fn is_idle(&self) -> bool {
+    fn is_ready_for_data(&self) -> bool {
         self.replica.is_some()
-            && self.send_buffer_sent_bytes == self.send_buffer.len()
+            && self.is_send_buffer_drained()
             && self.disk_reads_paused_until.is_none()
     }
 
-    fn may_fill(&self) -> bool {
-        self.is_idle() && self.ha_context.broker.store.written_offset() > self.next_phy_offset
+    fn is_send_buffer_drained(&self) -> bool {
+        self.send_buffer_sent_bytes == self.send_buffer.len()
     }
 
-    /// With fixed roles: handles `bytes` from the slave, which contain offset reports.
+    /// Whether the stream can accept more data, and the log has data that is still to be sent.
+    fn needs_refill(&self) -> bool {
+        self.is_ready_for_data()
+            && self.ha_context.broker.store.written_offset() > self.next_phy_offset
+    }
+
+    /// Handles `bytes` from a slave, when the roles are fixed by the configuration and not elected.
+    /// The bytes contain *reports*, which are integers that name a log position.
     ///
     /// The first report of a connection says where the stream begins (see
     /// [`HaStreamStartPosition::from_report`]). Every later report acknowledges the log up to its
     /// position.
-    fn handle_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
+    fn handle_fixed_role_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
         // `bytes` may hold several reports. Each acknowledgement supersedes the earlier ones, so
         // only the first and the last report matter.
         let mut first_report = None;
@@ -557,36 +594,46 @@ impl HaConnection {
         let log_end = self.ha_context.broker.store.written_offset();
         let replica = match &self.replica {
             Some(replica) => replica,
-            None => {
-                self.next_phy_offset =
-                    self.start_position(HaStreamStartPosition::from_report(first_report), log_end)?;
-                // The first report is the end of the slave's log, or the bitwise complement of that end.
-                // Count only the log up to that end as replicated. The stream may begin later: an Apache slave
-                // that reports 0 has nothing, although its stream begins at the last file.
-                let slave_log_end = u64::try_from(first_report).unwrap_or(!first_report as u64);
-                self.add_replica(slave_log_end)
-            }
+            None => self.begin_fixed_role_stream(first_report, log_end)?,
         };
 
-        // If this call has opened the stream, the first report is not an acknowledgement. Then
-        // there is an acknowledgement only if a different report followed.
+        // If this call has opened the stream, `first_report` only gave the start position. In that
+        // case, `last_report` is an acknowledgement only if it differs from `first_report`.
         let has_acknowledgement = was_streaming || last_report != first_report;
         if has_acknowledgement {
-            let Some(acked) = u64::try_from(last_report)
-                .ok()
-                .filter(|acked| *acked <= log_end)
-            else {
-                return Err(HaSlaveDisconnectReason::ReportOutOfRange {
-                    position: last_report,
-                    written: log_end,
-                });
+            let acked_offset = match u64::try_from(last_report) {
+                Ok(position) if position <= log_end => position,
+                _ => {
+                    return Err(HaSlaveDisconnectReason::ReportOutOfRange {
+                        position: last_report,
+                        written: log_end,
+                    });
+                }
             };
-            replica.acked_offset.store(acked, Ordering::Release);
+            replica.acked_offset.store(acked_offset, Ordering::Release);
         }
 
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
         release_acks(&self.ha_context);
         Ok(())
+    }
+
+    /// With fixed roles: begins the stream at the position that the slave's first report asks for,
+    /// and registers the slave.
+    fn begin_fixed_role_stream(
+        &mut self,
+        first_report: i64,
+        log_end: u64,
+    ) -> Result<&Arc<SlaveReplica>, HaSlaveDisconnectReason> {
+        let requested_start = HaStreamStartPosition::from_report(first_report);
+        self.next_phy_offset = self.start_position(requested_start, log_end)?;
+
+        // The slave's first report is the end position of its log, or the bitwise complement of
+        // that position. Count the log as replicated only up to that position, even if the stream
+        // begins later. For example, the stream to an Apache slave that reports 0 begins at the
+        // last file, but that slave has nothing yet.
+        let slave_log_end = u64::try_from(first_report).unwrap_or(!first_report as u64);
+        Ok(self.add_replica(slave_log_end))
     }
 
     /// Registers this connection's slave, whose log ends at `position`.
@@ -596,7 +643,7 @@ impl HaConnection {
         let replica = Arc::new(SlaveReplica {
             replica_id: self
                 .member_session
-                .map(|(_, connection)| connection.replica_id),
+                .map(|session| session.connection_id.replica_id),
             ..SlaveReplica::new(self.peer, position, now_ms)
         });
 
@@ -611,14 +658,14 @@ impl HaConnection {
     }
 
     /// Handles `bytes` that a slave has sent in controller mode. They contain *reports*, which are
-    /// signed integers. See [`Self::handle_reports`] for fixed roles.
+    /// signed integers. See [`Self::handle_fixed_role_reports`] for fixed roles.
     ///
     /// The first [`ReplicaHandshake::REPORTS`] reports of a connection are the handshake. After the
     /// handshake:
     ///
     /// - A non-negative report acknowledges the log up to that position.
-    /// - A negative report echoes a ping. It is the bitwise complement of the time, in ms, at which
-    ///   this master sent the ping.
+    /// - A negative report echoes a *ping*, which is a timestamp (in ms) that this master has sent.
+    ///   The report is the bitwise complement of that timestamp.
     fn handle_member_reports(
         &mut self,
         failover: &FailoverService,
@@ -626,14 +673,15 @@ impl HaConnection {
     ) -> Result<(), HaSlaveDisconnectReason> {
         let mut reported_position = None;
         let mut echoed_ping_time = None;
-        self.reports
-            .feed(bytes, |report| match u64::try_from(report) {
-                _ if self.handshake_reports.len() < ReplicaHandshake::REPORTS => {
-                    self.handshake_reports.push(report)
-                }
-                Ok(reported) => reported_position = Some(reported),
-                Err(_) => echoed_ping_time = Some(Duration::from_millis(!report as u64)),
-            });
+        self.reports.feed(bytes, |report| {
+            if self.handshake_reports.len() < ReplicaHandshake::REPORTS {
+                self.handshake_reports.push(report);
+            } else if let Ok(position) = u64::try_from(report) {
+                reported_position = Some(position);
+            } else {
+                echoed_ping_time = Some(Duration::from_millis(!report as u64));
+            }
+        });
         self.last_read_at = Instant::now();
 
         // Begin the stream once the handshake is complete. Until then, there is nothing else to do.
@@ -642,16 +690,25 @@ impl HaConnection {
         {
             self.accept_member(failover)?;
         }
-        let (Some((epoch, connection_id)), Some(replica)) = (self.member_session, &self.replica)
+        let (
+            Some(MemberSession {
+                epoch,
+                connection_id,
+            }),
+            Some(replica),
+        ) = (self.member_session, &self.replica)
         else {
             return Ok(());
         };
 
         let broker = &self.ha_context.broker;
-        let written = broker.store.written_offset();
+        let log_end = broker.store.written_offset();
         let now = failover.now();
+
+        // If `bytes` held no acknowledgement, the slave's position is still the previous one.
         let position =
             reported_position.unwrap_or_else(|| replica.acked_offset.load(Ordering::Relaxed));
+
         // A slave cannot acknowledge data or echo a ping that this master has not sent yet.
         let is_ping_in_future = echoed_ping_time.is_some_and(|sent_at| sent_at > now);
         if position > self.next_phy_offset || is_ping_in_future {
@@ -662,16 +719,21 @@ impl HaConnection {
         let now_ms = broker.node.clock.now_ms();
         replica.acked_at_ms.store(now_ms, Ordering::Relaxed);
 
-        // Pass the slave's progress to the tracker of the in-sync set. The tracker may then extend this
-        // master's lease and advance the confirm offset.
+        // Pass the slave's progress to the tracker of the in-sync set.
+        // - An echoed ping may extend this master's *lease*, the time during which no other master
+        //   can be elected.
+        // - The position may advance the *confirm offset*, up to which all in-sync members have the
+        //   log.
+        //
+        // `tracker.report` returns false if the slave has since opened a newer connection.
         let record_progress = |tracker: &mut SyncStateSetTracker| {
             if let Some(sent_at) = echoed_ping_time {
                 tracker.confirm_heartbeat(connection_id, sent_at);
             }
-            tracker.report(connection_id, position, written, now)
+            tracker.report(connection_id, position, log_end, now)
         };
         let (is_newest_connection, _watermarks) = failover
-            .with_slaves(epoch, record_progress)
+            .update_slave_tracker(epoch, record_progress)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
         if !is_newest_connection {
             return Err(HaSlaveDisconnectReason::Replaced);
@@ -691,41 +753,51 @@ impl HaConnection {
         let ReplicaHandshake {
             master_epoch: epoch,
             replica_id,
-            max_phy_offset,
+            max_phy_offset: slave_log_end,
         } = ReplicaHandshake::from_reports(&self.handshake_reports)
             .ok_or(HaSlaveDisconnectReason::ControllerModeRequired)?;
-        let log_end = self.ha_context.broker.store.written_offset();
+        let master_log_end = self.ha_context.broker.store.written_offset();
 
         let is_other_member = failover.member().state().is_some_and(|state| {
             state.members.contains_key(&replica_id) && state.master != replica_id
         });
         if !is_other_member {
-            // This is not a fault: the controller may learn of a new member one heartbeat before
-            // this master does. Return `EpochEnded` because it closes the connection without a
-            // warning. The slave then tries again.
+            // The peer may be a new member that this master does not know yet, because the
+            // controller may learn of a member one heartbeat before the master does. That is not a
+            // fault, so return `EpochEnded`, which closes the connection without a warning. The
+            // slave then tries again.
             return Err(HaSlaveDisconnectReason::EpochEnded);
         }
 
-        self.next_phy_offset = self.check_position(max_phy_offset, log_end)?;
+        self.next_phy_offset = self.check_position(slave_log_end, master_log_end)?;
+
+        // Register the connection with the tracker of the in-sync set. `update_slave_tracker`
+        // returns `None` if this broker is no longer the master of `epoch`.
         let now = failover.now();
-        let connect = |slaves: &mut SyncStateSetTracker| {
-            slaves.connect(replica_id, max_phy_offset, log_end, now)
+        let connect = |tracker: &mut SyncStateSetTracker| {
+            tracker.connect(replica_id, slave_log_end, master_log_end, now)
         };
         let (connection_id, _watermarks) = failover
-            .with_slaves(epoch, connect)
+            .update_slave_tracker(epoch, connect)
             .ok_or(HaSlaveDisconnectReason::EpochEnded)?;
-        self.member_session = Some((epoch, connection_id));
+        self.member_session = Some(MemberSession {
+            epoch,
+            connection_id,
+        });
 
-        self.add_replica(max_phy_offset);
-        failover.refresh();
+        self.add_replica(slave_log_end);
+        failover.publish_member_state();
         self.queue_heartbeat_if_due();
         Ok(())
     }
 
-    /// In controller mode: fails if this broker no longer leads the epoch of this connection.
-    fn check_epoch(&self) -> Result<(), HaSlaveDisconnectReason> {
+    /// In controller mode: fails if this broker is no longer the master of the epoch in which this
+    /// connection began.
+    fn ensure_epoch_is_current(&self) -> Result<(), HaSlaveDisconnectReason> {
         match (self.ha_context.failover(), self.member_session) {
-            (Some(failover), Some((epoch, _))) if failover.member().tracker(epoch).is_none() => {
+            (Some(failover), Some(MemberSession { epoch, .. }))
+                if failover.member().tracker(epoch).is_none() =>
+            {
                 Err(HaSlaveDisconnectReason::EpochEnded)
             }
             _ => Ok(()),
@@ -733,40 +805,41 @@ impl HaConnection {
     }
 
     /// With fixed roles: returns the log position at which the stream to this slave begins.
-    /// `written` is the end of this broker's log. Fails if this broker's role does not allow it to
+    /// `log_end` is the end of this broker's log. Fails if this broker's role does not allow it to
     /// serve the slave.
     fn start_position(
         &self,
         start: HaStreamStartPosition,
-        written: u64,
+        log_end: u64,
     ) -> Result<u64, HaSlaveDisconnectReason> {
         let store = &self.ha_context.broker.store;
         let role = self.ha_context.broker.node.role.current().role;
-
-        let may_serve = match start {
-            // Only a RocketCluster slave asks for an exact position. It has already compared its log with
-            // this broker's log, so it may also copy from a broker that does not serve as master.
-            HaStreamStartPosition::Exactly(_) => {
-                role != ReplicaRole::Undecided || self.ha_context.broker.node.accepts_slaves()
-            }
-            // An Apache slave may copy only from a master.
-            HaStreamStartPosition::LastFile | HaStreamStartPosition::At(_) => {
-                role == ReplicaRole::Master
-            }
-            // A slave in controller mode cannot copy from a broker with a fixed role.
-            HaStreamStartPosition::Member(_) => false,
-        };
-        if !may_serve {
-            return Err(HaSlaveDisconnectReason::WrongRole(role));
-        }
+        let is_master = role == ReplicaRole::Master;
 
         match start {
-            HaStreamStartPosition::At(position) | HaStreamStartPosition::Exactly(position) => {
-                self.check_position(position, written)
+            // Only a RocketCluster slave asks for an exact position. Such a slave has already
+            // compared its log with this broker's log, so this broker may serve it even without
+            // being master. But while this broker's role is still undecided, the slave is served
+            // only if `accepts_slaves` is set.
+            HaStreamStartPosition::Exactly(position)
+                if role != ReplicaRole::Undecided
+                    || self.ha_context.broker.node.accepts_slaves() =>
+            {
+                self.check_position(position, log_end)
             }
-            // Only `LastFile` remains, because `Member` was rejected above. Its stream begins at
-            // the start of the newest log file.
-            _ => Ok((written - written % store.segment_size()).max(store.min_phy_offset())),
+
+            // `At` and `LastFile` are the requests of Apache's protocol. Only a master serves them.
+            HaStreamStartPosition::At(position) if is_master => {
+                self.check_position(position, log_end)
+            }
+            HaStreamStartPosition::LastFile if is_master => {
+                let last_file_start = log_end - log_end % store.segment_size();
+                Ok(last_file_start.max(store.min_phy_offset()))
+            }
+
+            // Refuse all other cases. They include `Member`, because a slave in controller mode
+            // cannot copy from a broker with a fixed role.
+            _ => Err(HaSlaveDisconnectReason::WrongRole(role)),
         }
     }
 
@@ -817,9 +890,9 @@ impl HaConnection {
         buffer: Vec<u8>,
         next_offset: u64,
     ) -> Result<(), HaSlaveDisconnectReason> {
-        // If the epoch ended while `buffer` was read, this broker may have truncated its log, and
-        // the data must not be sent.
-        self.check_epoch()?;
+        // Check the epoch again. If it ended while `buffer` was being filled, this broker may have
+        // truncated its log, so the data in `buffer` must not be sent.
+        self.ensure_epoch_is_current()?;
 
         if let Some(replica) = &self.replica {
             replica
@@ -836,26 +909,27 @@ impl HaConnection {
     /// Appends a heartbeat to the send buffer if one is due. As in upstream, a heartbeat is sent
     /// before any log data.
     ///
-    /// - In controller mode, every call appends the confirm offset. A ping is added once per
-    ///   [`HEARTBEAT_INTERVAL`].
+    /// - In controller mode, the heartbeat has two parts. Every call appends the *confirm offset*,
+    ///   up to which all in-sync members have the log. Once per [`HEARTBEAT_INTERVAL`], the call
+    ///   also appends a *ping*, a timestamp that the slave echoes.
     /// - With fixed roles, the heartbeat is an empty chunk. It is due when nothing has been written
     ///   for `haSendHeartbeatInterval`.
     fn queue_heartbeat_if_due(&mut self) {
         // Controller mode, after the handshake.
         if let Some(failover) = self.ha_context.failover()
-            && let Some((epoch, _connection_id)) = self.member_session
+            && let Some(MemberSession { epoch, .. }) = self.member_session
         {
-            if let Some(confirm_offset) = failover.confirm_mark(epoch) {
+            if let Some(confirm_offset) = failover.confirm_offset_for_slaves(epoch) {
                 self.send_buffer
                     .extend_from_slice(&encode_confirm(confirm_offset));
             }
 
-            // A tick may fire slightly before the interval has passed. Compare with half of the
-            // interval, so that such a tick still sends its ping.
-            if self
+            // The timer that triggers heartbeats may fire slightly before the interval has passed.
+            // Compare with half of the interval, so that the ping is not skipped in that case.
+            let is_ping_due = self
                 .pinged_at
-                .is_none_or(|pinged_at| pinged_at.elapsed() >= HEARTBEAT_INTERVAL / 2)
-            {
+                .is_none_or(|pinged_at| pinged_at.elapsed() >= HEARTBEAT_INTERVAL / 2);
+            if is_ping_due {
                 self.pinged_at = Some(Instant::now());
                 let time_ms = failover.now().as_millis() as u64;
                 self.send_buffer.extend_from_slice(&encode_ping(time_ms));
@@ -880,7 +954,7 @@ impl HaConnection {
 
     /// Does the periodic work: detects a silent slave, sends heartbeats and samples the throughput.
     fn tick(&mut self) -> Result<(), HaSlaveDisconnectReason> {
-        self.check_epoch()?;
+        self.ensure_epoch_is_current()?;
 
         let idle_timeout = milliseconds(
             self.ha_context
@@ -893,14 +967,18 @@ impl HaConnection {
             return Err(HaSlaveDisconnectReason::IdleTimeout(idle_timeout));
         }
 
-        // `reset_send_buffer` clears the buffer, and queues a heartbeat if one is due. So call it only
-        // when the whole buffer has been sent.
+        // `reset_send_buffer` queues a heartbeat if one is due.
         let is_streaming = self.replica.is_some();
-        if is_streaming && self.send_buffer_sent_bytes == self.send_buffer.len() {
+        if is_streaming && self.is_send_buffer_drained() {
             self.reset_send_buffer();
         }
 
-        // Update the slave's throughput about once per second.
+        self.sample_throughput();
+        Ok(())
+    }
+
+    /// Updates the slave's throughput, at most once per second.
+    fn sample_throughput(&mut self) {
         let sample_age = self.rate_sampled_at.elapsed();
         if let Some(replica) = &self.replica
             && sample_age >= Duration::from_secs(1)
@@ -913,7 +991,6 @@ impl HaConnection {
             self.bytes_at_rate_sample = total;
             self.rate_sampled_at = Instant::now();
         }
-        Ok(())
     }
 }
 

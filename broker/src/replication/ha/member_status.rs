@@ -51,7 +51,8 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
     })
 }
 
-/// A member is ready if it serves as master, or could be elected.
+/// Checks whether a group member in controller mode is ready. The member is ready if it serves as
+/// master, or if it could be elected as master.
 pub(super) fn ready(status: ReplicaFailoverStatus) -> Result<(), ReplicaNotReadyReason> {
     let id = status.report.id;
     let is_in_sync = status.state.is_some_and(|s| s.in_sync.contains(&id));

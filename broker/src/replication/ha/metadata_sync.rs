@@ -1,10 +1,11 @@
 //! Copies the master's metadata to a slave, and tracks whether the master is reachable.
 //!
 //! A RocketCluster master writes its state to the log ([`broker_core::state_log`]), so the slave
-//! only has to request the users. Any other master is polled, as upstream's `SlaveSynchronize`
-//! does: for topics (21), groups (201), consumer offsets (43), delay offsets (45), timers (60) and
-//! request modes (402). If the slave's log contains a message of an unknown topic, the slave
-//! requests the topics from such a master immediately.
+//! only has to request the users. If the master is any other broker, the slave polls it, as
+//! upstream's `SlaveSynchronize` does. The slave polls for topics (21), groups (201), consumer
+//! offsets (43), delay offsets (45), timers (60) and request modes (402). If the slave's log
+//! contains a message of an unknown topic, the slave requests the topics from such a master
+//! immediately.
 //!
 //! The copying runs on its own thread, separate from replication. All requests use one connection
 //! to the master's main port. When that connection closes, the slave knows immediately that its
@@ -23,7 +24,7 @@ use broker_core::metadata::merge::ConsumerOffsetTable;
 use broker_core::metadata::offset::{SlaveOffsetCommit, split_key};
 use broker_core::metadata::topic::{InvalidTopicConfig, TRANS_HALF_TOPIC, check_attributes};
 use broker_core::metadata::users::AclUserTableSnapshot;
-use broker_core::node::role::ReplicaRole;
+use broker_core::node::role::{ReplicaRole, RoleState};
 use futures::future::join_all;
 use protocol::body::{
     ConsumerOffsetSerializeWrapper, DataVersion, DelayOffsetSerializeWrapper,
@@ -33,6 +34,7 @@ use protocol::constants::OFFSETS_AFTER_FIELD;
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::{LogThrottle, RemotingClient};
 use store::AppendPriority;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -46,11 +48,13 @@ use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 /// when it hands consumer offsets back to its master. The field occurs in request 15 and in the
 /// response to request 43. Upstream does not know the field.
 pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
-/// The ext field with [`SlaveOffsetCommit::replaced_master_offset`].
+/// The ext field that carries [`SlaveOffsetCommit::replaced_master_offset`] when a slave sends a
+/// consumer offset to its master.
 pub(crate) const BASE_OFFSET: &str = "baseOffset";
 
-/// An ext field of the response to request 45, with a log position. Every delayed message that the
-/// response marks as delivered was appended before this position. Upstream does not know the field.
+/// An ext field of the response to GET_ALL_DELAY_OFFSET (45). Its value is a log position. All
+/// delayed messages that the response marks as delivered were appended before this position.
+/// Upstream does not know the field.
 pub(crate) const DELIVERED_BELOW: &str = "deliveredBelow";
 
 /// The request code that asks a RocketCluster master for its users. Upstream does not use it.
@@ -65,9 +69,9 @@ pub(crate) const USERS_AFTER: &str = "usersAfter";
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A slave requests topics and consumer groups only once in this many rounds, because they rarely
 /// change and their metadata is large.
-const METADATA_SYNC_ROUNDS: u32 = 3;
-/// Pause before the master is asked for unknown topics, so that many new topics cause only one
-/// request.
+const ROUNDS_PER_TABLE_COPY: u32 = 3;
+/// How long a slave waits before it asks its master about unknown topics. The pause lets one
+/// request cover many new topics.
 const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
 /// A slave that has messages compares its log with the master's log before it copies metadata. This
 /// is how long the slave waits for the result of that comparison.
@@ -78,8 +82,8 @@ const COMPARISON_PAUSE: Duration = Duration::from_millis(10);
 /// How long a sync round waits for the slave's log to catch up. The target is the position that the
 /// master's log had when the round began.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The interval between a slave's requests to release its oldest log file. The master releases a
-/// file by copying the messages that still wait in it to the end of the log.
+/// How often a slave asks its master to release the slave's oldest log file. To release a file, the
+/// master takes the messages that still wait in that file, and copies them to the end of the log.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many failed sync rounds, the slave looks up its master at the name servers again.
 const FAILURES_BEFORE_LOOKUP: u32 = 3;
@@ -87,8 +91,8 @@ const FAILURES_BEFORE_LOOKUP: u32 = 3;
 /// offsets follow in the next round.
 const MAX_OWN_COMMITS: usize = 500;
 /// The response codes with which a broker says that it has no timers or no request modes. RocketMQ
-/// 4.9 does not know the requests for them, and 5.x answers SYSTEM_ERROR if it has nothing to
-/// return.
+/// 4.9 does not support the requests for this data. RocketMQ 5.x answers SYSTEM_ERROR if it has
+/// nothing to return.
 const FEATURE_ABSENT_CODES: &[i32] = &[
     response_code::REQUEST_CODE_NOT_SUPPORTED,
     response_code::SYSTEM_ERROR,
@@ -141,9 +145,9 @@ pub(crate) fn start(
 /// `file` is the range of that file in the log. To release the file, the master copies the messages
 /// that still wait in it to the end of the log.
 ///
-/// Normally the file is kept until these copies have been replicated, and the result is false.
-/// Returns true if the file may be deleted now: the master has made the copies, but the local disk
-/// is too full to receive them.
+/// Returns whether the file may be deleted now. Normally it may not, because the slave keeps the
+/// file until it has replicated the copies. The exception is when the master has made the copies,
+/// but the slave's disk is too full to receive them.
 pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     if broker.node.is_master() {
         return false;
@@ -166,8 +170,8 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     false
 }
 
-/// Sends the requests that [`request_release`] has scheduled to the master. This also runs on a
-/// group member that cannot copy anything from the master, and therefore has no role yet.
+/// Sends the master the requests that [`request_release`] has scheduled. This function also runs on
+/// a group member that has no role yet because it cannot copy anything from the master.
 async fn send_release_requests(broker: &BrokerState) {
     let state = &broker.metadata_sync;
     let client = broker.node.client();
@@ -197,6 +201,27 @@ async fn send_release_requests(broker: &BrokerState) {
     }
 }
 
+/// Waits for a role update after which this broker is no longer a slave of `master`. Never
+/// completes if the channel closes first.
+async fn wait_until_not_slave_of(master: &str, role_updates: &mut watch::Receiver<Arc<RoleState>>) {
+    while role_updates.changed().await.is_ok() {
+        let role = role_updates.borrow_and_update();
+        if role.role != ReplicaRole::Slave || role.master.address.as_deref() != Some(master) {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
+/// Where a slave gets the master's state from: its offsets, delivery progress and tables.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StateSource {
+    /// The slave reads the state from the replicated state log.
+    StateLog,
+    /// The slave polls the master with the same requests as upstream.
+    Polling,
+}
+
 /// Copies the master's metadata to this slave, in rounds.
 struct SlaveSynchronizer {
     /// The position that this slave's log must reach before its initial copy of the master's log
@@ -211,8 +236,8 @@ struct SlaveSynchronizer {
     /// log must reach first.
     pending_delay_offsets: Option<(u64, DelayOffsetSerializeWrapper)>,
     /// Topics that occur in this slave's log, but that neither the slave nor its master knows. The
-    /// slave does not request them again until the master's topic table changes or the next round
-    /// begins.
+    /// slave asks for these topics again only when the master's topic table changes or the next
+    /// round begins.
     topics_unknown_to_master: HashSet<Box<str>>,
     is_acl_user_sync_refused: bool,
 }
@@ -241,27 +266,12 @@ impl SlaveSynchronizer {
                 && role.role == ReplicaRole::Slave
             {
                 let master = master.clone();
-
-                // Completes when this broker stops being a slave of `master`. Other role updates
-                // are ignored.
-                let master_changed = async {
-                    loop {
-                        // A closed channel does not count as a change of the master.
-                        if role_updates.changed().await.is_err() {
-                            std::future::pending::<()>().await;
-                        }
-                        let new_role = role_updates.borrow_and_update();
-                        if new_role.role != ReplicaRole::Slave
-                            || new_role.master.address.as_deref() != Some(&*master)
-                        {
-                            return;
-                        }
-                    }
-                };
                 tokio::select! {
                     () = self.follow(&master) => {}
-                    // Mark the update as unseen, so that `changed` below returns at once.
-                    () = master_changed => role_updates.mark_changed(),
+                    () = wait_until_not_slave_of(&master, &mut role_updates) => {
+                        // Mark the update as unseen, so that `changed` below returns at once.
+                        role_updates.mark_changed();
+                    }
                 }
 
                 self.client.disconnect(&self.master_address);
@@ -274,27 +284,29 @@ impl SlaveSynchronizer {
         }
     }
 
-    /// Copies the metadata from one master in rounds, until the future is dropped.
-    /// `registered_address` is the master's address according to the name servers.
+    /// Copies the metadata from one master in rounds, until the future is dropped. The rounds are
+    /// numbered from 0, and the numbering starts again after a failed round.
     ///
-    /// Round 0 chooses the address at which to reach the master. The tables that rarely change are
-    /// copied only in every [`METADATA_SYNC_ROUNDS`]th round, starting with round 0. After a failed
-    /// round, the count starts again at 0.
+    /// `registered_address` is the master's address according to the name servers. That address is
+    /// meant for clients, so round 0 checks whether the master has a better address for slaves.
+    ///
+    /// The tables that rarely change are copied only in every [`ROUNDS_PER_TABLE_COPY`]th round,
+    /// starting with round 0.
     async fn follow(&mut self, registered_address: &str) {
-        let mut round: u32 = 0;
+        let mut round_number: u32 = 0;
         let mut failure_count: u32 = 0;
         let mut log_throttle = LogThrottle::default();
 
         loop {
             let started_at = Instant::now();
-            if round == 0 {
+            if round_number == 0 {
                 self.master_address =
                     peer::main_address(&self.client, &self.broker, registered_address).await;
             }
 
             let master = self.master_address.clone();
-            let includes_tables = round.is_multiple_of(METADATA_SYNC_ROUNDS);
-            match self.round(&master, includes_tables).await {
+            let includes_tables = round_number.is_multiple_of(ROUNDS_PER_TABLE_COPY);
+            match self.run_round(&master, includes_tables).await {
                 Ok(()) => {
                     if let Some(outage) = log_throttle.record_success(Instant::now()) {
                         tracing::info!(
@@ -303,7 +315,7 @@ impl SlaveSynchronizer {
                         );
                     }
                     failure_count = 0;
-                    round = round.wrapping_add(1);
+                    round_number = round_number.wrapping_add(1);
                 }
                 Err(error) => {
                     if log_throttle.record_failure(Instant::now(), &error.to_string()) {
@@ -322,7 +334,7 @@ impl SlaveSynchronizer {
                         self.broker.node.registrar.register_all();
                     }
 
-                    round = 0;
+                    round_number = 0;
                 }
             }
 
@@ -374,12 +386,15 @@ impl SlaveSynchronizer {
     /// Copies the master's topic table. Called when the replicated commit log contains messages of
     /// topics that this slave does not know.
     ///
-    /// Copies nothing if this slave derives its state from the state log, because the topics then
-    /// arrive through the state log.
+    /// The *state log* consists of the commit log's records of metadata changes. A slave is
+    /// *attached* if it derives its metadata from these records. An attached slave copies nothing
+    /// here, because the topics arrive through the state log.
     async fn copy_unknown_topics(&mut self, master: &str) -> Result<(), MetadataSyncError> {
-        // Empty the set of unknown topics before asking the master. A topic that is added to the
-        // set during the request then causes another request.
+        // Empty the set of unknown topics before asking the master, so that a topic that is added
+        // during the request causes another request.
         let unknown_topics = std::mem::take(&mut *self.broker.metadata_sync.unknown_topics.lock());
+
+        // Apply the newly replicated records of the state log, which may attach this slave.
         let state_log = Arc::clone(&self.broker.state_log);
         state_log.tick();
         if state_log.is_attached() {
@@ -390,7 +405,11 @@ impl SlaveSynchronizer {
         self.check_master(master).await?;
         let topics = self.fetch_topics(master).await?;
         let no_groups = None;
-        state_log.detach(state_log_end, || self.copy_tables(topics, no_groups));
+
+        // Apply the fetched topics, and keep this slave detached. Skip this if the state log has
+        // grown during the fetch, because the new records may be more recent than the fetched
+        // topics.
+        state_log.detach_unless_grown(state_log_end, || self.copy_tables(topics, no_groups));
 
         // Topics that are still absent are unknown to the master too. Remember them, so that they
         // do not cause further requests.
@@ -408,15 +427,15 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Checks that this slave may copy from `master`. Returns the replication info of a
-    /// RocketCluster master, or `None` for a stock master.
+    /// Checks that this slave may copy metadata from `master`. Returns the replication info of a
+    /// RocketCluster master, or `None` for an Apache master.
     ///
     /// The master is rejected in three cases:
     ///
     /// - It belongs to another group.
-    /// - Its log is unrelated to this slave's log.
-    /// - Its role is still undecided. Such a master may have lost its metadata, and must first copy
-    ///   the metadata back from this slave.
+    /// - Its log is unrelated to this slave's log: the two logs have nothing in common.
+    /// - It has not yet decided its role. Such a broker may have lost its metadata, and must first
+    ///   copy the metadata back from this slave.
     async fn check_master(
         &self,
         master: &str,
@@ -437,9 +456,10 @@ impl SlaveSynchronizer {
             return Ok(info);
         }
 
-        // The replication client compares this slave's log with the master's. Wait for the result:
-        // `is_master_log_unrelated` is `None` until then. If the wait times out, assume that the
-        // logs are related.
+        // The replication client compares this slave's log with the master's in the background.
+        // `is_master_log_unrelated` is `None` until that comparison has finished. Wait for the
+        // comparison, unless this slave's log is empty. If no result arrives in time, assume that
+        // the logs are related.
         let has_messages = broker.store.written_offset() > broker.store.min_phy_offset();
         let deadline = Instant::now() + COMPARISON_TIMEOUT;
         while has_messages
@@ -459,44 +479,43 @@ impl SlaveSynchronizer {
 
     /// Runs one round of copying the metadata from `master`. `includes_tables` says whether to
     /// include the large tables that rarely change: users, topics, groups and request modes.
-    async fn round(
+    async fn run_round(
         &mut self,
         master: &str,
         includes_tables: bool,
     ) -> Result<(), MetadataSyncError> {
         let state_log_end = self.broker.state_log.end_offset();
 
-        // `master_info` is `None` for a stock master.
+        // `master_info` is `None` if the master is an Apache broker.
         let master_info = self.check_master(master).await?;
         if includes_tables {
             self.topics_unknown_to_master.clear();
             self.copy_users(master).await?;
         }
 
-        // Prefer the replicated state log. Poll the master instead if the master writes no state
-        // log, or if this slave cannot use the state log.
-        let follows_state_log = match master_info
-            .as_ref()
-            .filter(|master_info| master_info.logs_state())
-        {
-            Some(master_info) => self.follow_state_log(master, master_info).await?,
-            None => false,
+        // The slave prefers to derive its metadata from the *state log*, the replicated records of
+        // metadata changes. It polls the master instead if the master writes no state log, or if
+        // this slave cannot use the state log.
+        let state_source = match &master_info {
+            Some(info) if info.logs_state() => self.follow_state_log(master, info).await?,
+            _ => StateSource::Polling,
         };
-        if !follows_state_log {
+        if state_source == StateSource::Polling {
             self.poll_state(master, state_log_end, includes_tables)
                 .await?;
         }
 
         let broker = &self.broker;
 
-        // While acting as master, this slave may have sent messages to other broker groups, and has
-        // remembered the offsets of these escaped messages. A master logs those offsets before it
-        // serves, so the slave can then forget them. A master that is still starting has a nonzero
-        // broker id.
-        let is_master_serving = master_info
+        // While acting as master, this slave may have sent due messages to other broker groups. The
+        // slave remembers the offsets of these *escaped* messages, so that the master does not
+        // deliver the messages again. The master fetches and logs those offsets while it starts. So
+        // the slave can forget the offsets once the master has started and the slave no longer acts
+        // as master.
+        let is_master_starting = master_info
             .as_ref()
-            .is_none_or(|master_info| master_info.broker_id == 0);
-        if !broker.acting_master.is_acting() && is_master_serving {
+            .is_some_and(PeerReplicationInfo::is_starting_master);
+        if !broker.acting_master.is_acting() && !is_master_starting {
             EscapedMessageOffsets::forget(broker);
         }
 
@@ -506,24 +525,27 @@ impl SlaveSynchronizer {
         broker.metadata_sync.set_master_connection(connection.ok());
         broker.metadata_sync.record_sync(broker.node.clock.now_ms());
 
-        // End this slave's initial copy once its log has reached the master's confirm offset.
+        // A new slave is in its *initial copy* until its log has first caught up with the master's.
+        // End that phase once the log has reached the master's confirm offset.
         match master_info {
             Some(master_info) if !master_info.is_slave() => {
                 self.end_initial_copy(master_info.confirm_offset).await;
             }
 
-            // The other broker is still a slave itself, so the initial copy continues.
+            // The broker at `master` still reports that it is a slave, so the initial copy
+            // continues.
             Some(_) => {}
 
-            // A stock master reports no confirm offset, so one complete round is enough.
+            // An Apache master reports no confirm offset, so one complete round is enough.
             None => broker.metadata_sync.set_initial_copy(false),
         }
         Ok(())
     }
 
-    /// Ends the initial copy once this slave's log has reached the master's confirm offset. Under
-    /// load, the slave always lags slightly and would never reach the latest offset. So the target
-    /// is the first confirm offset that the master reported.
+    /// Marks the initial copy of the master's log as complete, once this slave's log has reached
+    /// the master's confirm offset. The target is the first confirm offset that the master
+    /// reported, not the latest one. Under load, the slave always lags slightly and would never
+    /// reach the latest one.
     async fn end_initial_copy(&mut self, master_confirmed: u64) {
         if !self.broker.metadata_sync.is_initial_copy() {
             return;
@@ -624,62 +646,66 @@ impl SlaveSynchronizer {
         Ok(())
     }
 
-    /// Makes this slave derive its state from the replicated state log, as the master does. Then
-    /// sends the master the offsets that were committed to this slave. `master_info` is what the
-    /// master has reported about itself.
+    /// Makes this slave derive its state (tables, offsets and delivery progress) from the
+    /// replicated state log, instead of polling the master for that state. Then sends the master
+    /// the offsets that consumers have committed to this slave. `master_info` is what the master
+    /// has reported about itself.
     ///
-    /// Returns whether this slave uses the state log:
-    ///
-    /// - False if this slave's log contains no snapshot of the state. The caller must then poll the
-    ///   master instead.
-    /// - True otherwise, even if the work is postponed to a later round.
+    /// Returns where the slave gets its state from. The result is [`StateSource::Polling`] only if
+    /// this slave's log contains no snapshot of the state. The result is `StateLog` in all other
+    /// cases, even if this function postpones its work until the next call.
     async fn follow_state_log(
         &mut self,
         master: &str,
         master_info: &PeerReplicationInfo,
-    ) -> Result<bool, MetadataSyncError> {
+    ) -> Result<StateSource, MetadataSyncError> {
         let broker = Arc::clone(&self.broker);
 
-        // Discard what earlier rounds have polled from the master.
+        // Discard what was polled from the master earlier.
         self.last_master_consumer_offsets = None;
         self.pending_delay_offsets = None;
 
-        // A master has a nonzero broker id while it is starting. Postpone the work in that case,
-        // because the master has not yet written to the state log what it recovered from this
-        // slave.
-        let is_master_starting = master_info.broker_id != 0;
-        if is_master_starting {
-            return Ok(true);
+        // A starting master recovers state from its slaves, and has not yet written that state to
+        // the state log. So postpone the work.
+        if master_info.is_starting_master() {
+            return Ok(StateSource::StateLog);
         }
 
-        // There is nothing to do if the state already follows the state log and no consumer has
-        // committed to this slave.
+        // There is nothing to do if the state is already derived from the state log (it *is
+        // attached*), and this slave has no committed offsets to send to the master.
         if broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
-            return Ok(true);
+            return Ok(StateSource::StateLog);
         }
 
-        // This slave's log must catch up with the master's first. The missing records may hold the
-        // state that the master recovered from this slave. They may also hold an offset reset,
-        // which cancels a commit to this slave.
+        // Postpone the work if this slave's log does not catch up with the master's in time. The
+        // missing records may hold the state that the master recovered from this slave. They may
+        // also hold an offset reset, which invalidates an offset that was committed to this slave.
         if !self.wait_to_catch_up(master_info.confirm_offset).await {
-            return Ok(true);
-        }
-        if !broker.state_log.attach() {
-            return Ok(false);
+            return Ok(StateSource::StateLog);
         }
 
-        // No offsets were polled from the master, so there is no table of them to update.
+        // Start deriving the state from the state log. That fails if the log has no snapshot.
+        if !broker.state_log.attach() {
+            return Ok(StateSource::Polling);
+        }
+
+        // `push_commits_to_master` also updates a table of the offsets that were polled from the
+        // master. Nothing is polled here, so pass an empty table.
         let mut unused_master_offsets = ConsumerOffsetTable::new();
         push_commits_to_master(&broker, &self.client, master, &mut unused_master_offsets).await?;
-        Ok(true)
+        Ok(StateSource::StateLog)
     }
 
-    /// Copies the state (offsets, delivery progress and tables) from the master, using upstream's
-    /// requests instead of the state log. Then sends the master the offsets that were committed to
-    /// this slave.
+    /// Copies the master's *state* to this slave, using upstream's requests. The state consists of
+    /// consumer offsets, delivery progress and metadata tables. Afterwards, sends the master the
+    /// offsets that consumers have committed to this slave.
     ///
-    /// `state_log_end` is where the state log ended before this round began. If the state log has
-    /// grown since, the fetched state is discarded, because the new records may be more recent.
+    /// A slave normally derives its state from the *state log*, the replicated records of state
+    /// changes. This function is the fallback for a slave that cannot do so.
+    ///
+    /// `state_log_end` is where the state log ended before this round of copying began. If the
+    /// state log has grown since, the fetched state is discarded, because the new records may be
+    /// more recent.
     ///
     /// `includes_tables` says whether to include the tables that rarely change: topics, groups and
     /// request modes.
@@ -700,17 +726,17 @@ impl SlaveSynchronizer {
         }
         let offsets = fetch_consumer_offsets(&self.client, master).await?.table;
         let delay_offsets = fetch_delay_offsets(&self.client, master).await?;
-        let is_master = true;
-        let timers = fetch_timer_progress(&broker, &self.client, master, is_master).await?;
+        let is_peer_master = true;
+        let timers = fetch_timer_progress(&broker, &self.client, master, is_peer_master).await?;
         let request_modes = if includes_tables {
             fetch_request_modes(&self.client, master).await?
         } else {
             None
         };
 
-        // Stop deriving the state from the state log, and apply the fetched state instead. `detach`
-        // skips the closure if the state log has grown.
-        broker.state_log.detach(state_log_end, || {
+        // Apply the fetched state, and stop deriving the state from the state log. If the state log
+        // has grown, this call does neither.
+        broker.state_log.detach_unless_grown(state_log_end, || {
             self.copy_tables(topics, groups);
             let metadata = &broker.metadata;
             metadata
@@ -726,7 +752,8 @@ impl SlaveSynchronizer {
             }
         });
 
-        // The master's offsets are `None` if no fetched state has been applied yet.
+        // Sending the offsets requires the master's last offset table. That table is `None` if the
+        // fetched state was discarded above and no earlier round has left a table.
         match &mut self.last_master_consumer_offsets {
             Some(master_offsets) => {
                 push_commits_to_master(&broker, &self.client, master, master_offsets).await
@@ -764,24 +791,24 @@ impl SlaveSynchronizer {
     }
 }
 
-/// Runs one round for a simulated slave.
+/// Runs one round of metadata synchronization for a slave in a simulation.
 #[cfg(test)]
 pub(super) async fn step(node: &super::HaContext, master: &str) -> Result<(), MetadataSyncError> {
     let mut synchronizer = SlaveSynchronizer {
         client: node.client.clone(),
         ..SlaveSynchronizer::new(Arc::clone(&node.broker))
     };
-    synchronizer.round(master, true).await
+    synchronizer.run_round(master, true).await
 }
 
 /// Sends the master the offsets that consumers committed to this slave while the master was
 /// unreachable. Uses UPDATE_CONSUMER_OFFSET (15), as a consumer would.
 ///
-/// A stock master learns of these offsets only in this way. A RocketCluster master also fetches
+/// An Apache master learns of these offsets only in this way. A RocketCluster master also fetches
 /// them before it begins to serve.
 ///
-/// `master_offsets` is the offset table that this slave last fetched from the master. Each offset
-/// that the master accepts is added to `master_offsets`.
+/// `master_offsets` is the offset table that this slave last fetched from the master. When the
+/// master accepts an offset, this function records the offset in `master_offsets`.
 async fn push_commits_to_master(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -806,6 +833,10 @@ async fn push_commits_to_master(
             continue;
         }
 
+        // The last two fields are extensions for a RocketCluster master. `BASE_OFFSET` is the
+        // offset that the master had when the consumer committed to this slave.
+        // `STATE_LOG_POSITION` says how far this slave has read the replicated log of metadata
+        // changes.
         let request = RemotingCommand::request(request_code::UPDATE_CONSUMER_OFFSET)
             .for_physical_queue()
             .with_ext("consumerGroup", &group)
@@ -827,9 +858,10 @@ async fn push_commits_to_master(
                 offset,
                 "sent the master an offset that was committed to this slave"
             );
-            // The master's next offset table will contain this offset. If `master_offsets` lacked
-            // it, this slave would conclude that a consumer has committed to the master, and would
-            // overwrite any later commit to this slave.
+            // This slave later fetches the master's offset table again, and treats each difference
+            // from `master_offsets` as a new commit to the master. So record the sent offset now.
+            // Otherwise the sent offset would come back as a new commit, and would overwrite any
+            // later commit to this slave.
             let queues = master_offsets
                 .entry(format!("{topic}@{group}"))
                 .or_default();
@@ -854,13 +886,23 @@ struct SlaveProgress {
     timers: Result<Option<PeerBrokerTimerProgress>, MetadataSyncError>,
 }
 
-/// Fetches the progress of all `slaves` concurrently.
-///
-/// A slave that acted as master may have sent due messages to other broker groups. This function
-/// also marks these escaped messages, so that this broker skips them.
-///
-/// If a slave is unreachable or too slow, the `offsets` of its [`SlaveProgress`] hold the error,
-/// and `delay_offsets` and `timers` are `Ok(None)`.
+impl SlaveProgress {
+    /// The progress of a slave whose delay offsets and timer progress were not fetched.
+    fn with_only_offsets(
+        slave: &str,
+        offsets: Result<PeerConsumerOffsets, MetadataSyncError>,
+    ) -> Self {
+        Self {
+            slave_address: slave.to_owned(),
+            offsets,
+            delay_offsets: Ok(None),
+            timers: Ok(None),
+        }
+    }
+}
+
+/// Runs [`fetch_slave_progress`] for all `slaves` concurrently. If a slave is unreachable or too
+/// slow, the `offsets` of its [`SlaveProgress`] hold the error.
 async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -872,40 +914,11 @@ async fn fetch_progress(
         let client = client.clone();
         let slave_address = slave.clone();
         runtime::task::spawn_in(&mut tasks, async move {
-            // Yields the consumer offsets, the delay offsets and the timer progress.
-            let fetch = async {
-                let info = match peer::fetch_peer_info(&client, &slave_address).await {
-                    Ok(info) => info,
-                    Err(error) => return (Err(error.into()), Ok(None), Ok(None)),
-                };
-                if let Some(info) = &info {
-                    info.escaped.apply(&broker);
-                }
-
-                let offsets = fetch_consumer_offsets(&client, &slave_address).await;
-                if broker.state_log.is_attached() && info.is_some_and(|info| info.logs_state()) {
-                    // This broker and the slave both derive their state from the state log, so the
-                    // slave has not acted as master. The slave's delay offsets and timer progress
-                    // are therefore no newer than the state log, and are not fetched.
-                    return (offsets, Ok(None), Ok(None));
-                }
-
-                let is_master = false;
-                let timers =
-                    fetch_timer_progress(&broker, &client, &slave_address, is_master).await;
-                let delay_offsets = fetch_delay_offsets(&client, &slave_address).await;
-                (offsets, delay_offsets, timers)
-            };
-
-            let (offsets, delay_offsets, timers) = tokio::time::timeout(OFFSETS_TIMEOUT, fetch)
-                .await
-                .unwrap_or((Err(MetadataSyncError::Timeout), Ok(None), Ok(None)));
-            SlaveProgress {
-                slave_address,
-                offsets,
-                delay_offsets,
-                timers,
-            }
+            let fetch = fetch_slave_progress(&broker, &client, &slave_address);
+            let result = tokio::time::timeout(OFFSETS_TIMEOUT, fetch).await;
+            result.unwrap_or_else(|_| {
+                SlaveProgress::with_only_offsets(&slave_address, Err(MetadataSyncError::Timeout))
+            })
         });
     }
 
@@ -914,6 +927,43 @@ async fn fetch_progress(
         responses.extend(response.ok());
     }
     responses
+}
+
+/// Fetches the *progress* of one slave: its consumer offsets, the offsets of its delay levels, and
+/// the progress of its timer messages.
+///
+/// While the slave acted as master, it may have sent due messages to other broker groups. Such
+/// messages have *escaped*. This function also marks them, so that this broker skips them.
+async fn fetch_slave_progress(
+    broker: &Arc<BrokerState>,
+    client: &RemotingClient,
+    slave: &str,
+) -> SlaveProgress {
+    let slave_info = match peer::fetch_peer_info(client, slave).await {
+        Ok(slave_info) => slave_info,
+        Err(error) => return SlaveProgress::with_only_offsets(slave, Err(error.into())),
+    };
+    if let Some(info) = &slave_info {
+        info.escaped.apply(broker);
+    }
+
+    let offsets = fetch_consumer_offsets(client, slave).await;
+    if broker.state_log.is_attached() && slave_info.is_some_and(|info| info.logs_state()) {
+        // This broker and the slave both derive their state from the replicated state log. A slave
+        // stops doing so when it acts as master, so this slave has not acted as master. Its delay
+        // offsets and timer progress are therefore no newer than the log, and are not fetched.
+        return SlaveProgress::with_only_offsets(slave, offsets);
+    }
+
+    let is_peer_master = false;
+    let timers = fetch_timer_progress(broker, client, slave, is_peer_master).await;
+    let delay_offsets = fetch_delay_offsets(client, slave).await;
+    SlaveProgress {
+        slave_address: slave.to_owned(),
+        offsets,
+        delay_offsets,
+        timers,
+    }
 }
 
 /// Copies the slaves' progress to this master before it begins to serve: the consumer offsets, the
@@ -926,7 +976,8 @@ pub(crate) async fn recover_offsets(
     client: &RemotingClient,
     slaves: &[String],
 ) {
-    // Apply the records of the state log first.
+    // Bring this broker's state up to date with the state log, before the slaves' progress is
+    // merged into that state.
     broker.state_log.tick();
 
     let mut slave_offsets = Vec::new();
@@ -977,9 +1028,9 @@ pub(crate) async fn recover_offsets(
 /// Merges the consumer offsets of slaves into this master's.
 ///
 /// One offset is special: the offset up to which the transaction check has processed the half
-/// message queue. A slave advances it only after forwarding the open half messages to another
-/// master. So if a slave's value is higher than the master's, the range between the two is recorded
-/// as escaped.
+/// message queue. A slave advances this offset only after it has forwarded the open half messages
+/// to another master. So if a slave's offset is higher than this master's, the half messages
+/// between the two offsets are recorded as escaped, which means forwarded.
 ///
 /// If a slave has missed a deletion or an offset reset, only its transaction check offset is used.
 /// That slave sends its other consumer offsets once it has caught up.
@@ -1004,23 +1055,23 @@ fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     }
 }
 
-/// Copies the progress of the other slaves, before this slave starts acting as master. Another
-/// slave may have acted as master earlier, and the messages that it delivered must not be delivered
-/// again.
+/// Copies the progress of the other slaves, before this slave starts acting as master. The
+/// *progress* consists of the consumer offsets, the offsets of the delay levels, and the progress
+/// of timer messages. Another slave may have acted as master earlier, and the messages that it
+/// delivered must not be delivered again.
 pub(crate) async fn merge_slave_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
     slaves: &[String],
 ) {
-    // From now on, this slave delivers messages without recording that in the state log. So its
-    // state can no longer be derived from the state log.
-    broker
-        .state_log
-        .detach(broker.state_log.end_offset(), || {});
+    // From now on, this slave delivers messages without recording that in the state log (the
+    // replicated log of changes to the broker's state). So stop deriving the state from that log.
+    broker.state_log.detach();
 
-    // Keep only the slaves whose log has not diverged from this slave's log. In a diverged log, the
-    // same offsets refer to other messages. Each future yields its slave's address if the slave is
-    // kept.
+    // Keep only the slaves whose commit log has not diverged from this slave's, because in a
+    // diverged log the same offsets refer to other messages. An Apache slave's log cannot be
+    // compared, and such a slave is kept. Each future yields the address of its slave if that slave
+    // is kept.
     let comparisons = slaves.iter().map(|slave| async move {
         match compare_with_slave(broker, client, slave).await {
             Ok(SlaveLogComparison::Apache | SlaveLogComparison::Matching(_)) => Some(slave.clone()),
@@ -1074,9 +1125,10 @@ fn merge_slave_commits(broker: &BrokerState, peer_offsets: ConsumerOffsetSeriali
 /// Copies the metadata of a slave back to this master, which may have lost its own. The metadata is
 /// on disk when this function returns. `is_volume_lost` says whether this master's volume was lost.
 ///
-/// This master has already copied the slave's commit log, which includes the state log. If this
-/// master can derive its state from the state log (it is "attached"), then the topics, groups and
-/// request modes come from there instead of from the slave's tables.
+/// This master has already copied the slave's commit log. That log includes the *state log*, the
+/// records of metadata changes. A broker is *attached* if it derives its metadata from those
+/// records. If this master is attached, its topics, groups and request modes come from the state
+/// log. Otherwise they are recovered from the slave's tables.
 pub(super) async fn recover_metadata(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -1103,11 +1155,14 @@ pub(super) async fn recover_metadata(
 
     // Apply the records of the copied state log.
     state_log.tick();
-    if is_volume_lost && !slave_info.logs_state() {
-        // The slave did not derive its state from the state log, so the slave's tables are newer
-        // than those records. Detach from the state log, so that the tables are copied below.
-        state_log.detach(state_log.end_offset(), || {});
+
+    // If the slave is not attached, its tables are newer than those records. A master that has lost
+    // its volume then detaches, so that the slave's tables are copied below.
+    let is_slave_attached = slave_info.logs_state();
+    if is_volume_lost && !is_slave_attached {
+        state_log.detach();
     }
+
     if !state_log.is_attached() {
         let topics = admin(client).topic_configs(slave).await?;
         let groups = admin(client).subscription_groups(slave).await?;
@@ -1122,20 +1177,22 @@ pub(super) async fn recover_metadata(
     merge_offsets(broker, vec![offsets]);
 
     // Copy the slave's progress in delivering delayed messages and timer messages, unless both
-    // brokers follow the state log. In that case the slave has not acted as master, so its progress
-    // is no newer than the state log. That progress may even refer to records that the slave has
-    // truncated.
-    let is_progress_in_state_log = state_log.is_attached() && slave_info.logs_state();
+    // brokers are attached. An attached slave has not acted as master, so it has made no progress
+    // beyond the state log. Copying its progress could even do harm, because the progress may refer
+    // to records that the slave has truncated.
+    let is_progress_in_state_log = state_log.is_attached() && is_slave_attached;
     if !is_progress_in_state_log {
         if let Some((_, delay_offsets)) = delay_offsets {
             broker.schedule.recover_from_slave(delay_offsets);
         }
-        let is_master = false;
-        if let Some(timers) = fetch_timer_progress(broker, client, slave, is_master).await? {
+        let is_peer_master = false;
+        if let Some(timers) = fetch_timer_progress(broker, client, slave, is_peer_master).await? {
             broker.timers.apply_peer_progress(timers);
         }
     }
 
+    // Take the slave's request modes only if this master has lost its own, and does not get them
+    // from the state log.
     if let Some(request_modes) = request_modes
         && is_volume_lost
         && !broker.state_log.is_attached()
@@ -1167,14 +1224,16 @@ fn admin(client: &RemotingClient) -> AdminClient {
 /// The consumer offsets of another broker of the group.
 struct PeerConsumerOffsets {
     table: ConsumerOffsetSerializeWrapper,
-    /// See [`STATE_LOG_POSITION`].
+    /// How far that broker has read the state log, if it has reported this. See
+    /// [`STATE_LOG_POSITION`].
     state_log_position: Option<u64>,
 }
 
 /// Fetches all consumer offsets of another broker, page by page.
 ///
-/// If more pages follow, the response names the last key of its page in [`OFFSETS_AFTER_FIELD`].
-/// The next request continues after that key. A stock broker returns everything in one response.
+/// If more pages follow, a response names the last key of its page in `OFFSETS_AFTER_FIELD`. That
+/// key is the *cursor*: the next request continues after it. An Apache broker returns everything in
+/// one response.
 async fn fetch_consumer_offsets(
     client: &RemotingClient,
     address: &str,
@@ -1190,7 +1249,8 @@ async fn fetch_consumer_offsets(
         let page: ConsumerOffsetSerializeWrapper = decode_body(&response)?;
 
         // The table may change between pages. Keep the data version and the state log position of
-        // the first page, because all later pages are at least as recent.
+        // the first page, because all later pages are at least as recent. The position says how far
+        // the other broker has read the replicated log of metadata changes.
         offsets.data_version = offsets.data_version.or(page.data_version);
         let page_log_position =
             peer::parse_number(STATE_LOG_POSITION, response.ext(STATE_LOG_POSITION))?;
@@ -1271,8 +1331,10 @@ enum UserSyncResponse {
 /// request needs the credentials of a super user.
 ///
 /// `local_version` is the version of this broker's user table. If the other broker has the same
-/// version, it responds with an empty body. Otherwise, if more pages follow, a response names the
-/// last user of its page in [`USERS_AFTER`]. The next request continues after that user.
+/// version, it responds with an empty body. Pass `None` to fetch the users in any case.
+///
+/// If more pages follow, a response names the last user of its page in [`USERS_AFTER`]. That name
+/// is the *cursor*: the next request continues after it.
 async fn fetch_users(
     broker: &BrokerState,
     client: &RemotingClient,
@@ -1300,7 +1362,7 @@ async fn fetch_users(
                 return Ok(UserSyncResponse::NothingToCopy);
             }
             response_code::SUCCESS => {}
-            // A stock broker does not share its users.
+            // An Apache broker does not share its users.
             response_code::REQUEST_CODE_NOT_SUPPORTED => {
                 return Ok(UserSyncResponse::NothingToCopy);
             }

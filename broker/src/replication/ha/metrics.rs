@@ -37,39 +37,49 @@ fn write_master_metrics(page: &mut MetricsPage, broker: &BrokerState) {
     );
 
     let lag = |acked: u64| written_offset.saturating_sub(acked);
-
-    // Returns one sample for each slave, with the value that `value_of` computes for that slave.
-    let sample_per_slave = |value_of: &dyn Fn(&SlaveReplica) -> u64| -> Vec<(MetricLabels, u64)> {
-        let sample_of = |(index, slave): (usize, &Arc<SlaveReplica>)| {
-            // Label a slave by its host only. Its port changes with each connection, and every new
-            // port would start a new time series. Further slaves on the same host are numbered, for
-            // example "10.0.0.1 (2)".
-            let host = slave.peer.ip();
-            let same_host = slaves[..index].iter().filter(|r| r.peer.ip() == host);
-            let label = match same_host.count() {
-                0 => host.to_string(),
-                count => format!("{host} ({})", count + 1),
-            };
-            (vec![("slave", label)], value_of(slave))
-        };
-        slaves.iter().enumerate().map(sample_of).collect()
-    };
-
     page.gauges(
         "rocketmq_ha_slave_lag_bytes",
         "bytes of the log that a slave has not acknowledged",
-        sample_per_slave(&|slave| lag(slave.acked_offset.load(Ordering::Relaxed))),
+        sample_per_slave(&slaves, |slave| {
+            lag(slave.acked_offset.load(Ordering::Relaxed))
+        }),
     );
     page.gauges(
         "rocketmq_ha_slave_in_sync",
         "1 when a slave is in sync",
-        sample_per_slave(&|slave| u64::from(super::is_in_sync(broker, slave))),
+        sample_per_slave(&slaves, |slave| u64::from(super::is_in_sync(broker, slave))),
     );
     page.counters(
         "rocketmq_ha_slave_transferred_bytes",
         "bytes of the log sent to a slave",
-        sample_per_slave(&|slave| slave.transferred_bytes.load(Ordering::Relaxed)),
+        sample_per_slave(&slaves, |slave| {
+            slave.transferred_bytes.load(Ordering::Relaxed)
+        }),
     );
+}
+
+/// Returns one sample for each slave, with the value that `value_of` computes for that slave.
+///
+/// A slave is labelled by its host only. Its port changes with each connection, and every new port
+/// would start a new time series. Further slaves on the same host are numbered, for example
+/// "10.0.0.1 (2)".
+fn sample_per_slave(
+    slaves: &[Arc<SlaveReplica>],
+    value_of: impl Fn(&SlaveReplica) -> u64,
+) -> Vec<(MetricLabels, u64)> {
+    let mut samples = Vec::new();
+    for (index, slave) in slaves.iter().enumerate() {
+        let host = slave.peer.ip();
+        let earlier_on_same_host = slaves[..index]
+            .iter()
+            .filter(|other| other.peer.ip() == host);
+        let label = match earlier_on_same_host.count() {
+            0 => host.to_string(),
+            count => format!("{host} ({})", count + 1),
+        };
+        samples.push((vec![("slave", label)], value_of(slave)));
+    }
+    samples
 }
 
 /// Writes a slave's metrics, which describe its connection to the master.

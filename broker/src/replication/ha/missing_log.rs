@@ -65,17 +65,17 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
     has_source
 }
 
-/// Returns the path of the marker file for a missing log. The marker exists from the moment a
-/// master decides to copy its missing log until the master starts serving. The consume queues are
-/// removed during that period. Without the marker, a restarted broker would therefore mistake the
-/// store for a new one.
+/// Returns the path of the marker file for a missing log. A master creates the marker when it
+/// decides to copy its missing log from a slave, and removes the marker when it starts serving. The
+/// consume queues are deleted in between. If the broker restarted at that point and found no
+/// marker, it would mistake its store for a new one.
 fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("log-missing")
 }
 
-/// Creates the marker that keeps a master with a fixed role from serving until it has copied its
-/// log. Slaves and members of a group with elections need no marker, because they wait for the log
-/// anyway. Call this function before the store is opened.
+/// Creates a marker file, so that a master with a fixed role does not serve until it has copied its
+/// log back from a slave. Slaves and members of a group with elections need no marker, because they
+/// wait for the log anyway. Call this function before the store is opened.
 pub(crate) fn require_log_copy(config: &BrokerConfig) -> io::Result<()> {
     if has_elections(config) || config.broker_role == BrokerRole::Slave {
         return Ok(());

@@ -5,19 +5,20 @@
 //!   the log each slave has, and decides which part counts as replicated.
 //! * `slave`: copies the log of a master. [`broker_core::replication::ha_client`] holds the slave's
 //!   state, which other parts of the broker may read.
-//! * `peer`, `divergence`: requests between our own brokers before a stream begins, and the search
-//!   for the position at which two logs differ.
+//! * `peer`: the requests that our own brokers exchange before a replication stream begins.
+//! * `divergence`: finds the position at which two logs begin to differ.
 //! * `metrics`: the metrics of masters and slaves in `/metrics`.
-//! * `catch_up`: before a starting master serves, it copies any data that it has lost back from its
-//!   slaves.
+//! * `catch_up`: a starting master that has lost data recovers the data from its slaves before it
+//!   serves clients.
 //! * `missing_log`: a broker whose log is missing starts only if it can copy the log from another
 //!   member.
 //! * `shutdown`: a master waits for its slaves before it stops.
 //! * `failover`, `elected`, `member_status`: controller mode, in which the roles change.
 //!
-//! Replication runs on one thread with its own runtime, so that slow disks and busy connections
-//! never delay it. There is one exception. If a slave has caught up, the event loop that writes new
-//! data also sends that data to the slave. This saves waking the replication thread.
+//! Replication runs on a dedicated thread with its own runtime, so that slow disks and busy
+//! connections never delay it. There is one exception: once a slave has caught up, the event loop
+//! that writes new data also sends that data to the slave. This avoids the cost of waking the
+//! replication thread.
 
 mod catch_up;
 mod divergence;
@@ -63,7 +64,7 @@ pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
 pub(crate) use self::missing_log::{has_log_source, require_log_copy};
 pub use self::protocol::MAX_CHUNK;
-pub(crate) use self::shutdown::drain;
+pub(crate) use self::shutdown::wait_until_slaves_have_log;
 
 /// Interval of all periodic work: sending heartbeats, detecting silent connections, and expiring
 /// send requests that have waited too long.
@@ -94,7 +95,7 @@ struct CommitLogGrowthNotifier {
     grown: Notify,
 }
 
-/// Decrements the count of waiting tasks when it is dropped.
+/// A guard that decrements the count of waiting tasks when the guard is dropped.
 struct GrowthWaiterGuard<'a>(&'a AtomicUsize);
 
 impl Drop for GrowthWaiterGuard<'_> {
@@ -117,8 +118,9 @@ impl CommitLogGrowthNotifier {
         }
     }
 
-    /// Returns immediately if `ready` returns true, and otherwise once the log has grown. `ready`
-    /// is called after the task has registered as a waiter, so no growth is missed.
+    /// Waits until the log grows, but returns immediately if `ready` returns true. The task
+    /// registers as a waiter before it calls `ready`, so it cannot miss growth that happens in
+    /// between.
     async fn wait_for_growth(&self, ready: impl Fn() -> bool) {
         let mut moved = pin!(self.grown.notified());
         moved.as_mut().enable();
@@ -277,15 +279,15 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     }
 }
 
-/// The role with which a broker starts. A master that may have lost messages is `Undecided` until
-/// it has asked its slaves.
+/// Returns the role with which a broker starts. A master that may have lost messages starts as
+/// `Undecided`, and stays so until it has asked its slaves for those messages.
 pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
     let mut role = RoleState::configured(config);
     let has_elections = config.enable_controller_mode || config.enable_dleger_commit_log;
     if role.role == ReplicaRole::Slave && !has_elections {
-        // This slave may lack the end of its master's log, and an administrator may promote it
-        // later. The lost-tail mark makes the promoted broker rewind the consumers that have read
-        // past the end of its log.
+        // This slave may lack the last messages of its master's log, and an administrator may later
+        // promote it to master. Consumers could then have offsets past the end of its log. The
+        // lost-tail mark makes the promoted broker rewind those consumers.
         store.mark_lost_tail();
     }
     if catch_up::is_needed(config, &role) {
@@ -297,7 +299,7 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleS
 
 /// The replication port. It is bound before the store is opened.
 pub(crate) struct HaListener {
-    /// `None` with DLedger, which replicates through its own port.
+    /// The listening socket. It is `None` with DLedger, which replicates through its own port.
     listener: Option<runtime::net::UnregisteredTcpListener>,
     port: u16,
 }
@@ -377,8 +379,11 @@ pub(crate) fn start(
         listener.register()?
     };
 
-    // Every broker runs the tasks that serve slaves. The `role_tasks` differ: a broker with
-    // failover has an elected role, and any other broker has a fixed role.
+    // Every broker runs the `master` tasks, which serve slaves. The `role_tasks` differ:
+    // - With failover, the broker sends heartbeats to the controller, and takes the roles that the
+    //   controller assigns.
+    // - With a fixed role, a master catches up with its slaves before it serves (`catch_up`), and a
+    //   slave copies its master's log (`slave`).
     let run = async move {
         let stop = context.ha.stop.clone();
         let role_tasks = async {

@@ -29,11 +29,12 @@ use super::error::{BrokerGroupMismatch, PeerBrokerRequestError, ReplicationError
 pub(crate) const HA_PEER_INFO: i32 = 21_001;
 /// Asks a broker for the checksums of ranges of its log.
 pub(crate) const HA_CHECKSUMS: i32 = 21_002;
-/// Tells a slave that the sender is its master. The slave cannot learn this from a name server,
-/// because the master is not registered yet.
+/// Tells a slave that the sender is its master. A master sends this request before it has
+/// registered, so the slave cannot yet find the master through a name server.
 pub(crate) const HA_FOLLOW: i32 = 21_003;
-/// Asks a master to release one of its log files, so that a slave can delete that file. The master
-/// copies the file's messages that still wait for delivery to the end of the log.
+/// Asks a master to release one of its log files, so that a slave can delete that file. The file
+/// may contain messages that still wait for delivery. The master copies those messages to the end
+/// of the log.
 pub(crate) const HA_RELEASE_FILE: i32 = 21_005;
 
 /// Feature bit: the broker starts the replication stream exactly at the requested offset, and
@@ -46,11 +47,13 @@ pub(super) const MAX_RANGES: usize = 64;
 /// Maximum size of one range in a request for checksums.
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for a slave to stop acting for its master. The slave may be sending a message
-/// to another master, and one attempt to send takes at most 3 s.
+/// How long a master waits for its slave to stop serving as the acting master. The slave may be in
+/// the middle of sending a message to another group's master, and one attempt to send takes at most
+/// 3 s.
 const END_ACTING_WAIT: Duration = Duration::from_secs(4);
 const END_ACTING_TIMEOUT: Duration = Duration::from_secs(5);
-/// An ext field of EXCHANGE_BROKER_HA_INFO, like `MASTER_FLUSH_OFFSET` and `MASTER_ADDRESS`.
+/// The ext field of EXCHANGE_BROKER_HA_INFO that holds the master's replication address.
+/// `MASTER_FLUSH_OFFSET` and `MASTER_ADDRESS` are further ext fields of that exchange.
 const MASTER_HA_ADDRESS: &str = "masterHaAddress";
 const MASTER_FLUSH_OFFSET: &str = "masterFlushOffset";
 const MASTER_ADDRESS: &str = "masterAddress";
@@ -72,7 +75,8 @@ pub(super) struct PeerReplicationInfo {
     /// The start of the broker's log.
     #[serde(rename = "min")]
     pub(super) min_phy_offset: u64,
-    /// The end of the bytes in the broker's log, which may be in the middle of a message.
+    /// The log position up to which the broker has written bytes. This position may be in the
+    /// middle of a message.
     #[serde(rename = "written")]
     pub(super) written_offset: u64,
     /// The end of the last message in the broker's log that is complete and visible to consumers.
@@ -86,12 +90,13 @@ pub(super) struct PeerReplicationInfo {
     pub(super) escaped: EscapedMessageOffsets,
 }
 
-/// The *escaped* messages of a slave: those that it has sent to other masters while acting for its
-/// own master. The slave's offsets may not reflect these messages yet.
+/// The *escaped* messages of a slave. While a slave serves as the acting master, it sends some
+/// messages to the masters of other groups, and those messages are said to have escaped. The
+/// slave's offsets may not reflect these messages yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct EscapedMessageOffsets {
-    /// The log positions of delayed messages and timer messages.
+    /// The log positions of the delayed messages and timer messages that have escaped.
     #[serde(rename = "positions")]
     phy_offsets: Vec<u64>,
     half_offsets: Vec<Range<i64>>,
@@ -109,8 +114,9 @@ impl EscapedMessageOffsets {
         broker.half_messages.forget_escaped();
     }
 
-    /// Makes this broker skip the escaped messages that are in its log. Positions past the end of
-    /// its log are ignored, because other messages may be written there.
+    /// Marks the escaped messages in this broker's log, so that the broker does not deliver them
+    /// again. Positions past the end of the log are ignored, because other messages may later be
+    /// written at those positions.
     pub(super) fn apply(&self, broker: &BrokerState) {
         let positions = self.phy_offsets.iter().copied();
         let local_positions =
@@ -137,6 +143,8 @@ impl PeerReplicationInfo {
         let role = broker.node.role.current();
         let store = &broker.store;
 
+        // `group_member` is this broker's state in the elections of its group. It is `None` outside
+        // controller mode.
         let group_member = broker
             .controller_mode_state
             .get()
@@ -147,7 +155,8 @@ impl PeerReplicationInfo {
         let confirm_offset = store.confirm_offset();
         let written_offset = store.written_offset();
 
-        // Only an elected master in controller mode reports the epochs of its log.
+        // Only an elected master in controller mode reports the *epochs* of its log, which say what
+        // part of the log each master has written.
         let elected_master = group_member.filter(|member| member.leading_epoch().is_some());
         let epochs = elected_master.map(|master| master.epochs().clone());
         let is_elected_master = epochs.is_some();
@@ -161,18 +170,7 @@ impl PeerReplicationInfo {
             cluster_name: broker.node.settings.raw_config.broker_cluster_name.clone(),
             broker_name: broker.node.name().to_owned(),
             broker_id: role.broker_id,
-            // Slaves connect only to a broker that reports "MASTER". So a broker that accepts
-            // slaves reports "MASTER" even before it serves clients. A master whose lease has
-            // expired reports "UNDECIDED".
-            role: match role.role {
-                _ if is_elected_master => "MASTER",
-                ReplicaRole::Master if broker.state_log.has_lease_expired() => "UNDECIDED",
-                ReplicaRole::Master => "MASTER",
-                ReplicaRole::Slave => "SLAVE",
-                ReplicaRole::Undecided if broker.node.accepts_slaves() => "MASTER",
-                ReplicaRole::Undecided => "UNDECIDED",
-            }
-            .to_owned(),
+            role: Self::reported_role(broker, role.role, is_elected_master).to_owned(),
             address: broker.node.address(),
             ha_address: broker.node.ha_address(),
             segment_size: store.segment_size(),
@@ -188,7 +186,28 @@ impl PeerReplicationInfo {
         }
     }
 
-    /// Fails if the broker at this address belongs to another group.
+    /// Returns the role that this broker reports to its peers. Slaves connect only to a broker that
+    /// reports "MASTER". So a broker reports "MASTER" as soon as it accepts slaves, even if it does
+    /// not serve clients yet.
+    fn reported_role(
+        broker: &BrokerState,
+        role: ReplicaRole,
+        is_elected_master: bool,
+    ) -> &'static str {
+        if is_elected_master {
+            return "MASTER";
+        }
+        match role {
+            ReplicaRole::Master if broker.state_log.has_lease_expired() => "UNDECIDED",
+            ReplicaRole::Master => "MASTER",
+            ReplicaRole::Slave => "SLAVE",
+            ReplicaRole::Undecided if broker.node.accepts_slaves() => "MASTER",
+            ReplicaRole::Undecided => "UNDECIDED",
+        }
+    }
+
+    /// Fails if this peer belongs to a different group than `broker`. `address` is the peer's
+    /// address, for the error message.
     pub(super) fn check_group(
         &self,
         broker: &BrokerState,
@@ -206,6 +225,12 @@ impl PeerReplicationInfo {
             });
         }
         Ok(())
+    }
+
+    /// Whether this peer is a master that is still starting. Call this only on a peer that is
+    /// believed to be the master. A master gets the broker id 0 only when it begins to serve.
+    pub(super) fn is_starting_master(&self) -> bool {
+        self.broker_id != 0
     }
 
     pub(super) fn is_undecided(&self) -> bool {
@@ -238,11 +263,11 @@ struct CommitLogChecksumResponse {
     checksums: Vec<Option<u32>>,
 }
 
-/// The request field that holds a slave's address for clients. The slave sends it while looking for
-/// its master.
+/// The request field that holds the address at which clients reach a slave. The slave sends this
+/// field while it looks for its master.
 const CALLER: &str = "caller";
-/// The request field that holds a slave's address for other brokers. The slave sends it while
-/// looking for its master.
+/// The request field that holds the address at which other brokers reach a slave. The slave sends
+/// this field while it looks for its master.
 const CALLER_FOR_BROKERS: &str = "callerForBrokers";
 
 /// Serves HA_PEER_INFO.
@@ -288,7 +313,7 @@ pub(super) async fn request_follow(client: &RemotingClient, broker: &BrokerState
     let _ = client.invoke_or_disconnect(slave, request, TIMEOUT).await;
 }
 
-/// Tells a slave that this master is back, so the slave must stop acting for it
+/// Tells a slave that this master is back, so that the slave stops serving as the acting master
 /// (EXCHANGE_BROKER_HA_INFO). Once the slave has responded, the slave's delivery progress no longer
 /// changes.
 pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, slave: &str) {
@@ -308,16 +333,15 @@ pub(super) async fn end_acting(client: &RemotingClient, broker: &BrokerState, sl
 
 /// Serves EXCHANGE_BROKER_HA_INFO (906), which has two uses:
 ///
-/// - A master that has restarted sends the request to each slave, to announce its addresses. It
-///   does so before it copies the slaves' offsets and registers with the name servers. The slave
-///   stops acting as master, and connects to the master.
+/// - A master that has restarted sends the request to each slave, to announce the master's
+///   addresses. The master does so before it copies the slaves' offsets and registers with the name
+///   servers. The slave stops acting as master, and connects to the master.
 /// - A starting 5.x slave sends the request to its master, without addresses. The master responds
 ///   with the master's addresses.
 pub(crate) fn exchange_ha_info(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
-    let success = RemotingCommand::response(response_code::SUCCESS);
     let role = broker.node.role.role();
     let master_ha_address = request
         .ext(MASTER_HA_ADDRESS)
@@ -325,43 +349,60 @@ pub(crate) fn exchange_ha_info(
 
     match (master_ha_address, role) {
         (Some(master_ha_address), ReplicaRole::Slave) => {
-            let now = broker.node.clock.monotonic();
-            let has_stopped_acting = broker.acting_master.end_for_master(now, END_ACTING_WAIT);
-            if !has_stopped_acting {
-                return RemotingCommand::error(
-                    response_code::SYSTEM_BUSY,
-                    "this slave is still sending messages to another master",
-                );
-            }
-
-            // The announced main address is only remembered, and not stored in the role. The slave
-            // copies metadata from the address in the role, and the metadata of a restarted master
-            // is still stale. The role gets the main address later, from the name servers.
-            let announced_main_address = request
-                .ext(MASTER_ADDRESS)
-                .filter(|address| !address.is_empty());
-            broker.ha_client.update(|ha_client| {
-                ha_client.announced_master_address = announced_main_address.map(str::to_owned)
-            });
-
-            // An Apache master registers only after this slave has begun to copy its log. So use
-            // the announced replication address at once, unless a master is known already.
-            Leadership::of(broker).update_master(|known_master| {
-                if known_master.address.is_none() {
-                    known_master.ha_address = Some(master_ha_address.to_owned());
-                }
-            });
-            success
+            accept_master_announcement(broker, request, master_ha_address)
         }
-        (None, ReplicaRole::Master) => success
+        (None, ReplicaRole::Master) => RemotingCommand::response(response_code::SUCCESS)
             .with_ext(MASTER_HA_ADDRESS, broker.node.ha_address())
             .with_ext(
                 MASTER_FLUSH_OFFSET,
                 broker.store.confirm_offset().to_string(),
             )
             .with_ext(MASTER_ADDRESS, broker.node.address()),
-        _ => success,
+        // The request does not fit this broker's role, and is ignored.
+        _ => RemotingCommand::response(response_code::SUCCESS),
     }
+}
+
+/// Serves, on a slave, the request in which a restarted master announces its two addresses: the
+/// *main* address for remoting requests, and `master_ha_address` for replication.
+///
+/// While the master was down, this slave may have acted in the master's place. The slave first
+/// stops acting as master, because the real master is about to take over the slave's progress.
+fn accept_master_announcement(
+    broker: &Arc<BrokerState>,
+    request: &RemotingCommand,
+    master_ha_address: &str,
+) -> RemotingCommand {
+    let now = broker.node.clock.monotonic();
+    let has_stopped_acting = broker
+        .acting_master
+        .stop_acting_and_wait(now, END_ACTING_WAIT);
+    if !has_stopped_acting {
+        return RemotingCommand::error(
+            response_code::SYSTEM_BUSY,
+            "this slave is still sending messages to another master",
+        );
+    }
+
+    // The *known master* is the master from which this slave copies metadata. The metadata of a
+    // restarted master is still stale, so the announced main address must not become the known
+    // master's address yet. It is only remembered. The name servers supply the known master's main
+    // address later.
+    let announced_main_address = request
+        .ext(MASTER_ADDRESS)
+        .filter(|address| !address.is_empty());
+    broker.ha_client.update(|ha_client| {
+        ha_client.announced_master_address = announced_main_address.map(str::to_owned)
+    });
+
+    // An Apache master registers only after this slave has begun to copy its log. So use the
+    // announced replication address at once, unless a master is known already.
+    Leadership::of(broker).update_master(|known_master| {
+        if known_master.address.is_none() {
+            known_master.ha_address = Some(master_ha_address.to_owned());
+        }
+    });
+    RemotingCommand::response(response_code::SUCCESS)
 }
 
 /// Serves HA_CHECKSUMS. Reads the log, so it may block.
@@ -389,8 +430,8 @@ pub(crate) fn get_checksums(
         .json_body(&CommitLogChecksumResponse { checksums })
 }
 
-/// CRC-32 of `from..to` of the log; `None` if the log does not have all of it, or if the range is
-/// too long. Reads the log, so it may block.
+/// Returns the CRC-32 of the log range `from..to`. Returns `None` if the log does not contain the
+/// whole range, or if the range is too long. This function reads the log, so it may block.
 pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u32> {
     const PIECE: u64 = 256 << 10;
     if from > to || to - from > MAX_RANGE_BYTES || to > store.written_offset() {
@@ -420,16 +461,18 @@ pub(super) async fn fetch_peer_info(
     call_peer_info(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
-/// Fails if the broker at this address says that it belongs to another group, or does not answer.
+/// Checks the group of the broker at `address`. Fails if that broker does not answer, or if it
+/// reports a different group than this broker's.
 pub(crate) async fn check_group(
     broker: &BrokerState,
     address: &str,
 ) -> Result<(), ReplicationError> {
     match fetch_peer_info(&broker.other_masters_client, address).await {
         Ok(Some(info)) => Ok(info.check_group(broker, address)?),
-        // In these cases the other broker's group is unknown, and the check passes. A stock broker
-        // does not report its group. Neither does a broker that rejects our credentials. Failing
-        // the check could then block the very request that repairs the credentials.
+        // In these cases the other broker's group is unknown, so let the check pass. A stock broker
+        // does not report its group. Neither does a broker that rejects our credentials. If the
+        // check failed for such a broker, it could block the very request that repairs the
+        // credentials.
         Ok(None)
         | Err(PeerBrokerRequestError::Refused {
             code: response_code::NO_PERMISSION | response_code::SYSTEM_ERROR,
@@ -446,8 +489,9 @@ pub(crate) async fn is_registered(broker: &BrokerState, address: &str) -> bool {
     info.ok().flatten().is_some_and(|info| info.is_registered)
 }
 
-/// Serves HA_RELEASE_FILE. The request body is the file's range in the log. The request succeeds
-/// once the file's waiting messages have been copied and the copies are confirmed. May block.
+/// Serves HA_RELEASE_FILE. The request body is the range of the log that the file covers. The
+/// file's messages that still wait for delivery are copied to the end of the log. The request
+/// succeeds once the copies are confirmed. This function may block.
 pub(crate) fn release_file(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -456,7 +500,7 @@ pub(crate) fn release_file(
     let is_released = serde_json::from_slice(&request.body).is_ok_and(|file: Range<u64>| {
         broker.node.is_master()
             && file.end <= store.confirm_offset()
-            && (file.end <= store.min_phy_offset() || store.ask_deletion_guard(file))
+            && (file.end <= store.min_phy_offset() || store.deletion_guard_allows(file))
     });
     if is_released {
         RemotingCommand::response(response_code::SUCCESS)
@@ -478,7 +522,8 @@ pub(super) async fn fetch_master_info(
     call_peer_info(client, address, request).await
 }
 
-/// Asks the elected master of this epoch for its replication info.
+/// Asks the elected master at `address` for its replication info. Fails if the newest epoch of that
+/// master is not `epoch`.
 pub(super) async fn fetch_elected_master_info(
     client: &RemotingClient,
     address: &str,
@@ -547,7 +592,7 @@ fn decode<T: DeserializeOwned>(response: &RemotingCommand) -> Result<T, PeerBrok
     Ok(serde_json::from_slice(&response.body).map_err(JsonError::from)?)
 }
 
-/// Parses a field that a response may lack.
+/// Parses the `value` of a numeric response field. Returns `None` if the response lacks the field.
 pub(super) fn parse_number<T: FromStr>(
     field: &'static str,
     value: Option<&str>,
@@ -582,16 +627,16 @@ async fn call_peer_info(
 
 /// Returns the address at which this slave sends remoting requests to its master.
 ///
-/// `reported` is the master's address according to the name servers. Its host is `brokerIP1`, which
-/// is meant for clients and may be unreachable from here. The master's replication address has the
-/// host `brokerIP2`, which is meant for slaves.
+/// `registered_address` is the master's address according to the name servers. Its host is the
+/// master's `brokerIP1`, which is meant for clients and may be unreachable from here. The master's
+/// replication address has the host `brokerIP2`, which is meant for slaves.
 ///
-/// So this tries the host of the replication address with the port of `reported`. If the master
-/// does not respond there, the result is `reported`.
+/// So this function tries the host of the replication address, with the port of
+/// `registered_address`. If the master does not respond there, the result is `registered_address`.
 pub(crate) async fn main_address(
     client: &RemotingClient,
     broker: &BrokerState,
-    reported: &str,
+    registered_address: &str,
 ) -> String {
     let config = &broker.node.settings.raw_config;
     let ha_address = match config.ha_master_address.as_str() {
@@ -599,16 +644,16 @@ pub(crate) async fn main_address(
         configured => Some(configured.to_owned()),
     };
     let Some(candidate) = ha_address
-        .and_then(|ha_address| at_host_of(&ha_address, reported))
-        .filter(|candidate| candidate != reported)
+        .and_then(|ha_address| combine_host_and_port(&ha_address, registered_address))
+        .filter(|candidate| candidate != registered_address)
     else {
-        return reported.to_owned();
+        return registered_address.to_owned();
     };
 
     // Check that it is the master that responds at `candidate`. Behind a gateway, the port may
     // belong to another broker.
     let is_master = match fetch_peer_info(client, &candidate).await {
-        Ok(Some(info)) => info.address == reported,
+        Ok(Some(info)) => info.address == registered_address,
         // An Apache broker has no peer info, so compare its broker name instead.
         Ok(None) => {
             let name = fetch_upstream_config(client, &candidate, "brokerName").await;
@@ -620,13 +665,13 @@ pub(crate) async fn main_address(
     if is_master {
         candidate
     } else {
-        reported.to_owned()
+        registered_address.to_owned()
     }
 }
 
 /// Takes two `host:port` addresses, and returns an address with the host of the first and the port
 /// of the second.
-pub(super) fn at_host_of(host: &str, port: &str) -> Option<String> {
+pub(super) fn combine_host_and_port(host: &str, port: &str) -> Option<String> {
     let (host, _) = host.rsplit_once(':')?;
     let (_, port) = port.rsplit_once(':')?;
     Some(format!("{host}:{port}"))
@@ -699,7 +744,7 @@ pub(super) async fn fetch_upstream_range(
 pub(super) mod tests {
     use super::*;
 
-    /// A client that gets this response to every request.
+    /// Returns a test client that receives `response` in reply to every request.
     pub(crate) fn client_with_response(response: RemotingCommand) -> RemotingClient {
         RemotingClient::in_process(Box::new(move |_| {
             Box::pin(std::future::ready(Ok(response.clone())))

@@ -1,12 +1,13 @@
-//! Apache's HA stream, as in 4.9.7 and 5.3.3, without I/O. The network may split the bytes
-//! anywhere.
+//! Encodes and decodes Apache's HA replication stream, as in 4.9.7 and 5.3.3. This module does no
+//! I/O. The decoders accept input that the network has split at any byte.
 //!
-//! Slave to master: 8 bytes, the end of the slave's log. Master to slave: 8 bytes position, 4 bytes
-//! size, then that many bytes of the log; size 0 is a heartbeat. All numbers are big-endian.
+//! The slave sends *reports* to the master. A report has 8 bytes, and holds the end of the slave's
+//! log. The master sends *chunks* to the slave. A chunk has an 8-byte position, a 4-byte size, and
+//! then that many bytes of the log. A chunk of size 0 is a heartbeat. All numbers are big-endian.
 //!
-//! A RocketCluster slave may send the bitwise complement of a position as its first report, which
-//! no stock slave does. Such a report asks the master to begin exactly at that position. A plain 0
-//! asks the master to begin at the start of its last file.
+//! A RocketCluster slave may send the bitwise complement of a position as its first report.
+//! Apache's slaves never do that. Such a report asks the master to begin exactly at that position.
+//! In contrast, a first report of 0 asks the master to begin at the start of its last file.
 //!
 //! In controller mode the slave begins with a [`ReplicaHandshake`]. The master then also sends
 //! headers that have a negative size and no data. Such a header carries either the master's confirm
@@ -20,10 +21,13 @@ pub const HEADER_BYTES: usize = 12;
 /// Limit of the bytes in one chunk, sent or received.
 pub const MAX_CHUNK: u32 = config::broker::MAX_HA_CHUNK;
 
-/// The first report of a slave in controller mode, which announces a handshake. It cannot be
-/// mistaken for a complemented position, because its complement is not a possible position.
+/// The first report of a slave in controller mode. It announces that a handshake follows.
+///
+/// Other slaves may send the bitwise complement of a position as their first report. This value
+/// cannot be mistaken for such a report, because its complement is not a possible position.
 const MEMBER_MAGIC: i64 = i64::MIN;
-/// The size fields that mark a header as a confirm offset or a ping, in controller mode.
+/// In controller mode, these special values of a header's size field mark the header as a confirm
+/// offset or as a ping.
 const CONFIRM_SIZE: i32 = i32::MIN;
 const PING_SIZE: i32 = i32::MIN + 1;
 
@@ -140,7 +144,7 @@ pub fn encode_ping(time_ms: u64) -> [u8; HEADER_BYTES] {
     encode_header(time_ms, PING_SIZE as u32)
 }
 
-/// The bytes do not follow the protocol.
+/// An error for bytes in the master's stream that do not follow the HA protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a chunk of {size} bytes at {phy_offset} is invalid: this is not a replication stream")]
 pub struct MalformedHaChunk {
@@ -164,7 +168,7 @@ pub enum HaStreamEvent<'a> {
         /// Bytes that follow.
         size: u32,
     },
-    /// Bytes of the log, as far as they have arrived.
+    /// A part of a chunk's data: the bytes of the log that have arrived so far.
     Data {
         /// The log position of the first byte.
         position: u64,

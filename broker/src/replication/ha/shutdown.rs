@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::HaService;
 use super::catch_up::registered_slaves;
+use super::failover::FailoverService;
 
 /// Interval between checks of the slaves' progress. Each check may query the name servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -21,41 +22,19 @@ impl HaService {
     /// until a successor is elected, if there is a candidate. Gives up at `deadline`.
     pub(crate) async fn retire(&self, broker: &BrokerState, deadline: Instant) {
         let log_end = broker.store.written_offset();
-        let election_wait = broker.node.settings.election_timeout.duration() * 3 / 2;
         let mut catch_up = SlaveDrainProgress::new(broker, log_end);
 
         let handover = async {
-            // With fixed roles, there is nothing to wait for but the slaves.
-            let Some(failover) = &self.failover else {
-                while broker.node.is_master() && !catch_up.has_finished().await {
-                    sleep(POLL_INTERVAL).await;
+            match &self.failover {
+                Some(failover) => {
+                    wait_for_successor(broker, failover, &mut catch_up, log_end).await
                 }
-                return;
-            };
-
-            // Tell the controller at once that this master is stopping, so that the controller
-            // names a successor.
-            failover.report_now();
-            let mut last_leading_at = Instant::now();
-            loop {
-                let activity = failover.member().last_report().activity;
-                let must_stay = match activity {
-                    ReplicaActivityInEpoch::Leading => {
-                        last_leading_at = Instant::now();
-                        !catch_up.has_finished().await
-                            || failover.could_lose(log_end)
-                            || failover.expects_successor()
+                // With fixed roles, there is nothing to wait for but the slaves.
+                None => {
+                    while broker.node.is_master() && !catch_up.has_finished().await {
+                        sleep(POLL_INTERVAL).await;
                     }
-                    // This master has resigned, and the slaves have the whole log. Stay for as long
-                    // as an election may take, in order to forward requests to the next master.
-                    ReplicaActivityInEpoch::Resigned => last_leading_at.elapsed() < election_wait,
-                    // Another member leads, or this broker has never led.
-                    _ => false,
-                };
-                if !must_stay {
-                    return;
                 }
-                sleep(POLL_INTERVAL).await;
             }
         };
 
@@ -68,9 +47,48 @@ impl HaService {
     }
 }
 
+/// In controller mode, waits until this stopping master is no longer needed. The master keeps
+/// leading until its slaves have the log up to `log_end`, and for as long as the controller may
+/// still name a successor. If the master resigns in favor of a successor, it also waits for the
+/// election.
+async fn wait_for_successor(
+    broker: &BrokerState,
+    failover: &FailoverService,
+    slave_progress: &mut SlaveDrainProgress<'_>,
+    log_end: u64,
+) {
+    let max_election_time = broker.node.settings.election_timeout.duration() * 3 / 2;
+
+    // Tell the controller at once that this master is stopping, so that it names a successor.
+    failover.report_now();
+    let mut last_leading_at = Instant::now();
+    loop {
+        let activity = failover.member().last_report().activity;
+        let must_stay = match activity {
+            ReplicaActivityInEpoch::Leading => {
+                last_leading_at = Instant::now();
+                let have_slaves_caught_up = slave_progress.has_finished().await;
+                !have_slaves_caught_up
+                    || failover.election_could_lose_messages(log_end)
+                    || failover.expects_successor()
+            }
+            // This master has resigned, and the slaves have the whole log. Stay for as long as an
+            // election may take, because this broker forwards its clients' requests to the next
+            // master.
+            ReplicaActivityInEpoch::Resigned => last_leading_at.elapsed() < max_election_time,
+            // Another member leads, or this broker has never led.
+            _ => false,
+        };
+        if !must_stay {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Waits until the connected slaves have copied the rest of this master's log, for example the last
 /// consumer offsets. Gives up at `deadline`.
-pub(crate) async fn drain(broker: &BrokerState, deadline: Instant) {
+pub(crate) async fn wait_until_slaves_have_log(broker: &BrokerState, deadline: Instant) {
     let end = broker.store.written_offset();
     while broker.node.is_master() && is_slave_behind(broker, end) {
         if Instant::now() >= deadline {
@@ -108,11 +126,13 @@ impl<'a> SlaveDrainProgress<'a> {
     }
 
     /// Returns true once all running slaves are connected and have the log up to
-    /// `target_phy_offset`. After it has returned true once, it always does.
+    /// `target_phy_offset`. After the first call that returns true, all later calls return true as
+    /// well.
     async fn has_finished(&mut self) -> bool {
         let broker = self.broker;
-        // Count the connected slaves first. A slave that has caught up may disconnect while the
-        // name servers are queried, and would then look like a running slave that is missing.
+        // Count the connected slaves before querying the name servers. A slave that has caught up
+        // may disconnect during the query. If the slaves were counted afterwards, the master would
+        // wait for that slave as if it had not connected yet.
         let connected_slaves = broker.replicas.slaves().len();
         if self.have_all_caught_up || is_slave_behind(broker, self.target_phy_offset) {
             return self.have_all_caught_up;
@@ -132,9 +152,9 @@ impl<'a> SlaveDrainProgress<'a> {
 
 /// Whether the slave with this address and id can follow this master.
 ///
-/// An elected master serves only the slaves that the controller lists as members of its group.
-/// While failover is being turned off, the slaves already have fixed roles and different ids, so
-/// they cannot follow this master.
+/// An elected master serves only the slaves that the controller lists as members of its group. This
+/// matters while failover is being turned off. The slaves then already have fixed roles and new
+/// ids, so they cannot follow a master that is still an elected one.
 fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
     broker.controller_mode_state.get().is_none_or(|election| {
         let member = election.replica();

@@ -1,5 +1,5 @@
-//! Exposes the decisions of replication as single steps for [`crate::simulation`]. The simulation
-//! copies the log's bytes itself.
+//! Lets [`crate::simulation`] run the decision logic of replication one step at a time. These steps
+//! copy no bytes of the log; the simulation does that itself.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use super::error::ReplicationError;
 use super::peer::{self, PeerReplicationInfo};
 use super::{HaContext, catch_up, metadata_sync, slave};
 
-/// A placeholder address. The client of a simulated broker reaches the peer no matter which address
-/// it is given.
+/// A placeholder for the address of the other broker. In the simulation, a broker's client always
+/// reaches the other broker, regardless of the address.
 const PEER: &str = "peer";
 
 /// A broker together with its client, which sends requests to the name server and to the other
@@ -36,7 +36,7 @@ impl HaSteps {
 
     /// On a slave: truncates its log to a prefix of the master's log.
     pub(crate) async fn align(&self) -> Result<(), ReplicationError> {
-        slave::align(&self.0, PEER, &self.peer_info().await).await?;
+        slave::align_by_checksums(&self.0, PEER, &self.peer_info().await).await?;
         self.0
             .broker
             .ha_client

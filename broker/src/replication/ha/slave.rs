@@ -15,6 +15,7 @@ use runtime::net::TcpStream;
 use runtime::task::spawn_blocking;
 use store::{MessageStore, PutError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::divergence::{self, CommitLogComparison, PeerLogClient};
@@ -48,8 +49,9 @@ struct MasterEndpoints {
 }
 
 impl MasterEndpoints {
-    /// The endpoints of the master in `role`, where `haMasterAddress` overrides the replication
-    /// address. Returns `None` if this broker is not a slave, or knows neither address.
+    /// Returns the endpoints of the master that `role` names. If `haMasterAddress` is set, it
+    /// overrides the replication address. Returns `None` if this broker is not a slave, or knows
+    /// neither the main address nor the replication address.
     fn of(context: &HaContext, role: &RoleState) -> Option<Self> {
         if role.role != ReplicaRole::Slave {
             return None;
@@ -67,8 +69,9 @@ impl MasterEndpoints {
         })
     }
 
-    /// Whether these endpoints match `other`, so that a stream that began with `other` may
-    /// continue. An address that the name servers currently do not know matches any address.
+    /// Whether these endpoints match `other`. If they do, a replication stream that was opened to
+    /// `other` may continue. If the name servers currently do not know an address, it matches any
+    /// address.
     fn agrees_with(&self, other: &Self) -> bool {
         let agree = |a: &Option<String>, b: &Option<String>| match (a, b) {
             (Some(a), Some(b)) => a == b,
@@ -100,40 +103,20 @@ pub(super) async fn run(context: &HaContext) {
             continue;
         };
 
-        // Follow the master until the connection ends, or until the master's address changes.
-        // `connection_result` is `None` if the address has changed.
         let initial_offset = broker.store.appended_offset();
         let started_at = Instant::now();
-        let connection_result = {
-            let mut following = pin!(follow(context, &master_endpoints));
-            loop {
-                tokio::select! {
-                    result = following.as_mut() => break Some(result),
-                    changed = role_receiver.changed() => {
-                        if changed.is_err() {
-                            return;
-                        }
-                        let current = MasterEndpoints::of(context, &role_receiver.borrow_and_update());
-                        let is_same_master =
-                            current.is_some_and(|current| current.agrees_with(&master_endpoints));
-                        if !is_same_master {
-                            break None;
-                        }
-                    }
+        let reason =
+            match follow_while_same_master(context, &master_endpoints, &mut role_receiver).await {
+                FollowingEnd::Disconnected(error) => error.to_string(),
+                FollowingEnd::MasterChanged => {
+                    broker
+                        .ha_client
+                        .set_disconnected("the master has another address now".to_owned());
+                    continue;
                 }
-            }
-        };
-        let Some(result) = connection_result else {
-            broker
-                .ha_client
-                .set_disconnected("the master has another address now".to_owned());
-            continue;
-        };
+                FollowingEnd::RoleChannelClosed => return,
+            };
 
-        let reason = result
-            .err()
-            .unwrap_or(ReplicationError::ClosedByMaster)
-            .to_string();
         if log_throttle.record_failure(Instant::now(), &reason) {
             tracing::warn!(
                 master = master_endpoints
@@ -157,6 +140,41 @@ pub(super) async fn run(context: &HaContext) {
     }
 }
 
+/// Why a slave has stopped following its master.
+enum FollowingEnd {
+    /// The connection could not be opened, has failed, or was closed by the master.
+    Disconnected(ReplicationError),
+    /// The master has another address now, or this broker no longer has a master.
+    MasterChanged,
+    RoleChannelClosed,
+}
+
+/// Follows the master at `master_endpoints` until the connection ends or the master changes.
+async fn follow_while_same_master(
+    context: &HaContext,
+    master_endpoints: &MasterEndpoints,
+    role_receiver: &mut watch::Receiver<Arc<RoleState>>,
+) -> FollowingEnd {
+    let mut following = pin!(follow(context, master_endpoints));
+    loop {
+        tokio::select! {
+            result = following.as_mut() => {
+                let error = result.err().unwrap_or(ReplicationError::ClosedByMaster);
+                return FollowingEnd::Disconnected(error);
+            }
+            changed = role_receiver.changed() => {
+                if changed.is_err() {
+                    return FollowingEnd::RoleChannelClosed;
+                }
+                let current = MasterEndpoints::of(context, &role_receiver.borrow_and_update());
+                if !current.is_some_and(|current| current.agrees_with(master_endpoints)) {
+                    return FollowingEnd::MasterChanged;
+                }
+            }
+        }
+    }
+}
+
 /// The software that responds at the master's main address.
 enum MasterSoftwareKind {
     RocketCluster(Box<PeerReplicationInfo>),
@@ -166,43 +184,50 @@ enum MasterSoftwareKind {
     Unknown,
 }
 
-/// Runs one replication connection to the master: compares this slave's log with the master's log,
-/// connects, and copies the master's log. Returns `Ok` if the master has closed the connection.
+/// Runs one replication connection to the master. First *aligns* this slave's log, which means
+/// cutting off what the master does not have, so that the master's stream can continue the log.
+/// Then connects, and copies the master's log. Returns `Ok` if the master has closed the
+/// connection.
+///
+/// The master has two addresses: its *main address* serves requests, and its `ha_address` serves
+/// the stream.
 async fn follow(
     context: &HaContext,
     master_endpoints: &MasterEndpoints,
 ) -> Result<(), ReplicationError> {
-    // Compare the two logs before connecting. The comparison also shows which software the master
-    // runs. It uses the master's main address, which serves requests, and not its replication
-    // address.
+    // Finish writing the data of the previous connection. Then align the log before connecting.
     wait_persisted(context).await?;
     let main_address = find_main_address(context, master_endpoints).await?;
-    let (master_kind, _) = prepare_stream(context, master_endpoints, &main_address).await?;
+    let (master_kind, _) =
+        identify_master_and_align_log(context, master_endpoints, &main_address).await?;
 
-    let info = match &master_kind {
-        MasterSoftwareKind::RocketCluster(info) => Some(info),
+    // A RocketCluster master reports its own `ha_address`, which is used if no other is known.
+    let rocketcluster_info = match &master_kind {
+        MasterSoftwareKind::RocketCluster(rocketcluster_info) => Some(rocketcluster_info),
         MasterSoftwareKind::Apache | MasterSoftwareKind::Unknown => None,
     };
     let ha_address = master_endpoints
         .ha_address
         .as_ref()
-        .or(info.map(|info| &info.ha_address))
+        .or(rocketcluster_info.map(|rocketcluster_info| &rocketcluster_info.ha_address))
         .ok_or(ReplicationError::HaAddressUnknown)?;
-    let is_rocketcluster = info.is_some();
+    let is_rocketcluster = rocketcluster_info.is_some();
     let mut stream = connect(context, ha_address, is_rocketcluster).await?;
 
-    // Compare again, because the master may have restarted with another log since the first
-    // comparison. A restart after this point needs no check, because it closes the connection.
+    // Align again, because the master may have restarted with another log since the first
+    // alignment. Give up if the master now runs another kind of software. A restart after this
+    // point needs no check, because it closes the connection.
     let (current_master_kind, start) =
-        prepare_stream(context, master_endpoints, &main_address).await?;
+        identify_master_and_align_log(context, master_endpoints, &main_address).await?;
     if discriminant(&current_master_kind) != discriminant(&master_kind) {
         return Err(ReplicationError::MasterReplaced);
     }
 
     record_connection(context, ha_address, is_rocketcluster);
 
-    // While copying, poll the master's main address for the end of its log, to know this slave's
-    // lag. The polling never ends by itself.
+    // While copying, poll the master's main address for the end of the master's log, to know this
+    // slave's lag. The polling never ends by itself. If the master's kind is `Unknown`, nothing has
+    // answered on `main_address`, so there is no address to poll.
     let is_main_address_known = !matches!(master_kind, MasterSoftwareKind::Unknown);
     let polled_address = is_main_address_known.then_some(main_address.as_str());
     let copy_until = None;
@@ -243,20 +268,21 @@ pub(super) fn default_main_address(ha_address: &str) -> Option<String> {
     ))
 }
 
-/// Finds out which software the master runs, and prepares this slave's log for the master's
-/// replication stream. Returns the kind of software, and the position at which the stream must
-/// begin.
+/// Finds out which software the master runs, and *aligns* this slave's log: cuts off the part that
+/// the master's replication stream cannot continue. Returns the kind of software, and the position
+/// at which the stream must begin.
 ///
 /// `main_address` is the address on which the master serves requests, as opposed to its replication
 /// address.
-async fn prepare_stream(
+async fn identify_master_and_align_log(
     context: &HaContext,
     master_endpoints: &MasterEndpoints,
     main_address: &str,
 ) -> Result<(MasterSoftwareKind, HaStreamStartPosition), ReplicationError> {
     let broker = &context.broker;
 
-    // Only a RocketCluster master answers with its replication info.
+    // A RocketCluster master answers with its replication info. The answer `None` means that the
+    // master is an Apache broker.
     let kind_and_start = match peer::fetch_master_info(&context.client, broker, main_address).await
     {
         Ok(Some(info)) => {
@@ -268,9 +294,10 @@ async fn prepare_stream(
             MasterSoftwareKind::Apache,
             align_with_upstream(context, main_address).await?,
         ),
-        // The master's main address is not known, so `main_address` was only a guess, and the guess
-        // was wrong. There is no name server to ask either. Replicate without any checks, as an
-        // Apache slave does.
+        // In this case only the master's replication address is known, and `main_address` is a
+        // guess that was derived from that address. The guess was wrong, and there is no name
+        // server to ask for the right address. So replicate without any checks, as an Apache slave
+        // does.
         Err(error)
             if error.is_connection_refused()
                 && master_endpoints.address.is_none()
@@ -285,17 +312,28 @@ async fn prepare_stream(
         Err(error) => return Err(error.into()),
     };
 
-    // Record that the master's log was not refused as unrelated to this slave's log. Only then may
-    // the slave copy the master's metadata.
-    broker
-        .ha_client
-        .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
+    // No check has found the master's log to be unrelated to this slave's log, so record it as
+    // related. The task that copies the master's metadata waits for this result, because a master
+    // with an unrelated log must not overwrite this slave's metadata.
+    mark_master_log_related(context);
     Ok(kind_and_start)
 }
 
-/// Fails if `haMasterAddress` is known to point to a broker other than `master`, as happens after a
-/// manual promotion. The slave would otherwise compare its log with that of `master`, but copy the
-/// log of the other broker.
+/// Records that this slave has accepted the master's log as related to its own log.
+fn mark_master_log_related(context: &HaContext) {
+    let ha_client = &context.broker.ha_client;
+    ha_client.update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
+}
+
+/// Records that this slave has refused the master's log as unrelated to its own log.
+fn mark_master_log_unrelated(context: &HaContext) {
+    let ha_client = &context.broker.ha_client;
+    ha_client.update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
+}
+
+/// Fails if `haMasterAddress` is known to point to a broker other than `master`. That happens after
+/// a manual promotion. Without this check, the slave would compare its log with the log of
+/// `master`, but would then copy the other broker's log.
 async fn check_ha_master_address(
     context: &HaContext,
     main_address: &str,
@@ -309,7 +347,7 @@ async fn check_ha_master_address(
     if let Some(address) =
         default_main_address(configured).filter(|address| address != main_address)
         && let Ok(Some(other)) = peer::fetch_peer_info(&context.client, &address).await
-        && peer::at_host_of(configured, &other.ha_address).as_ref() == Some(configured)
+        && peer::combine_host_and_port(configured, &other.ha_address).as_ref() == Some(configured)
         && other.address != master.address
     {
         return Err(ReplicationError::HaMasterAddressOutdated {
@@ -331,14 +369,14 @@ async fn align_with_master(
     if info.is_undecided() {
         return Err(ReplicationError::MasterUndecided { address });
     }
-    // If the supposed master is a slave, the address is stale. This slave must not truncate its log
-    // to match another slave's.
+    // If the supposed master is itself a slave, the master address is stale. This slave must not
+    // truncate its log to match another slave's log.
     if info.is_slave() {
         return Err(ReplicationError::MasterIsSlave { address });
     }
     check_identity(context, main_address, info)?;
 
-    align(context, main_address, info).await?;
+    align_by_checksums(context, main_address, info).await?;
 
     // Overwrite the recorded end of the master's log, even if the new end is lower. The master may
     // have lost the end of its log, or another broker may have become the master.
@@ -391,7 +429,7 @@ async fn align_with_upstream(
     }
 }
 
-/// Records and logs that the stream from this address has begun.
+/// Records and logs that the replication stream from `address` has begun.
 pub(super) fn record_connection(context: &HaContext, address: &str, is_rocketcluster: bool) {
     context.broker.ha_client.update(|ha_client| {
         ha_client.master_ha_address = Some(address.to_owned());
@@ -409,12 +447,13 @@ pub(super) fn record_connection(context: &HaContext, address: &str, is_rocketclu
     );
 }
 
-/// Lets an empty slave begin with the oldest message of a stock master. In contrast, a stock slave
-/// would begin with the master's last file.
+/// Chooses the start position so that an empty slave copies an Apache master's log from the oldest
+/// message. An Apache slave would instead begin with the master's last file.
 ///
 /// If the master's log begins at 0, the slave cannot ask for that position, because 0 means "the
-/// last file". So it asks for position 1 and writes the first byte itself. That byte is always 0:
-/// it is the highest byte of a message's length, and no message is that long.
+/// last file". So the slave asks for position 1, and writes the first byte itself. That byte is the
+/// most significant byte of a message's length. It is always 0, because messages are too short to
+/// need it.
 async fn oldest_upstream_position(
     context: &HaContext,
     main_address: &str,
@@ -427,7 +466,7 @@ async fn oldest_upstream_position(
             Ok(HaStreamStartPosition::At(1))
         }
         Some((min, end)) if min > 0 && end > min => {
-            begin_at(store, min).await?;
+            start_empty_log_at(store, min).await?;
             Ok(HaStreamStartPosition::At(min))
         }
         _ => Ok(HaStreamStartPosition::LastFile),
@@ -537,9 +576,11 @@ pub(super) async fn wait_persisted(context: &HaContext) -> Result<(), Replicatio
 /// Makes this slave's log a prefix of the master's log, by truncating or emptying the slave's log.
 /// `master` describes the master at `address`.
 ///
-/// Fails in two cases, in which the slave's log may be the only copy of its messages: if the
-/// master's log is empty, or if the two logs overlap in position but have no message in common.
-pub(super) async fn align(
+/// A slave must not discard what may be the only copy of its messages. So this function fails, and
+/// marks the master's log as unrelated to the slave's log, in two cases:
+/// - The master's log is empty, but the slave's log is not.
+/// - The two logs overlap in position, but have no message in common.
+pub(super) async fn align_by_checksums(
     context: &HaContext,
     address: &str,
     master: &PeerReplicationInfo,
@@ -550,16 +591,13 @@ pub(super) async fn align(
 
     // If this slave's log is empty, it only has to begin where the master's log begins.
     if local_start == local_end {
-        return begin_at(store, master.min_phy_offset).await;
+        return start_empty_log_at(store, master.min_phy_offset).await;
     }
 
     // A master with an empty log has probably lost its volume, and this slave's log may be the only
     // copy of the messages.
     if master.is_empty() {
-        context
-            .broker
-            .ha_client
-            .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
+        mark_master_log_unrelated(context);
         return Err(ReplicationError::MasterLogEmpty {
             address: address.to_owned(),
             bytes: local_end - local_start,
@@ -572,32 +610,30 @@ pub(super) async fn align(
         client: &context.client,
         address,
     };
-    let comparison = match divergence::missing_here(store, &master_log, master).await? {
+    let comparison = match divergence::first_gap_to_refill(store, &master_log, master).await? {
         Some(gap_start) => CommitLogComparison::SameUntil(gap_start),
         None => divergence::compare(store, &master_log, master).await?,
     };
 
-    let cut_at = match comparison {
+    let logs_overlap = master.min_phy_offset < local_end;
+    let has_whole_message = || store.confirm_offset() > local_start;
+    let common_end = match comparison {
+        // `Same` means that the logs are equal up to the end of the shorter log.
         CommitLogComparison::Same if local_end <= master.written_offset => return Ok(()),
         CommitLogComparison::Same => master.written_offset,
         CommitLogComparison::SameUntil(common_end) => common_end,
-        // The two logs overlap in position but have no message in common, and this slave's log has
-        // at least one whole message. Refuse to discard the slave's log.
-        CommitLogComparison::NothingInCommon
-            if master.min_phy_offset < local_end && store.confirm_offset() > local_start =>
-        {
-            context
-                .broker
-                .ha_client
-                .update(|ha_client| ha_client.is_master_log_unrelated = Some(true));
+        // The logs are unrelated, so refuse to discard this slave's messages.
+        CommitLogComparison::NothingInCommon if logs_overlap && has_whole_message() => {
+            mark_master_log_unrelated(context);
             return Err(ReplicationError::UnrelatedLogs {
                 address: address.to_owned(),
                 local: local_start..local_end,
                 remote: master.min_phy_offset..master.written_offset,
             });
         }
-        // Discarding this slave's log is safe. Either the master deleted the common files while
-        // this slave was offline, or this slave has not received one whole message yet.
+        // Discarding this slave's log is safe here. If the logs do not overlap, the master has
+        // deleted the common files while this slave was offline. Otherwise this slave has not
+        // received one whole message yet.
         CommitLogComparison::NothingInCommon => {
             tracing::warn!(
                 "this log ({local_start} to {local_end}) has nothing in common with the master's ({} to {}): copying all of it",
@@ -605,17 +641,18 @@ pub(super) async fn align(
                 master.written_offset
             );
             discard_log_from(context, local_start).await?;
-            return begin_at(store, master.min_phy_offset).await;
+            return start_empty_log_at(store, master.min_phy_offset).await;
         }
     };
 
-    // Truncate the log. `kept_end` normally returns `cut_at`, but keeps nothing if the truncation
-    // would undo the deletion of a topic. A log that is now empty begins where the master's log
-    // begins.
-    let kept_offset = kept_end(context, cut_at);
-    truncate_log(context, kept_offset).await?;
-    if kept_offset == local_start {
-        begin_at(store, master.min_phy_offset).await?;
+    // Normally, `kept_end` is `common_end`. But the discarded part of the log may record the
+    // deletion of a topic that the master still has. This slave can rebuild that topic's queues
+    // only by copying the master's whole log. In that case `kept_end` is `local_start`, so nothing
+    // is kept.
+    let kept_end = safe_truncation_point(context, common_end);
+    truncate_log(context, kept_end).await?;
+    if kept_end == local_start {
+        start_empty_log_at(store, master.min_phy_offset).await?;
     }
     Ok(())
 }
@@ -623,9 +660,10 @@ pub(super) async fn align(
 /// Returns the position up to which this slave keeps its log, given that the log equals the
 /// master's log up to `common`. Normally, the result is `common` itself.
 ///
-/// If the part after `common` records the deletion of a topic, nothing is kept. The master still
-/// has that topic, and only a full copy of the master's log rebuilds the topic's queues.
-pub(super) fn kept_end(context: &HaContext, common: u64) -> u64 {
+/// If the slave's log records the deletion of a topic after `common`, the slave keeps nothing. The
+/// master still has that topic, and the slave can rebuild the topic's queues only by copying the
+/// master's whole log.
+pub(super) fn safe_truncation_point(context: &HaContext, common: u64) -> u64 {
     if !context.broker.state_log.has_deleted_queues_from(common) {
         return common;
     }
@@ -650,7 +688,7 @@ async fn truncate_log(context: &HaContext, position: u64) -> Result<(), Replicat
         "copying again from where this log differs from the master's"
     );
     if let Some(failover) = context.failover() {
-        failover.keep_truncated(position..end).await;
+        failover.save_copy_before_truncation(position..end).await;
     }
     discard_log_from(context, position).await
 }
@@ -658,7 +696,7 @@ async fn truncate_log(context: &HaContext, position: u64) -> Result<(), Replicat
 /// Truncates the store at `position`, and resets the state that depends on the removed part.
 async fn discard_log_from(context: &HaContext, position: u64) -> Result<(), ReplicationError> {
     if let Some(failover) = context.failover() {
-        failover.distrust().await?;
+        failover.mark_log_untrusted().await?;
     }
 
     let store = Arc::clone(&context.broker.store);
@@ -681,7 +719,7 @@ async fn discard_log_from(context: &HaContext, position: u64) -> Result<(), Repl
 }
 
 /// Makes the log of an empty store begin at the given position.
-pub(super) async fn begin_at(
+pub(super) async fn start_empty_log_at(
     store: &Arc<MessageStore>,
     position: u64,
 ) -> Result<(), ReplicationError> {
@@ -729,8 +767,10 @@ pub(super) async fn poll_master_end(
 /// The slave acknowledges data by reporting the end of its log. It reports whenever that end has
 /// advanced, and at least once per heartbeat interval.
 ///
-/// In controller mode, the master also sends pings and its confirm offset. The slave echoes each
-/// ping with the bitwise complement of the ping's timestamp, and applies the confirm offset.
+/// In controller mode, the master also sends two more things:
+/// - Its confirm offset, up to which consumers may read. The slave applies this offset.
+/// - Pings, which the slave echoes. The master has a *lease*, a time during which no other master
+///   can be elected. The lease is extended once all in-sync slaves have echoed a ping.
 pub(super) async fn copy(
     context: &HaContext,
     stream: &mut MaybeTlsStream,
@@ -784,35 +824,38 @@ pub(super) async fn copy(
             .growth_notifier
             .wait_for_growth(|| ackable_offset() > reported_offset);
 
-        // Wait for data, for the store to make progress, or for the next tick. Each of these events
-        // may set `offset_to_report`, which is sent to the master after the `select!`.
+        // Wait for data from the master, for the store to make progress, or for the next tick. Each
+        // of these events may set `offset_to_report`, which is sent to the master after the
+        // `select!`.
         let mut offset_to_report = None;
-        let mut ping_echo = None;
+        let mut ping_to_echo = None;
         tokio::select! {
-            read = stream.read(&mut input) => match read {
-                Ok(0) => return Ok(()),
-                Ok(length) => {
-                    last_read_at = Instant::now();
-                    let bytes = appender.feed(&input[..length]).await?;
-                    throughput_meter.count(context, bytes);
-                    if acks_after_flush {
-                        store.request_flush();
-                    }
-                    if ackable_offset() > reported_offset {
+            read = stream.read(&mut input) => {
+                let length = read?;
+                if length == 0 {
+                    return Ok(());
+                }
+                last_read_at = Instant::now();
+                let appended_bytes = appender.feed(&input[..length]).await?;
+                throughput_meter.count(context, appended_bytes);
+                if acks_after_flush {
+                    store.request_flush();
+                }
+                if ackable_offset() > reported_offset {
+                    offset_to_report = Some(ackable_offset());
+                }
+
+                if let Some((failover, epoch)) = controller_mode {
+                    let may_extend_lease = failover.member().master_heard(epoch, failover.now());
+                    if let Some(time_ms) = appender.unanswered_ping_time_ms.take() {
+                        // Always answer a ping with a report, to show that this slave is alive.
+                        // But do not always extend the lease: for example, this slave may already
+                        // have told the controller that the master is lost.
                         offset_to_report = Some(ackable_offset());
-                    }
-                    if let Some((failover, epoch)) = controller_mode {
-                        let may_extend_lease = failover.member().master_heard(epoch, failover.now());
-                        if let Some(time_ms) = appender.unanswered_ping_time_ms.take() {
-                            // Always answer a ping with a report, to show that this slave is alive.
-                            // An echo also extends the master's lease, which is not always allowed.
-                            offset_to_report = Some(ackable_offset());
-                            ping_echo = may_extend_lease.then_some(!time_ms);
-                        }
+                        ping_to_echo = may_extend_lease.then_some(time_ms);
                     }
                 }
-                Err(error) => return Err(error.into()),
-            },
+            }
             () = log_grown, if has_unreported_data => {
                 if ackable_offset() > reported_offset {
                     offset_to_report = Some(ackable_offset());
@@ -840,12 +883,7 @@ pub(super) async fn copy(
                 end <= store.written_offset(),
                 "a slave reports bytes that it lacks"
             );
-            // Send the offset. If there is a ping echo, it follows in the same write.
-            let values = [end, ping_echo.unwrap_or(0)].map(u64::to_be_bytes);
-            let value_count = if ping_echo.is_some() { 2 } else { 1 };
-            stream
-                .write_all(values[..value_count].as_flattened())
-                .await?;
+            write_report(stream, end, ping_to_echo).await?;
 
             reported_offset = end;
             last_write_at = Instant::now();
@@ -860,7 +898,24 @@ pub(super) async fn copy(
         if let (Some((failover, epoch)), Some(confirm_offset)) =
             (controller_mode, appender.pending_confirm_offset.take())
         {
-            failover.master_confirmed(epoch, confirm_offset);
+            failover.apply_master_confirm_offset(epoch, confirm_offset);
+        }
+    }
+}
+
+/// Reports to the master that this slave has the log up to `end`. If `ping_time_ms` is given, the
+/// same write also carries the reply to that ping. The reply is the bitwise complement of the
+/// ping's timestamp.
+async fn write_report(
+    stream: &mut MaybeTlsStream,
+    end: u64,
+    ping_time_ms: Option<u64>,
+) -> io::Result<()> {
+    match ping_time_ms {
+        None => stream.write_all(&end.to_be_bytes()).await,
+        Some(time_ms) => {
+            let end_and_echo = [end, !time_ms].map(u64::to_be_bytes);
+            stream.write_all(end_and_echo.as_flattened()).await
         }
     }
 }
@@ -892,13 +947,15 @@ impl<'a> HaStreamAppender<'a> {
         }
     }
 
-    /// Handles the bytes of one read from the master. Log data is appended to this slave's log. The
-    /// latest confirm offset and the latest ping are stored in `self`, where the caller picks them
-    /// up. Returns how many bytes were appended to the log.
+    /// Handles the bytes of one read from the master. Log data is appended to this slave's log.
+    /// Returns how many bytes were appended.
     ///
-    /// Fails if the stream does not continue at the end of this slave's log. The exception is a log
-    /// that ends at 0. It accepts any position, because an Apache master then streams from the
-    /// start of its last file.
+    /// In controller mode, the master also sends pings and its confirm offset, up to which
+    /// consumers may read. The latest of each is stored in `self`, where the caller picks it up.
+    ///
+    /// Fails if the stream does not continue at the end of this slave's log. As an exception, a log
+    /// that ends at 0 accepts any position, because an Apache master streams to such a slave from
+    /// the start of the master's last file.
     async fn feed(&mut self, mut input: &[u8]) -> Result<u64, ReplicationError> {
         let store = &self.ha_context.broker.store;
         let ha_client = &self.ha_context.broker.ha_client;
@@ -921,7 +978,7 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Begin { position, size } => {
                     let local_end = store.appended_offset();
                     if local_end == 0 && position != 0 {
-                        begin_at(store, position)
+                        start_empty_log_at(store, position)
                             .await
                             .map_err(|error| ReplicationError::BeginAtLastFile(Box::new(error)))?;
                     } else if position != local_end {
@@ -935,9 +992,10 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
-                    // If this slave's log ends with a whole record, the stream must begin with a
-                    // new record. The log ends with a whole record if its end equals the confirm
-                    // offset.
+                    // Check the first data of a connection: if the data directly follows a whole
+                    // record, it must begin a new record. The local store's confirm offset is
+                    // always the end of a whole record, so the check applies if the data begins at
+                    // that offset.
                     let is_first_data = !self.has_appended;
                     self.has_appended = true;
                     if is_first_data
@@ -975,8 +1033,9 @@ impl<'a> HaStreamAppender<'a> {
 }
 
 /// Whether `bytes` can be the start of a record at `position`. The record may be a message, or the
-/// blank record at the end of a file. A stock master sends data from any requested position, so
-/// this is the only check that the master's log continues the local log.
+/// blank record at the end of a file. An Apache master sends data from any requested position. So
+/// with such a master, only this check can detect that the master's log is not a continuation of
+/// the local log.
 fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     const MAGIC_AT: usize = 4;
     const POSITION_AT: usize = 28;
@@ -986,7 +1045,8 @@ fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     let magic = bytes.get(MAGIC_AT..).and_then(|b| b.first_chunk::<4>());
     let stored_position = bytes.get(POSITION_AT..).and_then(|b| b.first_chunk::<8>());
     match magic.map(|magic| u32::from_be_bytes(*magic)) {
-        // `None`: too few bytes have arrived to tell. A blank record has no position to check.
+        // Accept both cases. With `None`, too few bytes have arrived to read the magic number. A
+        // blank record has no stored position that could be checked.
         None | Some(BLANK) => true,
         Some(magic) if RECORDS.contains(&magic) => stored_position
             .is_none_or(|stored_position| u64::from_be_bytes(*stored_position) == position),
@@ -994,11 +1054,12 @@ fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     }
 }
 
-/// Counts the received bytes and periodically publishes them in the HA client's status.
+/// Counts the received bytes, and periodically publishes the throughput in the HA client's status.
 #[derive(Default)]
 struct ThroughputMeter {
     bytes: u64,
-    /// The bytes received per tick during the last second.
+    /// One sample for each tick of the last second: the tick's time, and the number of bytes
+    /// received.
     samples: VecDeque<(Instant, u64)>,
     has_received_since_publish: bool,
 }
@@ -1008,7 +1069,8 @@ impl ThroughputMeter {
         self.bytes += bytes;
         self.has_received_since_publish = true;
         if self.samples.is_empty() {
-            // The first data is published at once.
+            // This is the first data, so publish the throughput at once instead of at the next
+            // tick.
             self.tick(context);
         }
     }

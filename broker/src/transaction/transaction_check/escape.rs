@@ -4,8 +4,9 @@
 //! new half message, and asks the producer for the transaction's outcome. The slave's log stays
 //! unchanged.
 //!
-//! When the slave's own master returns, it takes over the list of sent messages and the committed
-//! offset of the half queue. If the slave restarts before that, only the committed offset survives.
+//! When the slave's own master returns, the master copies two things from the slave: the list of
+//! sent messages, and the committed offset of the half queue. If the slave restarts before that,
+//! the list is lost, and only the committed offset survives.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use super::{BATCH_MESSAGES, GROUP, RETRY_AFTER, TransactionCheckService};
 use crate::append::half_message::HalfMessage;
 use crate::transaction::half_queue::is_of_deleted_topic;
 
-/// How often a half message is sent again while no other master has accepted it.
+/// The interval at which a half message is sent again, as long as no other master has accepted it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Properties that refer to queues and offsets in the log of this group.
@@ -72,62 +73,65 @@ impl TransactionCheckService {
         NextStep::Retry(RETRY_INTERVAL)
     }
 
-    /// Makes one attempt to send each open half message to the master of another broker group. A
-    /// rejected message stays open, and does not keep the remaining messages from being sent.
-    /// Returns the error of the first rejection.
+    /// Makes one attempt to send each *open* half message to the master of another broker group. A
+    /// half message is open while its transaction is undecided. A slave hands these messages over
+    /// while its own master is down, because a slave cannot finish transactions.
+    ///
+    /// A rejected message stays open, and the remaining messages are still sent. Returns the error
+    /// of the first rejection.
     fn send_open(&self, other_masters: &dyn EscapeBridge) -> Result<(), EscapeError> {
         let table = &self.state.half_messages;
         let end_offset = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut next_offset = 0;
-        let mut result = Ok(());
+        let mut first_error = None;
         while !self.is_stopped() {
-            let offsets = table.open(next_offset, end_offset, BATCH_MESSAGES);
+            let offsets = table.open_offsets(next_offset, end_offset, BATCH_MESSAGES);
             let Some(last_offset) = offsets.last() else {
                 break;
             };
             next_offset = last_offset + 1;
             let records = self.read_open_records(offsets, end_offset);
 
-            // A half message can be in the queue several times: as the original, and as copies that
-            // were appended again later. All of them belong to one transaction.
-            //
-            // Skip a message whose transaction has ended. Also send only one message for each
-            // transaction, because an original and its copy are both open if the log was truncated
-            // right after the copy was made.
-            let is_ended = |half: &HalfMessage<'_>| {
+            // Skip a message whose transaction has ended, or whose topic was deleted.
+            let has_transaction_ended = |half: &HalfMessage<'_>| {
                 table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
             };
-            let mut original_offsets = HashSet::new();
+
+            // Send only one message for each transaction. A master may append a copy of a half
+            // message, and then close the original. If the log was truncated between these two
+            // steps, both messages are open.
+            let mut seen_originals = HashSet::new();
+            let mut is_first_of_transaction =
+                |half: &HalfMessage<'_>| seen_originals.insert(half.offset.original_queue_offset);
             let (to_send, skipped): (Vec<_>, Vec<_>) = records
                 .iter()
                 .filter_map(|record| HalfMessage::parse(record))
-                .partition(|half| {
-                    // `insert` returns false if the batch already has a message with the same original.
-                    !is_ended(half) && original_offsets.insert(half.offset.original_queue_offset)
-                });
+                .partition(|half| !has_transaction_ended(half) && is_first_of_transaction(half));
 
             let messages: Vec<_> = to_send.iter().map(outgoing).collect();
             for (half, outcome) in to_send.iter().zip(other_masters.send(&messages)) {
                 match outcome {
+                    // The other master decides the transaction from now on. Record the offset
+                    // (`record_escaped`), so that this group's master learns of it when it returns.
                     Ok(()) => {
                         table.finish(half.offset, end_offset);
-                        table
-                            .record_escaped(half.offset.queue_offset..half.offset.queue_offset + 1);
+                        let sent_offset = half.offset.queue_offset;
+                        table.record_escaped(sent_offset..sent_offset + 1);
                     }
-                    Err(reason) if result.is_ok() => result = Err(reason),
-                    Err(_) => {} // Only the first error is returned.
+                    Err(reason) => first_error = first_error.or(Some(reason)),
                 }
             }
 
-            // Also close the skipped messages whose transactions have ended, so that the committed
-            // offset of the half queue can move past them.
-            for half in skipped.iter().filter(|half| is_ended(half)) {
+            // A skipped message may still count as open although its transaction has ended. Close
+            // such a message. Otherwise `commit_sent` could not move the committed offset of the
+            // half queue past it.
+            for half in skipped.iter().filter(|half| has_transaction_ended(half)) {
                 table.finish(half.offset, end_offset);
                 table.mark_moved(half.offset, end_offset);
             }
             self.commit_sent(end_offset);
         }
-        result
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Reads the open half messages at `offsets`. A message that is no longer in the log is marked
@@ -156,7 +160,7 @@ impl TransactionCheckService {
     /// on this broker, or to `end` if none is open.
     fn commit_sent(&self, end: i64) {
         let metadata = &self.state.metadata;
-        let open = self.state.half_messages.open(0, end, 1);
+        let open = self.state.half_messages.open_offsets(0, end, 1);
         let next = open.first().copied().unwrap_or(end);
         let committed = metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
         if committed.is_none_or(|committed| committed < next) {

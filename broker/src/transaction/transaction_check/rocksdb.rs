@@ -15,35 +15,41 @@ use store::{PutError, ReadError};
 use super::{GROUP, TransactionCheckService};
 use crate::append::half_message::{HalfMessage, op_properties};
 use crate::append::inner::{
-    BrokerProducedMessage, append_inner, copy_of, of_broker, on_demand_topic,
+    BrokerProducedMessage, append_inner, copy_of, internal_message, on_demand_topic,
 };
 use crate::transaction::half_queue::is_of_deleted_topic;
 use crate::transaction::op_queue::positions;
 
 /// Property of an op message: the position of its half message in the log.
 const TRANS_OFFSET: &str = "TRANS_OFFSET";
-/// A property of a half message. Upstream looks up a half message in RocksDB by this property, the
-/// message's topic and the message's log position.
+/// The property of a half message that holds its transaction id. To look up a half message in
+/// RocksDB, upstream uses this id together with the message's topic and log position.
 const TRANSACTION_ID: &str = "__transactionId__";
 
-/// Returns the log position of the half message whose transaction the op message `op` finishes.
-fn finished_position(op: &[u8]) -> Option<u64> {
+/// Returns the log position of the half message that the op message `op` marks as finished.
+fn finished_half_position(op: &[u8]) -> Option<u64> {
     let record = MessageRecordView::parse(op).ok()?;
     let position = std::str::from_utf8(record.property(TRANS_OFFSET)?).ok()?;
     position.parse().ok()
 }
 
 impl TransactionCheckService {
-    /// Moves the transactions that an Apache broker has left open in its RocksDB half topic to the
-    /// ordinary half queue. Returns true if none is left, and false if the call has to be repeated.
+    /// Takes over the open transactions of an Apache broker that ran on this store with
+    /// `transRocksDBEnable`. That broker kept its half messages in a separate topic. This function
+    /// moves the half messages of open transactions from there to the ordinary half queue.
+    ///
+    /// Returns true if no open transaction is left in the separate topic. Returns false if the call
+    /// has to be repeated.
     pub(super) fn take_over_from_rocksdb(&self) -> bool {
         let store = &self.state.store;
         let offsets = &self.state.metadata.offsets;
 
-        // The committed offset in the topic's only queue (0) tells how far earlier takeovers got.
-        let end_offset = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, 0);
+        // The separate topic has a single queue. Each completed takeover commits a consumer offset
+        // for that queue, so only the messages from that offset on are left to examine.
+        let queue_id = 0;
+        let end_offset = store.max_offset(ROCKSDB_TRANS_HALF_TOPIC, queue_id);
         let start_offset = offsets
-            .query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0)
+            .query(GROUP, ROCKSDB_TRANS_HALF_TOPIC, queue_id)
             .unwrap_or(0);
         if start_offset >= end_offset {
             return true;
@@ -51,17 +57,21 @@ impl TransactionCheckService {
 
         // Find the log positions of the open half messages. Give up for now if a read fails or the
         // service is stopping.
-        let Ok(Some(open_positions)) = self.open_in_rocksdb(start_offset) else {
+        let Ok(Some(open_positions)) = self.find_open_half_positions(start_offset) else {
             return false;
         };
 
-        // Move the half messages. Even if one move fails, wait until the earlier moves are written.
-        let epoch = self.state.pending_send_acks.epoch();
-        let moved = open_positions
+        // Move the half messages, and wait until the appended copies are written. Wait even if one
+        // move fails, because the earlier moves have appended copies.
+        //
+        // The *ack epoch* rises whenever the outcome of pending appends becomes unknown.
+        // `wait_written` returns false if that has happened since `ack_epoch` was read.
+        let ack_epoch = self.state.pending_send_acks.epoch();
+        let move_result = open_positions
             .iter()
             .try_for_each(|position| self.move_to_half_queue(*position));
-        let is_written = self.state.wait_written(store.appended_offset(), epoch);
-        if let Err(error) = moved {
+        let is_written = self.state.wait_written(store.appended_offset(), ack_epoch);
+        if let Err(error) = move_result {
             tracing::debug!(%error, "open transactions of RocksDB are taken over later");
             return false;
         }
@@ -71,16 +81,19 @@ impl TransactionCheckService {
 
         let open = open_positions.len();
         tracing::info!(open, "took over the transactions that were kept in RocksDB");
-        offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, 0, end_offset);
+        offsets.commit(GROUP, ROCKSDB_TRANS_HALF_TOPIC, queue_id, end_offset);
         true
     }
 
-    /// Returns the log positions of the open half messages, starting at the queue offset `from`.
+    /// Returns the log positions of the open half messages in the RocksDB half topic, starting at
+    /// the queue offset `from`. When a transaction ends, an *op message* in a separate op topic
+    /// marks its half message as finished. A half message without such an op message is *open*.
+    ///
     /// Returns `None` if the service is stopped during the scan.
-    fn open_in_rocksdb(&self, from: i64) -> Result<Option<BTreeSet<u64>>, ReadError> {
+    fn find_open_half_positions(&self, from: i64) -> Result<Option<BTreeSet<u64>>, ReadError> {
         let store = &self.state.store;
-        // The half queue and the op queue are read together in log order, so only the open half
-        // messages have to be kept in memory.
+        // Read the two topics together in log order. A finished half message is then soon removed
+        // from `open_positions` again, so the set stays small.
         let mut halves = positions(store, ROCKSDB_TRANS_HALF_TOPIC, from).peekable();
         let mut open_positions = BTreeSet::new();
         for op in positions(store, ROCKSDB_TRANS_OP_HALF_TOPIC, 0) {
@@ -88,16 +101,20 @@ impl TransactionCheckService {
                 return Ok(None);
             }
 
-            // Add the half messages that precede this op message in the log. Then remove the half
-            // message that the op message finishes.
+            // Add the half messages that precede this op message in the log. A read error counts as
+            // preceding, so that `half?` returns it.
             let op_position = op?;
-            while let Some(half) =
-                halves.next_if(|half| !matches!(half, Ok(position) if *position >= op_position))
-            {
+            let precedes_op = |half: &Result<u64, ReadError>| match half {
+                Ok(position) => *position < op_position,
+                Err(_) => true,
+            };
+            while let Some(half) = halves.next_if(precedes_op) {
                 open_positions.insert(half?);
             }
-            let record = store.record_at_known(op_position)?;
-            if let Some(half) = record.as_deref().and_then(finished_position) {
+
+            // Remove the half message that the op message finishes.
+            let record = store.record_at_known_position(op_position)?;
+            if let Some(half) = record.as_deref().and_then(finished_half_position) {
                 open_positions.remove(&half);
             }
         }
@@ -108,14 +125,16 @@ impl TransactionCheckService {
         Ok(Some(open_positions))
     }
 
-    /// Copies the open half message at the log position `position` to the ordinary half queue.
+    /// Copies a half message from the RocksDB half topic of an Apache broker to the ordinary half
+    /// queue. The half message is at the log position `position`, and its transaction is still
+    /// open.
     ///
-    /// The copy is appended together with an op message that marks the original as finished. So the
-    /// original is never copied twice, and Apache's broker does not check it if that broker uses
-    /// this store again.
+    /// The copy is appended together with an *op message*, which marks the original as finished.
+    /// This has two effects. The original is never copied a second time. And an Apache broker that
+    /// uses this store again sends no transaction check for the original.
     fn move_to_half_queue(&self, position: u64) -> Result<(), PutError> {
         let broker = &*self.state;
-        let bytes = broker.store.record_at_known(position)?;
+        let bytes = broker.store.record_at_known_position(position)?;
         let record = bytes
             .as_deref()
             .and_then(|bytes| MessageRecordView::parse(bytes).ok());
@@ -129,6 +148,9 @@ impl TransactionCheckService {
 
         let half_topic = on_demand_topic(broker, TRANS_HALF_TOPIC)?;
         let op_topic = on_demand_topic(broker, ROCKSDB_TRANS_OP_HALF_TOPIC)?;
+
+        // The op message identifies the original by its transaction id, log position and real
+        // topic.
         let check_times = 0;
         let mut op_message_properties = op_properties(HalfMessageState::Finished, check_times);
         for (name, value) in [
@@ -145,7 +167,7 @@ impl TransactionCheckService {
             copy_of(&half.record, &half_topic, &half_properties),
             BrokerProducedMessage {
                 properties: &String::from_utf8_lossy(&op_message_properties),
-                ..of_broker(broker, &op_topic, &op_body)
+                ..internal_message(broker, &op_topic, &op_body)
             },
         ];
         append_inner(broker, &messages)?;

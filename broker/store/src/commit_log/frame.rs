@@ -9,10 +9,10 @@
 //! | term | 8 | | CRC of the body | 4 |
 //! | | | | size of the body | 4 |
 //!
-//! The layout is that of upstream's DLedger, whose entries contain one record each. The magic is
-//! different, so that neither this broker nor Apache's reads the other's log by mistake. Each
-//! entry's index is one higher than that of the previous entry, and terms never decrease. A frame
-//! never crosses a file border, so each file starts with a frame.
+//! The frame layout is that of upstream's DLedger, but a DLedger entry contains only one record.
+//! The magic number differs from DLedger's, so that neither this broker nor Apache's reads the
+//! other's log by mistake. Each entry's index is one higher than that of the previous entry, and
+//! terms never decrease. A frame never crosses a file border, so each file starts with a frame.
 //!
 //! [`RaftFramePositionIndex`] keeps a table of frame positions for each segment, and saves it in
 //! the sidecar file `<segment>.frames`. The tables and the sidecar files can be rebuilt from the
@@ -50,7 +50,7 @@ const WALK_BUFFER: usize = 1 << 20;
 /// One entry of the Raft log, without its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftFrameHeader {
-    /// Index in the Raft log. Each entry's index is one higher than the last.
+    /// Index in the Raft log. Each entry's index is one higher than that of the previous entry.
     pub index: u64,
     /// Term of the leader that created the entry.
     pub term: u64,
@@ -65,7 +65,8 @@ pub struct RaftFrameHeader {
 }
 
 impl RaftFrameHeader {
-    /// The kind of a frame whose body is a batch of records. Queues and index skip all other kinds.
+    /// The kind of a frame whose body is a batch of records. Frames of any other kind are skipped
+    /// when the consume queues and the key index are built.
     pub const RECORDS: u32 = 0;
     /// The kind of a no-op entry.
     pub const EMPTY: u32 = 1;
@@ -156,8 +157,8 @@ pub struct RaftEntryId {
     pub term: u64,
 }
 
-/// Called under the append lock before a batch becomes a frame, so that the Raft leader can
-/// register the entry or reject it.
+/// A hook that the store calls under the append lock, before it writes a batch as a frame. The hook
+/// lets the Raft leader register the new entry or reject it.
 pub trait RaftFrameAppendHook: Send + Sync {
     /// Announces that the frame of `entry` will start at `position` and have `len` bytes. Once this
     /// method has returned `Ok`, the append cannot fail any more.
@@ -168,13 +169,13 @@ pub trait RaftFrameAppendHook: Send + Sync {
     fn stamp(&self, entry: RaftEntryId, position: u64, len: u32) -> Result<(), PutError>;
 }
 
-/// An index with the position of each entry of the Raft log. All of its data can be rebuilt from
-/// the log, except for the file `compacted`.
+/// An index with the position of each entry of the Raft log. The index can be rebuilt from the log,
+/// except for its file `compacted`, which identifies the last deleted entry.
 pub(crate) struct RaftFramePositionIndex {
     commit_log: Arc<CommitLogSegments>,
-    /// The file `compacted`. This mutex is held while that file or a sidecar file is written or
-    /// removed, so that the files match the frame tables in memory at that moment. Lock it before
-    /// [`Self::inner`].
+    /// The file `compacted`. This mutex is held whenever that file or a sidecar file is written or
+    /// removed. That keeps the files consistent with the frame tables in memory. Lock this mutex
+    /// before [`Self::inner`].
     compaction_point_file: Mutex<RaftCompactionPointFile>,
     inner: Mutex<FrameIndexState>,
 }
@@ -194,12 +195,31 @@ struct FrameIndexState {
 struct SegmentFrameTable {
     base_offset: u64,
     first_entry: RaftEntryId,
-    /// Start of each frame, relative to [`Self::base_offset`]. Always loaded for the last segment,
-    /// and for other segments only while needed.
+    /// The start of each frame, relative to [`Self::base_offset`]. The offsets of the last segment
+    /// are always in memory. The offsets of other segments are loaded only while they are needed.
     relative_frame_offsets: Option<Vec<u32>>,
     /// How many of [`Self::relative_frame_offsets`] are saved in the sidecar file.
     saved_frame_count: usize,
     frame_count: usize,
+}
+
+impl SegmentFrameTable {
+    /// Returns the log position of the segment's last frame. The offsets must be loaded.
+    fn last_frame_position(&self) -> u64 {
+        let last_offset = self
+            .relative_frame_offsets
+            .as_ref()
+            .and_then(|offsets| offsets.last());
+        self.base_offset + last_offset.map_or(0, |offset| u64::from(*offset))
+    }
+}
+
+/// Frame offsets that have yet to be appended to the sidecar file of a segment.
+struct UnsavedFrameOffsets {
+    segment_base_offset: u64,
+    /// The indices of these frames in the segment's table.
+    frames: std::ops::Range<usize>,
+    bytes: Vec<u8>,
 }
 
 /// What the index knows about an entry without reading its header from the log.
@@ -210,17 +230,21 @@ enum FrameLocation {
     At(u64),
 }
 
-/// Prepares the log for recovery, and returns the opened compaction point file. That file records
-/// the last deleted entry, and the position at which the retained entries start.
+/// Finishes a deletion of old Raft entries that a crash has interrupted, so that the log can be
+/// recovered. Returns the opened compaction point file.
 ///
-/// The compaction point is saved before the segments of the deleted entries are removed, so a crash
-/// can leave such segments behind. This function removes them. If the log is empty, its start
-/// position is set from the compaction point.
-pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile, StoreError> {
+/// A deletion first saves the *compaction point*: the last deleted entry, and the position at which
+/// the retained entries start. Only then does it remove the segments. This function removes the
+/// segments that are left over. If the log is empty, its start position is set from the compaction
+/// point.
+pub(crate) fn prepare_recovery(
+    log: &CommitLogSegments,
+) -> Result<RaftCompactionPointFile, StoreError> {
     let compaction_point_file = RaftCompactionPointFile::open(log.dir())?;
     let last_compacted = compaction_point_file.last_compacted;
     let first_retained_position = compaction_point_file.first_retained_phy_offset;
 
+    // Read the header of the first entry (frame) of each segment.
     let bases: Vec<u64> = log.all().iter().map(|s| s.base_offset).collect();
     let mut first_frames = Vec::new();
     for base in bases {
@@ -241,10 +265,11 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
         return Ok(compaction_point_file);
     }
 
-    // The log still has deleted entries, so the process stopped during a deletion. If retention was
-    // deleting, some segment starts with the first retained entry, because retention deletes whole
-    // segments. If there is no such segment, the whole log was being replaced by a later part of
-    // the leader's log, and all segments are obsolete.
+    // The log still has deleted entries. One of two kinds of deletion was interrupted:
+    // - Retention was deleting the oldest segments. Some later segment then starts with the first
+    //   retained entry.
+    // - The whole log was being replaced by a later part of the leader's log. No segment then
+    //   starts with that entry, and all segments are obsolete.
     let has_retained_segment = first_frames
         .iter()
         .any(|f| f.index == last_compacted.index + 1);
@@ -259,16 +284,17 @@ pub(crate) fn prepare(log: &CommitLogSegments) -> Result<RaftCompactionPointFile
         .take_while(|f| f.index <= last_compacted.index)
     {
         log.remove_first()?;
-        remove(&log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
+        remove_if_exists(&log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
     }
     Ok(compaction_point_file)
 }
 
-/// Returns the end of the last entry, for a log that was scanned up to `end`.
+/// Returns the position at which the last entry ends, excluding any padding after it. `end` is the
+/// position up to which the log was scanned.
 ///
 /// Padding after the last entry does not count as part of the log until another entry follows. The
-/// reason is that the position of the next entry must depend only on the last entry. Otherwise the
-/// logs of the members would differ.
+/// position of the next entry must depend only on the last entry, and not on whether a member has
+/// already written padding. Otherwise the logs of the group's members would differ.
 pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, StoreError> {
     // Padding fills the rest of a file, so it can only end at a file border.
     if !end.is_multiple_of(log.segment_size()) || end <= log.min_offset() {
@@ -285,9 +311,11 @@ pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, Sto
 }
 
 impl RaftFramePositionIndex {
-    /// Opens the frame index of `log`. The log ends at the position `end`, which must be the end of
-    /// a frame or of the padding after a frame. Fails unless the log's first entry directly follows
-    /// the last compacted entry, which `compaction_point_file` records.
+    /// Opens the index of the *frames* of `log`. Each frame holds one Raft entry.
+    ///
+    /// The log ends at the position `end`, which must be the end of a frame or of the padding after
+    /// a frame. `compaction_point_file` records the last entry that was deleted (compacted). Fails
+    /// unless the log's first entry directly follows that entry.
     pub(crate) fn open(
         log: Arc<CommitLogSegments>,
         compaction_point_file: RaftCompactionPointFile,
@@ -310,8 +338,8 @@ impl RaftFramePositionIndex {
             )));
         }
 
-        // Load only the last segment's table now, to find the last entry. That entry must end at
-        // `end`, unless padding follows it up to the end of the segment.
+        // Each segment has a table with the offsets of its frames. Load only the last segment's
+        // table now, to find the last entry, and check that the log ends with that entry.
         if let Some(segment) = inner.segments.back_mut() {
             let (offsets, saved_count) = load_table(
                 &log,
@@ -322,8 +350,12 @@ impl RaftFramePositionIndex {
             let last_position =
                 segment.base_offset + u64::from(offsets.last().copied().unwrap_or(0));
             let is_segment_full = end == segment.base_offset + log.segment_size();
+            let ends_the_log = |frame: &RaftFrameHeader| {
+                let is_followed_by_padding = is_segment_full && frame.end() < end;
+                frame.end() == end || is_followed_by_padding
+            };
             let last_frame = frame_at(&log, last_position)?
-                .filter(|f| f.end() == end || (f.end() < end && is_segment_full))
+                .filter(ends_the_log)
                 .ok_or_else(|| StoreError::Damaged(format!("no entry ends at {end}")))?;
 
             inner.last_entry = last_frame.entry_id();
@@ -344,17 +376,20 @@ impl RaftFramePositionIndex {
         self.inner.lock().last_entry
     }
 
-    /// Returns the index and term of the last entry that was deleted by retention or replaced by a
-    /// snapshot, and the position of the entry after it. The log's files may still begin at an
-    /// earlier position, because [`RaftFramePositionIndex::compact`] runs before a segment is
-    /// deleted.
+    /// Returns the start of the Raft log, as two values. The first is the index and term of the
+    /// last entry that was deleted by retention or replaced by a snapshot. The second is the
+    /// position of the entry after it.
+    ///
+    /// The log's files may still begin at an earlier position, because
+    /// [`RaftFramePositionIndex::compact_oldest_segment`] runs before a segment is deleted.
     pub(crate) fn start(&self) -> (RaftEntryId, u64) {
         let inner = self.inner.lock();
         (inner.last_compacted, inner.first_entry_phy_offset)
     }
 
-    /// Indexes a frame that was just appended to the log: adds its offset to the table of its
-    /// segment, and its header to `recent_headers`. The caller must hold the append lock.
+    /// Indexes a frame (a Raft entry) that was just appended to the log. Each segment of the log
+    /// has a table of frame offsets, and the frame's offset is added to that table. The frame's
+    /// header is cached in `recent_headers`. The caller must hold the append lock.
     pub(crate) fn push(&self, frame: RaftFrameHeader) {
         let mut inner = self.inner.lock();
         debug_assert_eq!(frame.index, inner.last_entry.index + 1);
@@ -390,16 +425,20 @@ impl RaftFramePositionIndex {
         inner.recent_headers.push_back(frame);
     }
 
-    /// Removes from the index all frames at or after the log position `position`. `read_header`
-    /// returns the frame header at a log position.
+    /// Removes from the index all frames (Raft entries) at or after the log position `position`.
+    /// `read_header` returns the frame header at a log position.
     pub(crate) fn truncate_to(
         &self,
         position: u64,
         read_header: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<(), StoreError> {
+        // Each segment has a sidecar file that caches its frame offsets, and some of these files
+        // are removed below. The lock of `compaction_point_file` guards the sidecar files too.
         let _file_guard = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
 
+        // Drop the cached headers and the whole segments from `position` on. Then shorten the table
+        // of frame offsets of the last remaining segment.
         while inner
             .recent_headers
             .back()
@@ -413,40 +452,18 @@ impl RaftFramePositionIndex {
             .is_some_and(|s| s.base_offset >= position)
         {
             if let Some(removed) = inner.segments.pop_back() {
-                remove(&self.sidecar(removed.base_offset))?;
+                remove_if_exists(&self.sidecar_path(removed.base_offset))?;
             }
         }
 
-        // The segment that is now the last one may have frames past `position`.
-        if let Some(last_segment_index) = inner.segments.len().checked_sub(1) {
-            self.ensure_loaded(&mut inner, last_segment_index, Some(position))?;
-            let segment = &mut inner.segments[last_segment_index];
-            let base = segment.base_offset;
-            if let Some(offsets) = &mut segment.relative_frame_offsets {
-                let kept_count = offsets.partition_point(|o| base + u64::from(*o) < position);
-                offsets.truncate(kept_count);
-                segment.frame_count = kept_count;
-
-                // The sidecar file caches the segment's frame offsets, and is only ever appended
-                // to. If the file lists removed frames, delete the file, so that the next save
-                // writes it from the start.
-                if segment.saved_frame_count > kept_count {
-                    segment.saved_frame_count = 0;
-                    remove(&self.sidecar(base))?;
-                }
-            }
-        }
+        self.truncate_last_table(&mut inner, position)?;
 
         // The new last entry is the last frame that remains. Read its header from the log unless it
         // is still in memory.
         inner.last_entry = match inner.segments.back() {
             None => inner.last_compacted,
             Some(segment) => {
-                let last_position = segment
-                    .relative_frame_offsets
-                    .as_ref()
-                    .and_then(|o| o.last())
-                    .map_or(segment.base_offset, |o| segment.base_offset + u64::from(*o));
+                let last_position = segment.last_frame_position();
                 let frame = match inner.recent_headers.back() {
                     Some(recent) if recent.phy_offset == last_position => *recent,
                     _ => read_header(last_position)?.ok_or_else(|| {
@@ -461,16 +478,46 @@ impl RaftFramePositionIndex {
         Ok(())
     }
 
+    /// Removes the frames at or after the log position `position` from the last segment's table.
+    fn truncate_last_table(
+        &self,
+        inner: &mut FrameIndexState,
+        position: u64,
+    ) -> Result<(), StoreError> {
+        let Some(last_segment_index) = inner.segments.len().checked_sub(1) else {
+            return Ok(());
+        };
+        self.ensure_loaded(inner, last_segment_index, Some(position))?;
+        let segment = &mut inner.segments[last_segment_index];
+        let base = segment.base_offset;
+        let Some(offsets) = &mut segment.relative_frame_offsets else {
+            return Ok(());
+        };
+
+        let kept_count = offsets.partition_point(|o| base + u64::from(*o) < position);
+        offsets.truncate(kept_count);
+        segment.frame_count = kept_count;
+
+        // The sidecar file caches the segment's frame offsets, and can only be appended to. So if
+        // the file lists frames that have now been removed, delete the file. The next save then
+        // writes the whole file again.
+        if segment.saved_frame_count > kept_count {
+            segment.saved_frame_count = 0;
+            remove_if_exists(&self.sidecar_path(base))?;
+        }
+        Ok(())
+    }
+
     /// Empties the index, and records in the file `compacted` that the entry after `entry` will
-    /// start at `position`. Call this before the log is truncated, so that entries are marked as
-    /// compacted before they disappear.
+    /// start at `position`. Call this before the log is truncated, so that the log's entries are
+    /// marked as compacted before they are deleted.
     pub(crate) fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let mut files = self.compaction_point_file.lock();
         files.save(entry, position)?;
 
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
-            remove(&self.sidecar(segment.base_offset))?;
+            remove_if_exists(&self.sidecar_path(segment.base_offset))?;
         }
         inner.recent_headers.clear();
         inner.last_compacted = entry;
@@ -505,7 +552,9 @@ impl RaftFramePositionIndex {
         let Some(segment_index) = next_segment_index.checked_sub(1) else {
             return Ok(None);
         };
-        self.ensure_loaded(&mut inner, segment_index, None)?;
+        // Load the segment's table of frame offsets, up to the end of the segment.
+        let end_position = None;
+        self.ensure_loaded(&mut inner, segment_index, end_position)?;
 
         let segment = &inner.segments[segment_index];
         let index_in_segment = (index - segment.first_entry.index) as usize;
@@ -516,8 +565,8 @@ impl RaftFramePositionIndex {
             .map(|offset| FrameLocation::At(segment.base_offset + u64::from(*offset))))
     }
 
-    /// Returns the header of an entry, or `None` if the entry is not in the log. `read` returns the
-    /// header at a position.
+    /// Returns the header of the entry with this `index`, or `None` if the entry is not in the log.
+    /// The callback `read` must read the frame header at a given log position.
     pub(crate) fn frame(
         &self,
         index: u64,
@@ -533,9 +582,9 @@ impl RaftFramePositionIndex {
                 return Ok(Some(frame));
             }
 
-            // The entry is not at the position in the segment's frame table, so that table is
-            // damaged. Discard the frame tables, so that the second attempt rebuilds the damaged
-            // table from the log.
+            // The segment's frame table gave a position at which the entry was not found, so that
+            // table is damaged. Discard the frame tables. The second iteration of this loop then
+            // rebuilds the damaged table from the log.
             self.remove_sidecars()?;
         }
 
@@ -587,28 +636,21 @@ impl RaftFramePositionIndex {
         Ok(self.frame(index, read_header)?.map(|f| f.term))
     }
 
-    /// Prepares the deletion of the oldest segment: saves the new compaction point, and removes the
-    /// segment's entries from the index. `read_header` returns the frame header at a log position.
+    /// Prepares the deletion of the oldest segment of the log. Saves the new *compaction point*,
+    /// which is the last deleted Raft entry and the position at which the retained entries start.
+    /// Then removes the segment's entries from this index. `read_header` returns the frame header
+    /// at a log position.
     ///
     /// Returns false if the segment must not be deleted. That happens in three cases:
     /// - No other segment follows it.
     /// - The first segment of the index is not the oldest file of the log.
     /// - The log was truncated or replaced during the call.
-    pub(crate) fn compact(
+    pub(crate) fn compact_oldest_segment(
         &self,
         read_header: impl Fn(u64) -> Result<Option<RaftFrameHeader>, StoreError>,
     ) -> Result<bool, StoreError> {
-        // This closure returns the first entry and the start position of the second segment, where
-        // the log will start after the deletion. It returns `None` in the first two cases above.
-        let second_segment_start = || {
-            let inner = self.inner.lock();
-            let first = inner.segments.front()?;
-            let second = inner.segments.get(1)?;
-            (first.base_offset == self.commit_log.min_offset())
-                .then_some((second.first_entry, second.base_offset))
-        };
-
-        let Some((first_retained, first_retained_position)) = second_segment_start() else {
+        let Some((first_retained, first_retained_position)) = self.start_after_oldest_segment()
+        else {
             return Ok(false);
         };
         let Some(term) = self.term(first_retained.index - 1, read_header)? else {
@@ -619,9 +661,10 @@ impl RaftFramePositionIndex {
             term,
         };
 
+        // No lock was held while the term was read. So check under the lock that the log was not
+        // truncated or replaced in the meantime.
         let mut compaction_point_file = self.compaction_point_file.lock();
-        if second_segment_start() != Some((first_retained, first_retained_position)) {
-            // The log was truncated or replaced in the meantime.
+        if self.start_after_oldest_segment() != Some((first_retained, first_retained_position)) {
             return Ok(false);
         }
         compaction_point_file.save(last_compacted_entry, first_retained_position)?;
@@ -629,8 +672,10 @@ impl RaftFramePositionIndex {
         let mut inner = self.inner.lock();
         inner.last_compacted = last_compacted_entry;
         inner.first_entry_phy_offset = first_retained_position;
+
+        // Forget the segment's frames. Its sidecar file is a cache of their offsets.
         if let Some(removed) = inner.segments.pop_front() {
-            remove(&self.sidecar(removed.base_offset))?;
+            remove_if_exists(&self.sidecar_path(removed.base_offset))?;
         }
         while inner
             .recent_headers
@@ -642,6 +687,17 @@ impl RaftFramePositionIndex {
         Ok(true)
     }
 
+    /// Returns where the log will start once its oldest segment is deleted: the first entry of the
+    /// second segment, and that entry's position. Returns `None` if there is no second segment, or
+    /// if the oldest segment in this index is not the oldest file of the log.
+    fn start_after_oldest_segment(&self) -> Option<(RaftEntryId, u64)> {
+        let inner = self.inner.lock();
+        let first = inner.segments.front()?;
+        let second = inner.segments.get(1)?;
+        (first.base_offset == self.commit_log.min_offset())
+            .then_some((second.first_entry, second.base_offset))
+    }
+
     /// Saves the frame offsets that were added to the segments' tables since the last save. Each
     /// offset is appended to the sidecar file of its segment as four bytes. Afterwards, old tables
     /// are dropped from memory.
@@ -650,49 +706,50 @@ impl RaftFramePositionIndex {
     pub(crate) fn save(&self) -> Result<(), StoreError> {
         let _file_guard = self.compaction_point_file.lock();
 
-        // Copy the unsaved offsets while `inner` is locked. The files are written afterwards,
-        // without that lock.
-        let mut pending_writes = Vec::new();
-        {
-            let inner = self.inner.lock();
-            for segment in &inner.segments {
-                if let Some(offsets) = &segment.relative_frame_offsets
-                    && offsets.len() > segment.saved_frame_count
-                {
-                    let bytes: Vec<u8> = offsets[segment.saved_frame_count..]
-                        .iter()
-                        .flat_map(|o| o.to_be_bytes())
-                        .collect();
-                    pending_writes.push((
-                        segment.base_offset,
-                        segment.saved_frame_count,
-                        offsets.len(),
-                        bytes,
-                    ));
-                }
-            }
-        }
-
-        for (base, saved_count, total_count, bytes) in pending_writes {
-            let path = self.sidecar(base);
+        for unsaved in self.unsaved_offsets() {
+            let path = self.sidecar_path(unsaved.segment_base_offset);
             let write = || {
                 let file = OpenOptions::new()
                     .write(true)
                     .create(true)
-                    .truncate(saved_count == 0)
+                    .truncate(unsaved.frames.start == 0)
                     .open(&path)?;
-                file.write_all_at(&bytes, 4 * saved_count as u64)
+                file.write_all_at(&unsaved.bytes, 4 * unsaved.frames.start as u64)
             };
             write().map_err(|e| StoreError::io("write", &path, e))?;
 
             let mut inner = self.inner.lock();
-            if let Some(segment) = inner.segments.iter_mut().find(|s| s.base_offset == base) {
-                segment.saved_frame_count = total_count;
+            if let Some(segment) = inner
+                .segments
+                .iter_mut()
+                .find(|s| s.base_offset == unsaved.segment_base_offset)
+            {
+                segment.saved_frame_count = unsaved.frames.end;
             }
         }
 
         self.unload_saved_tables();
         Ok(())
+    }
+
+    /// Returns a copy of the frame offsets that are not in the sidecar files yet. With the copy,
+    /// the caller can write the offsets without holding the lock of `inner`.
+    fn unsaved_offsets(&self) -> Vec<UnsavedFrameOffsets> {
+        let inner = self.inner.lock();
+        let mut unsaved = Vec::new();
+        for segment in &inner.segments {
+            if let Some(offsets) = &segment.relative_frame_offsets
+                && offsets.len() > segment.saved_frame_count
+            {
+                let new_offsets = &offsets[segment.saved_frame_count..];
+                unsaved.push(UnsavedFrameOffsets {
+                    segment_base_offset: segment.base_offset,
+                    frames: segment.saved_frame_count..offsets.len(),
+                    bytes: new_offsets.iter().flat_map(|o| o.to_be_bytes()).collect(),
+                });
+            }
+        }
+        unsaved
     }
 
     /// Drops frame tables from memory, oldest first, until only [`LOADED_SEGMENTS`] tables and the
@@ -752,7 +809,7 @@ impl RaftFramePositionIndex {
         for segment in inner.segments.range_mut(..last) {
             segment.relative_frame_offsets = None;
             segment.saved_frame_count = 0;
-            remove(
+            remove_if_exists(
                 &self
                     .commit_log
                     .dir()
@@ -762,7 +819,7 @@ impl RaftFramePositionIndex {
         Ok(())
     }
 
-    fn sidecar(&self, base: u64) -> PathBuf {
+    fn sidecar_path(&self, base: u64) -> PathBuf {
         self.commit_log.dir().join(sidecar_name(base))
     }
 }
@@ -820,7 +877,7 @@ fn sidecar_name(base: u64) -> String {
     format!("{}.frames", file_name(base))
 }
 
-fn remove(path: &Path) -> Result<(), StoreError> {
+fn remove_if_exists(path: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", path, e)),
         _ => Ok(()),
@@ -952,8 +1009,9 @@ pub(crate) fn write_compacted_mark(
     saved.map_err(|e| StoreError::io("write", path, e))
 }
 
-/// The file `compacted`, which says which Raft entries were deleted. It must be written before log
-/// segments can be deleted, even on a full disk. That is why it is a [`DoubleBufferedFile`].
+/// The file `compacted`, which says which Raft entries were deleted. No log segment can be deleted
+/// until this file has been written, so writing it must succeed even on a full disk. That is why
+/// the file is a [`DoubleBufferedFile`].
 pub(crate) struct RaftCompactionPointFile {
     path: PathBuf,
     file: DoubleBufferedFile,

@@ -3,8 +3,8 @@
 //!
 //! A record names its light queues in the property INNER_MULTI_DISPATCH. The store adds the
 //! property INNER_MULTI_QUEUE_OFFSET, which lists the record's offset in each of these queues, in
-//! the same order. So light queues can be rebuilt from the log like all other queues. Removals are
-//! in the log too: a record of the broker's state lists the light queues that it removes.
+//! the same order. So light queues can be rebuilt from the log like all other queues. The removal
+//! of light queues is logged too: a state record of the broker lists the removed queues.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;
@@ -17,11 +17,12 @@ use crate::commit_log::record::{MAX_TOPIC, SCHEDULE_TOPIC, StoredRecord};
 /// The prefix of the names of light queues. A light queue is stored as queue 0 of a topic with the
 /// same name.
 pub const LIGHT_QUEUE_PREFIX: &str = "%LMQ%";
-/// The name prefix of the light queues that belong to lite topics. These queues work without being
-/// enabled in the configuration.
+/// The name prefix of the light queues that belong to lite topics. These queues work even if light
+/// queues are disabled in the configuration.
 pub(crate) const LITE_QUEUE_PREFIX: &str = "%LMQ%$";
-/// The bytes with which the encoded properties of a lite topic's message begin. Checking for this
-/// prefix avoids a search through the properties of all other messages.
+/// If a message belongs to a lite topic, its encoded properties begin with these bytes. So the
+/// store recognizes such a message by this prefix, and need not search the properties of every
+/// message.
 pub(crate) const LITE_PROPERTIES_PREFIX: &[u8] = b"INNER_MULTI_DISPATCH\x01%LMQ%$";
 pub(crate) const NAMES: &str = "INNER_MULTI_DISPATCH";
 pub(crate) const OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
@@ -35,9 +36,9 @@ pub(crate) const REMOVED_NAMES: &str = "REMOVED_LIGHT_QUEUES";
 pub(crate) const REMOVED: i64 = -1;
 /// Separates the names in [`NAMES`], and the offsets in [`OFFSETS`].
 pub(crate) const SEPARATOR: char = ',';
-/// Prefixes of the topics whose records are never added to light queues, even if the records name
-/// some. Such records are either not due for delivery yet, or are being redelivered to a single
-/// group.
+/// Prefixes of the topics whose records are never added to light queues, even if a record names
+/// light queues. The records of these topics are either not due for delivery yet, or are being
+/// redelivered to a single group.
 const EXCLUDED_TOPIC_PREFIXES: &[&str] = &[
     "%RETRY%",
     "rmq_sys_",
@@ -47,7 +48,7 @@ const EXCLUDED_TOPIC_PREFIXES: &[&str] = &[
 ];
 
 /// Finds the property [`NAMES`] in encoded properties.
-pub(crate) static NAMED: LazyLock<Finder<'static>> =
+pub(crate) static NAMES_FINDER: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new(b"INNER_MULTI_DISPATCH\x01"));
 
 /// Whether `topic` is a valid name for a light queue. As in upstream, the name may not contain a
@@ -67,8 +68,8 @@ pub(crate) fn split_lite_queue(queue: &str) -> Option<(&str, &str)> {
     (!parent.is_empty() && !name.is_empty()).then_some((parent, name))
 }
 
-/// The light queues in a value of INNER_MULTI_DISPATCH, without duplicates, each with its index in
-/// the list.
+/// Returns the light queues that `names` lists, without duplicates. `names` is a value of the
+/// property INNER_MULTI_DISPATCH. Each queue is returned with its index in the list.
 pub fn light_queues(names: &str) -> impl Iterator<Item = (usize, &str)> {
     // A single name has no duplicates, so it needs no set.
     let mut earlier_names = names.contains(SEPARATOR).then(HashSet::new);
@@ -95,7 +96,7 @@ pub(crate) fn lmq_offsets(record: &StoredRecord<'_>) -> Vec<(String, i64)> {
         return removed.collect();
     }
 
-    if NAMED.find(record.properties).is_none()
+    if NAMES_FINDER.find(record.properties).is_none()
         || !may_be_in_light_queues(record.topic)
         || !record::enters_queue(record.sys_flag)
     {

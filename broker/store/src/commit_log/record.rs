@@ -20,7 +20,8 @@ use std::ops::Range;
 use crate::commit_log::lmq;
 
 pub(crate) const MAGIC_V1: i32 = -626_843_481;
-/// Format with a two-byte topic length, used only if the topic is longer than 127 bytes.
+/// The magic code of the record format with a two-byte topic length. This format is used only if
+/// the topic is longer than 127 bytes.
 pub(crate) const MAGIC_V2: i32 = -626_843_477;
 /// Magic of the blank record, which fills the rest of a file if the next record does not fit.
 pub(crate) const BLANK_MAGIC: i32 = -875_286_124;
@@ -72,7 +73,7 @@ pub(crate) fn i64_at(bytes: &[u8], at: usize) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-pub(crate) fn store_time_at(sys_flag: i32) -> usize {
+pub(crate) fn store_timestamp_position(sys_flag: i32) -> usize {
     BORN_HOST_AT + if sys_flag & BORN_HOST_V6 != 0 { 20 } else { 8 }
 }
 
@@ -89,7 +90,7 @@ pub(crate) enum PeekResult {
     Invalid,
 }
 
-/// The start of a blank record that fills `rest` bytes.
+/// Returns the header of a blank record that is `rest` bytes long.
 pub(crate) fn blank(rest: u64) -> [u8; END_FILE_MIN_BLANK as usize] {
     let mut head = [0; END_FILE_MIN_BLANK as usize];
     head[..4].copy_from_slice(&(rest as i32).to_be_bytes());
@@ -112,12 +113,12 @@ pub(crate) fn peek(bytes: &[u8]) -> PeekResult {
     }
 }
 
-/// The positions of a record's parts that depend on variable lengths.
+/// The positions of those parts of a record that do not lie at a fixed offset.
 struct CommitLogRecordLayout {
-    store_timestamp_pos: usize,
+    store_timestamp_at: usize,
     body: Range<usize>,
     topic: Range<usize>,
-    properties_pos: usize,
+    properties_at: usize,
 }
 
 impl CommitLogRecordLayout {
@@ -128,7 +129,7 @@ impl CommitLogRecordLayout {
         const MAGIC_AT: usize = 4;
 
         let sys_flag = i32_at(bytes, SYS_FLAG_AT)?;
-        let store_timestamp_pos = store_time_at(sys_flag);
+        let store_timestamp_at = store_timestamp_position(sys_flag);
 
         // A host is an IPv6 address (16 bytes) or an IPv4 address (4), followed by a port (4).
         let store_host_len = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
@@ -136,7 +137,7 @@ impl CommitLogRecordLayout {
         // The store timestamp (8 bytes) is followed by the store host, `reconsumeTimes` (4) and
         // `preparedTransactionOffset` (8). Then come body, topic and properties, each preceded by
         // its length.
-        let body_len_at = store_timestamp_pos + 8 + store_host_len + 4 + 8;
+        let body_len_at = store_timestamp_at + 8 + store_host_len + 4 + 8;
         let body_len = usize::try_from(i32_at(bytes, body_len_at)?).ok()?;
         let body_at = body_len_at + 4;
         let topic_len_at = body_at.checked_add(body_len)?;
@@ -153,14 +154,14 @@ impl CommitLogRecordLayout {
         };
 
         // The length of the properties always takes two bytes.
-        let properties_pos = topic_at + topic_len + 2;
-        let len = bytes.get(properties_pos - 2..properties_pos)?;
+        let properties_at = topic_at + topic_len + 2;
+        let len = bytes.get(properties_at - 2..properties_at)?;
         let properties_len = usize::from(u16::from_be_bytes([len[0], len[1]]));
-        (properties_pos + properties_len == bytes.len()).then_some(Self {
-            store_timestamp_pos,
+        (properties_at + properties_len == bytes.len()).then_some(Self {
+            store_timestamp_at,
             body: body_at..topic_len_at,
             topic: topic_at..topic_at + topic_len,
-            properties_pos,
+            properties_at,
         })
     }
 
@@ -183,7 +184,7 @@ pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
 
 /// The properties of a record. `bytes` must be exactly that record.
 pub(crate) fn properties(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.get(CommitLogRecordLayout::of(bytes)?.properties_pos..)
+    bytes.get(CommitLogRecordLayout::of(bytes)?.properties_at..)
 }
 
 /// A record that was read from the log and parsed. It borrows from the record's bytes.
@@ -202,8 +203,8 @@ pub(crate) struct StoredRecord<'a> {
 
 impl<'a> StoredRecord<'a> {
     /// Parses the record at the start of `bytes`, which may be longer than the record. Returns
-    /// `None` if the magic or a length is wrong or the topic is not UTF-8. With `check_crc`, a
-    /// wrong CRC of the body gives `None`, too.
+    /// `None` if the magic code is wrong, if a length field is wrong, or if the topic is not UTF-8.
+    /// If `check_crc` is set, also returns `None` if the body does not match its CRC.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
         let PeekResult::Record { size } = peek(bytes) else {
             return None;
@@ -221,15 +222,16 @@ impl<'a> StoredRecord<'a> {
             queue_offset: i64_at(bytes, QUEUE_OFFSET_AT)?,
             phy_offset: u64::try_from(i64_at(bytes, PHY_OFFSET_AT)?).ok()?,
             sys_flag: i32_at(bytes, SYS_FLAG_AT)?,
-            store_timestamp: i64_at(bytes, layout.store_timestamp_pos)?,
+            store_timestamp: i64_at(bytes, layout.store_timestamp_at)?,
             body_len: layout.body.len(),
             topic,
-            properties: &bytes[layout.properties_pos..],
+            properties: &bytes[layout.properties_at..],
         })
     }
 
-    /// Whether the text at the end of the record (the properties, or else the topic) ends with a
-    /// zero byte. Valid text never does, so this suggests a torn write.
+    /// Whether the record's last text field ends with a zero byte. That field is the properties, or
+    /// the topic if there are no properties. Valid text never ends with a zero byte, so a zero byte
+    /// suggests a torn write.
     pub(crate) fn ends_with_zero(&self) -> bool {
         self.properties.last().or(self.topic.as_bytes().last()) == Some(&0)
     }
@@ -270,7 +272,8 @@ impl<'a> StoredRecord<'a> {
             return tags_hash;
         }
 
-        // Levels start at 1. A level above the highest configured one gets the highest one's delay.
+        // Delay levels start at 1. If `level` is above the highest configured level, use the delay
+        // of the highest level.
         let index = usize::try_from(level - 1)
             .unwrap_or(usize::MAX)
             .min(delay_levels_ms.len().saturating_sub(1));
@@ -303,7 +306,7 @@ pub(crate) fn store_timestamp(head: &[u8]) -> Option<i64> {
     let PeekResult::Record { .. } = peek(head) else {
         return None;
     };
-    i64_at(head, store_time_at(i32_at(head, SYS_FLAG_AT)?))
+    i64_at(head, store_timestamp_position(i32_at(head, SYS_FLAG_AT)?))
 }
 
 /// Number of bytes that [`store_timestamp`] needs.
@@ -341,7 +344,8 @@ mod tests {
             topic,
             queue_id: 3,
             flag: 7,
-            // The store must correct the two bits for IPv6 hosts.
+            // Set both IPv6 bits regardless of the hosts. The store must correct these bits to
+            // match the actual addresses.
             sys_flag: 1 | BORN_HOST_V6 | STORE_HOST_V6,
             born_timestamp: 11,
             born_host: host.parse().unwrap(),

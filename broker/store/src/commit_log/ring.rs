@@ -15,7 +15,7 @@ use crate::sync::{Arc, AtomicU64, AtomicUsize, Ordering, RwLock, UnsafeSharedBuf
 pub(crate) struct TailCacheChunk {
     base_offset: u64,
     /// The first log position that this chunk holds. It differs from [`Self::base_offset`] if the
-    /// log started or was truncated inside the chunk.
+    /// log started inside this chunk, or was truncated to a position inside this chunk.
     first_valid_offset: u64,
     /// The content of the chunk. Bytes below [`Self::readable_len`] never change. The remaining
     /// bytes are written only by the thread that holds the append lock. After copying, that thread
@@ -41,8 +41,8 @@ impl TailCacheChunk {
         self.base_offset + CHUNK as u64
     }
 
-    /// Returns the part of `from..to` that is published in this chunk, which may be shorter than
-    /// the range.
+    /// Returns the bytes of the range `from..to` that are published in this chunk. The result may
+    /// be shorter than the range.
     pub(crate) fn slice(&self, from: u64, to: u64) -> &[u8] {
         let published = self.readable_len.load(Ordering::Acquire);
         let to = to.min(self.base_offset + published as u64);
@@ -112,6 +112,8 @@ impl CommitLogTailCache {
     /// not change.
     pub(crate) fn truncate(&self, position: u64) -> TailCacheWriter {
         let mut chunks = self.chunks.write();
+
+        // Drop the chunks that lie entirely at or after `position`.
         while chunks
             .back()
             .is_some_and(|chunk| chunk.base_offset >= position)
@@ -215,7 +217,8 @@ impl CommitLogTailCache {
     }
 }
 
-/// Reads from the ring and keeps the last chunk for the next read.
+/// A reader of the ring. It keeps the chunk that it read last, so that the next read can reuse that
+/// chunk.
 pub(crate) struct TailCacheReader<'a> {
     ring: &'a CommitLogTailCache,
     chunk: Option<Arc<TailCacheChunk>>,

@@ -32,9 +32,8 @@ pub(crate) fn scan(
         base_offset: from,
         filled_len: 0,
     };
-    // The range of the frame whose header was read last. It stays empty in a log without frames.
-    let mut frame_range = 0..0;
-    let mut previous_frame: Option<RaftFrameHeader> = None;
+    // The frame whose header was read last. It stays `None` in a log without frames.
+    let mut last_frame: Option<RaftFrameHeader> = None;
 
     while position < to
         && let Some(segment) = log.at(position)
@@ -54,15 +53,14 @@ pub(crate) fn scan(
             let Some(frame) = scan_buffer.frame(position, bytes_left_in_segment)? else {
                 break;
             };
-            let is_out_of_sequence = previous_frame.is_some_and(|previous| {
+            let is_out_of_sequence = last_frame.is_some_and(|previous| {
                 frame.index != previous.index + 1 || frame.term < previous.term
             });
             if is_out_of_sequence {
                 break;
             }
 
-            previous_frame = Some(frame);
-            frame_range = position..frame.end();
+            last_frame = Some(frame);
 
             // Continue inside the frame if it contains records, and otherwise after the frame.
             position = if frame.kind == RaftFrameHeader::RECORDS {
@@ -73,48 +71,44 @@ pub(crate) fn scan(
             continue;
         }
 
-        // The length of the record or padding at `position`, or `None` if the data there is
-        // invalid.
-        let valid_len = match record::peek(head) {
-            PeekResult::Blank { size } if size == bytes_left_in_segment => Some(size),
+        match record::peek(head) {
+            PeekResult::Blank { size } if size == bytes_left_in_segment => {
+                position = segment.end();
+                continue;
+            }
             PeekResult::Record { size } if size <= bytes_left_in_segment => {
-                let is_in_frame = position < frame_range.end;
-                match scan_buffer.record(position, size, is_in_frame)? {
-                    Some((record, bytes)) => {
-                        visit(position, &record, bytes)?;
-                        Some(size)
-                    }
-                    None => None,
+                let is_in_frame = last_frame.is_some_and(|frame| position < frame.end());
+                if let Some((record, bytes)) = scan_buffer.record(position, size, is_in_frame)? {
+                    visit(position, &record, bytes)?;
+                    position += size as u64;
+                    continue;
                 }
             }
-            _ => None,
-        };
+            _ => {}
+        }
 
-        match valid_len {
-            Some(len) => position += len as u64,
-            None => match next_after_corruption(log, position)? {
-                Some(next) => position = next,
-                None => break,
-            },
+        // The data at `position` is neither padding nor a valid record.
+        match next_after_corruption(log, position)? {
+            Some(next) => position = next,
+            None => break,
         }
     }
 
     // A frame is valid only as a whole. So if the scan stopped before `to` in the middle of a
-    // frame, the valid data ends at the start of that frame.
-    let is_inside_frame =
-        frame_range.start < position && position < frame_range.end && position < to;
-    Ok(if is_inside_frame {
-        frame_range.start
-    } else {
-        position
-    })
+    // frame, the valid data ends at the start of that frame (`phy_offset`).
+    let has_stopped_early = position < to;
+    let broken_frame = last_frame
+        .filter(|frame| has_stopped_early && frame.phy_offset < position && position < frame.end());
+    Ok(broken_frame.map_or(position, |frame| frame.phy_offset))
 }
 
-/// Whether the log seems to end at `position`: only zeros follow, and `position` is past the known
-/// minimum end of the log. In that case, the record that ends at `position` may be torn.
+/// Whether the log seems to end at `position`. That is the case if only zeros follow `position`,
+/// and `position` is past the point up to which the log is known to have been written. The record
+/// that ends at `position` may then be torn.
 ///
-/// A record's CRC covers only its body. So a record looks valid even if its last sector was lost in
-/// a power cut, or if a slave stopped before it had received the last bytes.
+/// The CRC cannot rule out a torn record, because it covers only the record's body. A record still
+/// looks valid if its last sector was lost in a power cut, or if a slave stopped before receiving
+/// the record's last bytes.
 fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool, StoreError> {
     let mut head = [0; END_FILE_MIN_BLANK as usize];
     log.read(position, &mut head)
@@ -124,8 +118,8 @@ fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool
 
 /// Returns the position of the next valid record or padding after the invalid data at `position`.
 ///
-/// The search stops at `known_min_end`, up to which the log is known to have been written. Returns
-/// `None` if it finds nothing valid. The log then ends at `position`.
+/// The log is known to have been written at least up to `known_end`, so the search goes that far.
+/// Returns `None` if the search finds nothing valid, which means that the log ends at `position`.
 fn next_after_corruption(
     log: &CommitLogSegments,
     position: u64,
@@ -144,9 +138,10 @@ fn next_after_corruption(
             .read(from, &mut buffer)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        // A record can start at any byte. Its *head* (size and magic) is `END_FILE_MIN_BLANK` bytes
-        // long. Look for a plausible head first, and only then verify the whole record.
-        let heads = buffer[..read_len].windows(END_FILE_MIN_BLANK as usize);
+        // A record can start at any byte. Look for a plausible *head* (size and magic) first, and
+        // only then verify the whole record.
+        let head_len = END_FILE_MIN_BLANK;
+        let heads = buffer[..read_len].windows(head_len as usize);
         for (i, head) in heads.enumerate() {
             let candidate = from + i as u64;
             if record::peek(head) != PeekResult::Invalid && is_valid_scan_start(log, candidate)? {
@@ -155,11 +150,13 @@ fn next_after_corruption(
             }
         }
 
-        // Continue with the next segment if this segment has ended. Within a segment, successive
-        // reads overlap, because a head may straddle the end of the buffer.
-        from = match from + read_len as u64 {
-            end if end >= segment.end() => segment.end(),
-            end => end - (END_FILE_MIN_BLANK - 1),
+        // Within a segment, successive reads overlap, because a head may straddle the end of the
+        // buffer.
+        let read_end = from + read_len as u64;
+        from = if read_end < segment.end() {
+            read_end - (head_len - 1)
+        } else {
+            segment.end()
         };
     }
     Ok(None)
@@ -210,7 +207,8 @@ impl CommitLogScanBuffer<'_> {
             return Ok(None);
         };
 
-        // A record in a frame cannot be torn, because the frame's checksum covers all its bytes.
+        // A record inside a Raft frame cannot be torn, because the frame's checksum covers every
+        // byte of the record.
         let is_torn = !is_in_frame
             && record.ends_with_zero()
             && is_followed_by_nothing(log, position + size as u64)?;
@@ -255,19 +253,13 @@ pub(crate) fn is_valid_scan_start(
     let mut buffer = vec![0; HEAD_LEN];
     let read_len = log.read(position, &mut buffer).map_err(read_error)?;
 
-    // Read a frame or a record completely, to verify its checksum.
-    if begins_frame(&buffer[..read_len]) {
-        let Some(frame) =
-            frame_at(log, position)?.filter(|f| u64::from(f.frame_len) <= bytes_left_in_segment)
-        else {
-            return Ok(false);
-        };
-        buffer.resize(frame.frame_len as usize, 0);
-        let read_len = log.read(position, &mut buffer).map_err(read_error)?;
-        return Ok(frame.verify(&buffer[..read_len]));
-    }
+    let head = &buffer[..read_len];
 
-    match record::peek(&buffer[..read_len]) {
+    // Read a frame or a record completely, to verify its checksum.
+    if begins_frame(head) {
+        return is_valid_frame_at(log, position, bytes_left_in_segment);
+    }
+    match record::peek(head) {
         PeekResult::Blank { size } if size as u64 == bytes_left_in_segment => {
             is_valid_scan_start(log, segment.end())
         }
@@ -281,4 +273,23 @@ pub(crate) fn is_valid_scan_start(
         }
         _ => Ok(false),
     }
+}
+
+/// Whether a complete Raft frame of at most `max_len` bytes, with a valid checksum, starts at
+/// `position`.
+fn is_valid_frame_at(
+    log: &CommitLogSegments,
+    position: u64,
+    max_len: u64,
+) -> Result<bool, StoreError> {
+    let Some(frame) =
+        frame_at(log, position)?.filter(|frame| u64::from(frame.frame_len) <= max_len)
+    else {
+        return Ok(false);
+    };
+    let mut bytes = vec![0; frame.frame_len as usize];
+    let read_len = log
+        .read(position, &mut bytes)
+        .map_err(|e| StoreError::io("read", log.dir(), e))?;
+    Ok(frame.verify(&bytes[..read_len]))
 }

@@ -93,8 +93,9 @@ pub(crate) fn common_size(files: &[(u64, u64)]) -> Option<u64> {
     lengths.filter(|length| *length > 0).max_by_key(|size| {
         let aligned_count = files.iter().filter(|(base, _)| base % size == 0).count();
         let equal_count = files.iter().filter(|(_, length)| length == size).count();
-        // If several lengths are equally frequent, prefer a multiple of 1024. Break further ties by
-        // how many start positions the length divides, and finally by taking the larger length.
+        // If several lengths are equally frequent, prefer a multiple of 1024. If there is still a
+        // tie, prefer the length that evenly divides the most start positions, and after that the
+        // larger length.
         (equal_count, size.is_multiple_of(1024), aligned_count, *size)
     })
 }
@@ -108,8 +109,8 @@ pub(crate) struct CommitLogSegments {
     segments: RwLock<Vec<Arc<CommitLogSegment>>>,
     create_lock: Mutex<()>,
     min_offset: AtomicU64,
-    /// The log is known to reach this position. Invalid data below it is damage, not the end of the
-    /// log.
+    /// A position that the log is known to reach. Invalid data before this position is treated as
+    /// damage, not as the end of the log.
     known_end_offset: AtomicU64,
     /// Whether the operating system's read-ahead is enabled for the segment files.
     is_read_ahead_enabled: AtomicBool,
@@ -131,8 +132,9 @@ impl CommitLogSegments {
         let mut files = list_files(&dir)?;
 
         let size = match files[..] {
-            // The log has only one file, which is short and not a whole number of KiB. Such a file
-            // was truncated or never got its full length, so use the configured size.
+            // A log's only file normally shows the segment size. But if that file is too short and
+            // not a whole number of KiB, it was truncated or never got its full length. Use the
+            // configured size in that case.
             [(_, length)] if length < configured_size && !length.is_multiple_of(1024) => {
                 configured_size
             }
@@ -197,10 +199,12 @@ impl CommitLogSegments {
         self.known_end_offset.store(position, Ordering::Release);
     }
 
-    /// Checks for missing or truncated files before recovery. If this broker is a member of a
-    /// dledger group (`is_member`), such a file is an error, because the member would claim to have
-    /// entries that it has lost. Any other broker logs the loss and extends a truncated file to its
-    /// full length, so that readers skip the lost messages.
+    /// Checks for missing or truncated files before recovery.
+    ///
+    /// If this broker is a member of a dledger group (`is_member`), such a file is an error,
+    /// because the member would claim to have entries that it has lost. Any other broker only logs
+    /// the loss. It also extends a truncated file to its full length, so that readers skip the lost
+    /// messages.
     pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
             let io = |e| StoreError::io("extend", &segment.path, e);
@@ -497,8 +501,9 @@ fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
     Ok(files)
 }
 
-/// Opens the log's files as segments of `size` bytes, and fills the gaps between them with
-/// placeholders. `files` has the base offset and the length of each file.
+/// Opens the log's files as segments of `size` bytes. Each file that is missing between two others
+/// is replaced by a *placeholder*, a segment without messages. `files` has the base offset and the
+/// length of each file, in log order.
 fn open_segments(
     dir: &Path,
     files: &[(u64, u64)],

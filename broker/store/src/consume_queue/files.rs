@@ -3,11 +3,13 @@
 
 use super::*;
 
-/// The open files of the queues. If there are too many, the less recently used half is closed.
+/// A cache of the open files of the consume queues. If too many files are open, the cache closes
+/// the half of them that were least recently used.
 pub(super) struct OpenFileCache {
     pub(super) max_open_files: usize,
-    /// Each file with the value of [`Self::lru_counter`] at its last use. The key is the queue's
-    /// [`instance_id`](ConsumeQueue::instance_id) and the file's start position.
+    /// The open files, each paired with the value that [`Self::lru_counter`] had when the file was
+    /// last used. The key is the queue's [`instance_id`](ConsumeQueue::instance_id) and the file's
+    /// start position.
     pub(super) files_by_queue_and_position: HashMap<(u64, u64), (Arc<File>, u64)>,
     pub(super) lru_counter: u64,
 }
@@ -47,7 +49,8 @@ impl OpenFileCache {
 
 #[derive(Default)]
 pub(super) struct QueueFlushState {
-    /// If true, any file may contain data that an earlier process wrote and did not sync.
+    /// Whether the next sync must cover all files, because an earlier process may have written to
+    /// any of them without syncing.
     pub(super) must_sync_all_files: bool,
     /// The files that were written since the last sync. Each tuple has the queue's
     /// [`instance_id`](ConsumeQueue::instance_id), the file's start position, and the file's path.
@@ -60,8 +63,9 @@ pub(super) struct QueueFlushState {
 
 impl QueueFlushState {
     /// Evicts cached units from memory. A unit is evicted once it has been written to its file and
-    /// its record has left the tail ring. `ring_oldest` is the log position at which the ring
-    /// starts. A queue that has no cached units left is removed from `queues_with_cached_units`.
+    /// its record has left the ring, the in-memory cache of the log's tail. `ring_oldest` is the
+    /// log position at which the ring starts. A queue that has no cached units left is removed from
+    /// `queues_with_cached_units`.
     fn evict_written_units(&mut self, ring_oldest: u64) {
         // A queue is added to the list each time it is written, so remove the duplicates.
         if self.queues_with_cached_units.len() > 1 {
@@ -181,20 +185,21 @@ impl ConsumeQueueStore {
         offset + per_file - offset % per_file
     }
 
-    /// Writes the new units of all queues to their files, without a sync. Called by the background
-    /// thread.
+    /// Writes the new units (index entries) of all queues to their files, without a sync. Called by
+    /// the background thread.
     ///
-    /// Also evicts the written units whose records have left the ring, the in-memory buffer of the
-    /// newest part of the log. `ring_oldest` is the log position at which the ring starts.
-    pub(crate) fn write_dirty(&self, ring_oldest: u64) -> Result<(), StoreError> {
+    /// Also evicts written units from memory, once their records have left the log's tail cache.
+    /// That cache holds the newest part of the log, from the position `tail_cache_start` on.
+    pub(crate) fn write_dirty(&self, tail_cache_start: u64) -> Result<(), StoreError> {
         let mut flush_state = self.flush_state.lock();
 
         let dirty_queues = std::mem::take(&mut *self.dirty_queues.lock());
         let mut remaining = dirty_queues.into_iter();
         let mut failure = None;
         for queue in remaining.by_ref() {
-            // Clear the flag before writing, so that a unit that arrives during the write marks the
-            // queue as dirty again.
+            // A queue is *dirty* if its flag `has_unwritten_units` is set. Whoever sets the flag
+            // also adds the queue to `self.dirty_queues`. Clear the flag before writing, so that a
+            // unit that arrives during the write makes the queue dirty again.
             queue.has_unwritten_units.store(false, Ordering::Release);
             if let Err(e) = self.write_queue(&mut flush_state, &queue) {
                 // The queue is still dirty. Put it back on the list, unless a newly arrived unit has
@@ -211,13 +216,14 @@ impl ConsumeQueueStore {
         // After a failure, the queues that were not reached stay dirty.
         self.dirty_queues.lock().extend(remaining);
 
-        flush_state.evict_written_units(ring_oldest);
+        flush_state.evict_written_units(tail_cache_start);
         if let Some(error) = failure {
             return Err(error);
         }
 
-        // All light queues share one journal. Read the number of their unwritten units before
-        // writing the journal, so that only units that were really written are subtracted.
+        // Light queues (upstream's LMQ) have no files of their own, but share one journal. Read the
+        // number of their unwritten units before writing the journal, so that only units that were
+        // really written are subtracted.
         let light_unit_count = self.unwritten_light_units.load(Ordering::Acquire);
         self.light_queue_index.write()?;
         self.unwritten_light_units
@@ -239,35 +245,10 @@ impl ConsumeQueueStore {
         }
 
         // Each iteration writes the units that belong to one file.
-        loop {
-            // Encode the units while holding the queue's lock. The lock is released before the
-            // write. Both results are byte positions in the queue.
-            let (first_unit_position, file_start) = {
-                let inner = queue.inner.lock();
-                let end_offset =
-                    inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
-                if inner.written_until_queue_offset >= end_offset {
-                    return Ok(());
-                }
-
-                let first_unit_position = inner.written_until_queue_offset as u64 * UNIT as u64;
-                let file_start = first_unit_position - first_unit_position % self.file_size;
-                let end_offset_in_file =
-                    end_offset.min(((file_start + self.file_size) / UNIT as u64) as i64);
-
-                flush_state.encode_buffer.clear();
-                let cache_start_index =
-                    (inner.written_until_queue_offset - inner.cached_tail_start_offset) as usize;
-                let cache_end_index =
-                    (end_offset_in_file - inner.cached_tail_start_offset) as usize;
-                for unit in inner
-                    .cached_tail_units
-                    .range(cache_start_index..cache_end_index)
-                {
-                    flush_state.encode_buffer.extend_from_slice(&unit.encode());
-                }
-                (first_unit_position, file_start)
-            };
+        while let Some(first_unit_position) =
+            self.encode_unwritten_units(queue, &mut flush_state.encode_buffer)
+        {
+            let file_start = first_unit_position - first_unit_position % self.file_size;
 
             let create_if_missing = true;
             let file = self.file(queue, file_start, create_if_missing)?;
@@ -299,6 +280,8 @@ impl ConsumeQueueStore {
 
             let mut inner = queue.inner.lock();
             if is_new_file {
+                // If the queue has skipped whole files to get here, its older files are no longer
+                // used.
                 self.remove_files_before_gap(queue, &mut inner, file_start);
                 inner.file_start_positions.push(file_start);
             }
@@ -308,11 +291,39 @@ impl ConsumeQueueStore {
             self.unwritten_units
                 .fetch_sub(unit_count, Ordering::Relaxed);
         }
+        Ok(())
+    }
+
+    /// Encodes the queue's next unwritten units into `buffer`, up to the end of their file. Returns
+    /// the byte position of the first of these units in the queue, or `None` if all units are
+    /// written.
+    #[inline]
+    fn encode_unwritten_units(&self, queue: &ConsumeQueue, buffer: &mut Vec<u8>) -> Option<u64> {
+        let inner = queue.inner.lock();
+        let first_offset = inner.written_until_queue_offset;
+        let queue_end_offset =
+            inner.cached_tail_start_offset + inner.cached_tail_units.len() as i64;
+        if first_offset >= queue_end_offset {
+            return None;
+        }
+
+        let first_unit_position = first_offset as u64 * UNIT as u64;
+        let file_start = first_unit_position - first_unit_position % self.file_size;
+        let file_end_offset = ((file_start + self.file_size) / UNIT as u64) as i64;
+        let end_offset = queue_end_offset.min(file_end_offset);
+
+        buffer.clear();
+        let cache_index = |offset: i64| (offset - inner.cached_tail_start_offset) as usize;
+        let cache_range = cache_index(first_offset)..cache_index(end_offset);
+        for unit in inner.cached_tail_units.range(cache_range) {
+            buffer.extend_from_slice(&unit.encode());
+        }
+        Some(first_unit_position)
     }
 
     /// Removes all existing files of a queue if there is a gap between them and the new file at
-    /// `base`. Such a gap arises when the queue skips too many offsets to pad them with filler
-    /// units. The files before the gap are then no longer used.
+    /// `base`. A gap arises when the queue skips so many offsets that they cannot be padded with
+    /// filler units. The files before the gap are then no longer used.
     fn remove_files_before_gap(
         &self,
         queue: &ConsumeQueue,
@@ -357,18 +368,10 @@ impl ConsumeQueueStore {
         // With many files, syncing the whole file system (`syncfs`) is faster than syncing each
         // file.
         let prefers_syncfs = must_sync_all || unsynced_files.len() >= SYNCFS_THRESHOLD;
-        let syncfs_result = if prefers_syncfs {
-            match File::open(&self.root) {
-                Ok(directory) => self.disk.sync_file_system(&directory),
-                Err(e) => Some(Err(e)),
-            }
+        let result = if prefers_syncfs && let Some(syncfs_result) = self.syncfs_if_supported() {
+            syncfs_result.map_err(|e| StoreError::sync(&self.root, e))
         } else {
-            None
-        };
-        let result = match syncfs_result {
-            Some(outcome) => outcome.map_err(|e| StoreError::sync(&self.root, e)),
-            // `syncfs` was not tried, or this system does not have it.
-            None => self.sync_each(&mut unsynced_files, must_sync_all),
+            self.sync_each(&mut unsynced_files, must_sync_all)
         };
 
         // After a failure, the next sync must cover the same files.
@@ -378,6 +381,15 @@ impl ConsumeQueueStore {
             flush_state.must_sync_all_files |= must_sync_all;
         }
         result
+    }
+
+    /// Syncs the whole file system that holds the queues. Returns `None` if this system does not
+    /// have `syncfs`.
+    fn syncfs_if_supported(&self) -> Option<io::Result<()>> {
+        match File::open(&self.root) {
+            Ok(directory) => self.disk.sync_file_system(&directory),
+            Err(e) => Some(Err(e)),
+        }
     }
 
     /// Syncs the files in `unsynced` one by one, skipping those that have been deleted. With
@@ -421,8 +433,9 @@ impl ConsumeQueueStore {
         while position < end {
             let base = position - position % self.file_size;
             let len = (end.min(base + self.file_size) - position) as usize;
-            // If file descriptors are short, wait and retry instead of failing. The caller has
-            // already removed the units from memory, so it would never repeat the truncation.
+            // If the process is out of file descriptors, wait and retry instead of failing. The
+            // caller has already removed the units from memory, so it would never repeat a failed
+            // truncation.
             match retry_on_shortage(|| self.file(queue, base, false)) {
                 Ok(file) => write_all_at(&*self.disk, &file, &vec![0; len], position - base)
                     .map_err(|e| StoreError::io("cut", &queue.dir, e))?,
@@ -434,9 +447,10 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Prepares the queues for an empty log that restarts at an earlier `position`. Some expired
-    /// records will then arrive again, so this removes their old units. Otherwise these records
-    /// would be treated as duplicates, and would stay below their queue's minimum offset.
+    /// Prepares the queues for a commit log that was emptied and now restarts at an earlier
+    /// `position`. Some records that had expired will be appended again, so this method removes the
+    /// old units of those records. Otherwise the records would be treated as duplicates, and would
+    /// stay below their queue's minimum offset.
     pub(crate) fn rewind_to(&self, position: u64) -> Result<(), StoreError> {
         for queue in self.load_all()? {
             self.correct_min_offset(&queue, position)?;
@@ -445,7 +459,8 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Removes a queue's units at `new_max_offset` and beyond, in memory and in the queue's files.
+    /// Removes a queue's units (its index entries) at `new_max_offset` and beyond, in memory and in
+    /// the queue's files.
     pub(super) fn truncate_queue(
         &self,
         queue: &ConsumeQueue,
@@ -460,6 +475,7 @@ impl ConsumeQueueStore {
                 return Ok(());
             }
 
+            // Drop the removed units from the queue's in-memory tail.
             let kept_count =
                 usize::try_from(new_max_offset - inner.cached_tail_start_offset).unwrap_or(0);
             inner.cached_tail_units.truncate(kept_count);
@@ -469,25 +485,26 @@ impl ConsumeQueueStore {
             let unwritten_count = |written_until_offset: i64, end_offset: i64| {
                 (end_offset - written_until_offset).max(0) as usize
             };
-            self.unwritten_units.fetch_sub(
-                unwritten_count(inner.written_until_queue_offset, old_max_offset),
-                Ordering::Relaxed,
-            );
             let previously_written_until = inner.written_until_queue_offset;
+            let new_written_until = previously_written_until.min(new_max_offset);
+            let unwritten_before = unwritten_count(previously_written_until, old_max_offset);
+            let unwritten_after = unwritten_count(new_written_until, new_max_offset);
+            self.unwritten_units
+                .fetch_sub(unwritten_before, Ordering::Relaxed);
+            self.unwritten_units
+                .fetch_add(unwritten_after, Ordering::Relaxed);
+
             inner.cached_tail_start_offset = inner.cached_tail_start_offset.min(new_max_offset);
-            inner.written_until_queue_offset = inner.written_until_queue_offset.min(new_max_offset);
-            self.unwritten_units.fetch_add(
-                unwritten_count(inner.written_until_queue_offset, new_max_offset),
-                Ordering::Relaxed,
-            );
+            inner.written_until_queue_offset = new_written_until;
 
             queue.max_offset.store(new_max_offset, Ordering::Release);
             queue
                 .next_append_offset
                 .store(new_max_offset, Ordering::Relaxed);
-            // Lower the minimum offset too if it is past the new maximum. That can happen after a
-            // topic was deleted and created again, if a late record of the deleted topic entered
-            // the new queue first.
+            // The minimum offset must not exceed the new maximum, so lower it if necessary. It is
+            // necessary if a topic was deleted and created again, and a late record of the deleted
+            // topic was the first to enter the new queue. The queue then starts at the high offset
+            // of that record.
             queue.min_offset.fetch_min(new_max_offset, Ordering::AcqRel);
             previously_written_until
         };
@@ -500,13 +517,16 @@ impl ConsumeQueueStore {
         }
     }
 
-    /// Truncates every queue at the first unit whose record ends past the log position `position`.
+    /// Removes from every queue the units (index entries) whose records end past the log position
+    /// `position`.
     ///
     /// Returns the log position of the newest record that any queue still points to, or `None` if
     /// all queues are empty. Light queues do not count for this result.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
-        // A queue that is loaded later drops its units from the log position `obsolete_from` on. If
-        // an earlier truncation has set a lower position, keep that one.
+        // A queue that is loaded after this call must drop such units too. While it is loaded, a
+        // queue drops its units from the log position `truncate_units_from_phy_offset` on. The last
+        // step of this function sets that field to `obsolete_from`. The field must not grow,
+        // because an earlier truncation may have set it to a lower position.
         let obsolete_from = self
             .truncate_units_from_phy_offset
             .load(Ordering::Acquire)
@@ -519,21 +539,27 @@ impl ConsumeQueueStore {
             let min_offset = queue.min_offset();
             let max_offset = queue.max_offset();
 
-            // Binary-search for the first unit to remove. A filler unit points to no record, so it
-            // is kept if the next real unit is kept.
-            let new_max_offset = partition(min_offset, max_offset, |offset| {
+            // Binary-search for the first unit to remove. A filler unit only pads the queue and
+            // points to no record. A filler is kept or removed together with the next real unit.
+            let is_kept = |offset| {
                 self.first_real_unit_from(&queue, offset)
-                    .map(|real_unit| real_unit.is_none_or(|(_, unit)| unit.end() <= position))
-            })
-            .map_err(|e| StoreError::io("read", &queue.dir, e))?;
+                    .map(|real_unit| match real_unit {
+                        Some((_, unit)) => unit.end() <= position,
+                        // Only fillers follow.
+                        None => true,
+                    })
+            };
+            let new_max_offset = partition(min_offset, max_offset, is_kept)
+                .map_err(|e| StoreError::io("read", &queue.dir, e))?;
 
             self.truncate_queue(&queue, new_max_offset)?;
-            self.sync_next_offset(&queue);
+            self.reset_next_append_offset(&queue);
+
             if new_max_offset > min_offset {
-                let unit = self
-                    .unit(&queue, new_max_offset - 1)?
-                    .filter(|u| !u.is_filler());
-                last_record_position = last_record_position.max(unit.map(|u| u.phy_offset as u64));
+                let last_unit = self.unit(&queue, new_max_offset - 1)?;
+                if let Some(unit) = last_unit.filter(|unit| !unit.is_filler()) {
+                    last_record_position = last_record_position.max(Some(unit.phy_offset as u64));
+                }
             }
         }
 
@@ -556,17 +582,7 @@ impl ConsumeQueueStore {
 
             let _flush_state = self.flush_state.lock();
             let min_position = queue.min_offset.load(Ordering::Acquire) as u64 * UNIT as u64;
-            loop {
-                // Take the oldest file off the list if it has expired and another file follows.
-                let file_start = {
-                    let mut inner = queue.inner.lock();
-                    match inner.file_start_positions[..] {
-                        [oldest_start, _, ..] if oldest_start + self.file_size <= min_position => {
-                            inner.file_start_positions.remove(0)
-                        }
-                        _ => break,
-                    }
-                };
+            while let Some(file_start) = self.take_oldest_file_below(&queue, min_position) {
                 let path = queue.dir.join(file_name(file_start));
                 self.open_files
                     .lock()
@@ -576,5 +592,15 @@ impl ConsumeQueueStore {
             }
         }
         self.light_queue_index.expire(log_start)
+    }
+
+    /// Takes the oldest file off the queue's list of files, if it lies entirely below the byte
+    /// position `min_position` and is not the queue's last file. Returns the file's start position.
+    fn take_oldest_file_below(&self, queue: &ConsumeQueue, min_position: u64) -> Option<u64> {
+        let mut inner = queue.inner.lock();
+        let file_starts = &mut inner.file_start_positions;
+        let has_newer_file = file_starts.len() > 1;
+        let is_expired = has_newer_file && file_starts[0] + self.file_size <= min_position;
+        is_expired.then(|| file_starts.remove(0))
     }
 }

@@ -39,10 +39,11 @@ pub(crate) const DIRECTORY: &str = "lightqueues";
 const CACHED_HANDLES: usize = 64;
 /// Maximum number of units that one call reads. Each unit may need a read from disk.
 const MAX_UNITS_PER_READ: usize = 32;
-/// The largest gap in a queue's offsets that is closed with filler units. Filling a gap keeps the
-/// units before it readable. Such gaps come from damaged or missing parts of the log.
+/// The largest gap in a queue's offsets that is closed with filler units. Gaps come from damaged or
+/// missing parts of the log. When a gap is filled, the units before the gap stay readable.
 const MAX_FILLER_GAP: i64 = 4096;
-/// Maximum number of queues that are visited per acquisition of [`LightQueueIndex::queue_states`].
+/// The maximum number of queues that are visited before the lock [`LightQueueIndex::queue_states`]
+/// is released again.
 pub(crate) const PAGE_QUEUES: usize = 1024;
 
 /// The offsets of a light queue at one moment.
@@ -55,7 +56,7 @@ pub struct LightQueueOffsetSummary {
     /// The offset that the next appended record will get; at least [`Self::max_offset`].
     pub next_append_offset: i64,
     /// When the queue's last message was stored, in milliseconds since the epoch. If this store
-    /// never had that message, this is the time at which the store learned of the queue.
+    /// never had that message, the value is the time at which the store learned of the queue.
     pub last_store_timestamp: i64,
 }
 
@@ -129,21 +130,27 @@ impl LightQueueStateTable {
             self.queues_by_name.remove(queue);
         }
 
-        // If the queue was created or removed, adjust the counts. A parent topic has a count only
-        // while it has queues.
         if exists != existed {
-            let (parent, _) = split(queue);
-            let step = if exists { 1 } else { -1 };
-            self.queue_count = self.queue_count.saturating_add_signed(step);
-            match self.queue_count_by_parent_topic.get_mut(parent) {
-                // The parent's last queue was removed.
-                Some(1) if existed => {
-                    self.queue_count_by_parent_topic.remove(parent);
-                }
-                Some(count) => *count = count.saturating_add_signed(step),
-                None => {
-                    self.queue_count_by_parent_topic.insert(parent.into(), 1);
-                }
+            self.adjust_queue_counts(queue, exists);
+        }
+    }
+
+    /// Updates the queue counts after `queue` was created (`is_created`) or removed. A parent topic
+    /// has a count only while it has queues.
+    #[inline]
+    fn adjust_queue_counts(&mut self, queue: &str, is_created: bool) {
+        let step = if is_created { 1 } else { -1 };
+        self.queue_count = self.queue_count.saturating_add_signed(step);
+
+        let (parent, _) = split(queue);
+        match self.queue_count_by_parent_topic.get_mut(parent) {
+            // The parent's last queue was removed.
+            Some(1) if !is_created => {
+                self.queue_count_by_parent_topic.remove(parent);
+            }
+            Some(count) => *count = count.saturating_add_signed(step),
+            None => {
+                self.queue_count_by_parent_topic.insert(parent.into(), 1);
             }
         }
     }
@@ -161,22 +168,24 @@ impl LightQueueStateTable {
         }
     }
 
-    /// Drops the oldest handle of a light queue, unless that handle is in use or knows offsets that
-    /// the queue's state lacks. A handle that must stay moves to the back of
-    /// `handles_oldest_first`.
+    /// Frees the oldest *handle* of a light queue. A handle is an in-memory copy of the queue's
+    /// offsets, and is needed only while the queue is in use.
+    ///
+    /// The handle must stay if it is still in use, or knows offsets that are stored nowhere else.
+    /// It then moves to the back of `handles_oldest_first`.
     fn close_oldest_handle(&mut self) {
-        let Some(handle) = self
-            .handles_oldest_first
-            .pop_front()
-            .filter(|h| !h.is_deleted())
-        else {
+        let Some(handle) = self.handles_oldest_first.pop_front() else {
             return;
         };
+        if handle.is_deleted() {
+            return;
+        }
 
         // This function holds one reference, and the queue's row in `queues_by_name` holds another.
         // Any further reference means that the handle is in use.
         if Arc::strong_count(&handle) > 2 {
-            return self.handles_oldest_first.push_back(handle);
+            self.handles_oldest_first.push_back(handle);
+            return;
         }
 
         // The last user may have changed the handle just before dropping it. The fence makes that
@@ -184,14 +193,18 @@ impl LightQueueStateTable {
         std::sync::atomic::fence(Ordering::Acquire);
 
         // Only the handle knows the offsets between `max_offset` and `end_offset`, so keep the
-        // handle while there are any. Either they are assigned to records that are not visible yet,
-        // or the queue's removal is unfinished and consumers still refer to them.
+        // handle while there are any. Such offsets exist in two cases: records are appended but not
+        // visible yet, or the queue's removal is unfinished and consumers still refer to the old
+        // offsets.
         if handle.end_offset() > handle.max_offset() {
-            return self.handles_oldest_first.push_back(handle);
+            self.handles_oldest_first.push_back(handle);
+            return;
         }
 
         if let Some(row) = self.queues_by_name.get_mut(handle.topic()) {
             row.handle = None;
+
+            // A queue that has never had a message needs no row.
             if row.state.max_offset == 0 {
                 self.queues_by_name.remove(handle.topic());
             }
@@ -217,7 +230,7 @@ impl LightQueueState {
 impl LightQueueIndex {
     /// Opens the index: reads the saved table of queue heads, and replays the newer journal
     /// entries. If the table or the journal is damaged, the index starts empty, and
-    /// [`Self::covered`] returns 0.
+    /// [`Self::indexed_until`] returns 0.
     pub(crate) fn open(
         dir: PathBuf,
         file_size: u64,
@@ -233,9 +246,9 @@ impl LightQueueIndex {
         };
         index.load()?;
 
-        // If the index already has light queues that are not lite topics, keep indexing such queues
-        // even if the setting for them is off now. Otherwise they would look empty, and the offsets
-        // of their consumers would be reset.
+        // If the index already has light queues that do not belong to lite topics, keep indexing
+        // such queues even if `enable_lmq` is off now. Otherwise these queues would look empty, and
+        // the offsets of their consumers would be reset.
         index.indexes_non_lite_lmq |= index.count_of("") > 0;
         Ok(index)
     }
@@ -324,8 +337,8 @@ impl LightQueueIndex {
         heads.handles_oldest_first.push_back(Arc::clone(&handle));
 
         if heads.handles_oldest_first.len() > CACHED_HANDLES {
-            // Close two handles for the one that was opened, so that the list shrinks again after
-            // many handles were in use at once.
+            // One handle was just opened, but close two. That way the list of handles shrinks again
+            // after many handles were in use at once.
             heads.close_oldest_handle();
             heads.close_oldest_handle();
         }
@@ -334,7 +347,7 @@ impl LightQueueIndex {
 
     /// Resets the next append offset of each queue to the queue's maximum offset. Nothing may be
     /// appended during this call.
-    pub(crate) fn sync_next_offsets(&self) {
+    pub(crate) fn reset_next_append_offsets(&self) {
         for handle in &self.queue_states.lock().handles_oldest_first {
             handle
                 .next_append_offset
@@ -342,8 +355,11 @@ impl LightQueueIndex {
         }
     }
 
-    /// Adds a record's unit to a queue at `offset`. If `offset` is [`REMOVED`], removes the queue
-    /// instead. Does not change the queue for any other negative offset, or for `i64::MAX`.
+    /// Adds a record's index entry (*unit*) to a light queue at `offset`. The unit is appended to
+    /// the journal that all light queues share, with links to the queue's earlier units.
+    ///
+    /// Some values of `offset` are special. [`REMOVED`] removes the queue instead. Any other
+    /// negative value, and `i64::MAX`, leave the queue unchanged.
     ///
     /// Call this once for each record, in the order of the log.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
@@ -353,16 +369,17 @@ impl LightQueueIndex {
 
         states.update(queue_name, |state| {
             if offset == REMOVED {
-                return self.replace(log_point, queue_name, state, LightQueueState::default());
+                self.replace(log_point, queue_name, state, LightQueueState::default());
+                return;
             }
             if !(0..i64::MAX).contains(&offset) {
                 return;
             }
 
-            // Normally `offset` is the end of the queue, or follows it after a small gap, which is
-            // filled below. In two other cases, the queue restarts at `offset`:
-            // - The offset goes back, because the queue was deleted and created again.
-            // - The offset jumps further ahead, because this log lacks the earlier records.
+            // Normally `offset` is the end of the queue, or lies after a small gap. In two other
+            // cases, the queue is replaced by an empty queue that starts at `offset`:
+            // - `offset` is before the end, because the queue was deleted and created again.
+            // - `offset` lies after a larger gap, because this log lacks the earlier records.
             let max_gap = if state.is_empty() { 0 } else { MAX_FILLER_GAP };
             let continues_queue = (0..=max_gap).contains(&(offset - state.max_offset));
             if !continues_queue {
@@ -374,7 +391,8 @@ impl LightQueueIndex {
                 );
             }
 
-            // Append a filler for each offset of the gap, and then the unit itself.
+            // Append a *filler*, a unit without a record, for each offset of a small gap. Then
+            // append the unit itself.
             for next_offset in state.max_offset..=offset {
                 let next_unit = if next_offset < offset {
                     CqUnit::FILLER
@@ -393,6 +411,8 @@ impl LightQueueIndex {
                         links: state.links(levels(next_offset)),
                     }),
                 };
+
+                // Append the entry, and make its unit the head of the queue.
                 let position = self.journal.append(&entry);
                 if let JournalPayload::Unit(journal_unit) = &entry.payload {
                     state.link(position, log_point, journal_unit);
@@ -443,8 +463,8 @@ impl LightQueueIndex {
     }
 
     /// Notes that all records below this log position have been pushed to the index. If the store
-    /// never had a light queue, this creates no file.
-    pub(crate) fn cover(&self, position: u64) {
+    /// has never had a light queue, the call does not create any index file.
+    pub(crate) fn mark_indexed_until(&self, position: u64) {
         let mut heads = self.queue_states.lock();
         if heads.dispatched_until < CommitLogPoint::before(position) {
             heads.dispatched_until = CommitLogPoint::before(position);
@@ -463,7 +483,7 @@ impl LightQueueIndex {
     }
 
     /// The position of the log below which the index has all records.
-    pub(crate) fn covered(&self) -> u64 {
+    pub(crate) fn indexed_until(&self) -> u64 {
         self.queue_states.lock().dispatched_until.position()
     }
 
@@ -477,7 +497,7 @@ impl LightQueueIndex {
     }
 
     /// Like [`Self::write`], but writes only if many journal entries are waiting in memory. This is
-    /// for callers that add entries faster than producers could.
+    /// for bulk operations such as recovery, which add entries faster than producers do.
     pub(crate) fn write_if_large(&self) -> Result<(), StoreError> {
         self.journal.write_if_large()
     }
@@ -518,11 +538,12 @@ impl LightQueueIndex {
         self.read_units(read, queue, offset, count, out)
     }
 
-    /// Appends to `out` the units of `queue` from `offset` on: at most `count`, and at most
-    /// [`MAX_UNITS_PER_READ`]. Appends nothing if the queue does not have `offset`, or if an error
-    /// occurs.
+    /// Appends to `out` the index entries (*units*) of the light queue `queue` from `offset` on: at
+    /// most `count`, and at most [`MAX_UNITS_PER_READ`]. Appends nothing if the queue does not have
+    /// `offset`, or if an error occurs.
     ///
-    /// `read_journal` fills a buffer from a position in the journal.
+    /// The units of all light queues are in one shared file, the *journal*. `read_journal` fills a
+    /// buffer from a position in the journal.
     fn read_units(
         &self,
         read_journal: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
@@ -531,19 +552,18 @@ impl LightQueueIndex {
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
-        let (max_offset, mut links) = match self
-            .queue_states
-            .lock()
-            .queues_by_name
-            .get(queue)
-            .map(|row| &row.state)
-        {
-            Some(state) if (state.min_offset..state.max_offset).contains(&offset) => {
-                (state.max_offset, state.all_links())
+        let (max_offset, mut links) = {
+            let states = self.queue_states.lock();
+            let Some(LightQueueRow { state, .. }) = states.queues_by_name.get(queue) else {
+                return Ok(());
+            };
+            if !(state.min_offset..state.max_offset).contains(&offset) {
+                return Ok(());
             }
-            _ => return Ok(()),
+            (state.max_offset, state.all_links())
         };
-        let end = max_offset.min(offset.saturating_add(count.min(MAX_UNITS_PER_READ) as i64));
+        let max_count = count.min(MAX_UNITS_PER_READ) as i64;
+        let end = max_offset.min(offset.saturating_add(max_count));
 
         // Each unit in the journal links to earlier units. So read the units from the last to the
         // first, and then reverse them. The first search starts at the end of the queue, and each
@@ -551,15 +571,20 @@ impl LightQueueIndex {
         let previous_len = out.len();
         let mut from = max_offset;
         for target in (offset..end).rev() {
-            let (log_point, journal_unit) = seek(&read_journal, queue, (from, &links), target)
-                .inspect_err(|_| {
-                    out.truncate(previous_len);
-                })?;
+            let (log_point, journal_unit) =
+                find_unit_in_journal(&read_journal, queue, from, &links, target).inspect_err(
+                    |_| {
+                        out.truncate(previous_len);
+                    },
+                )?;
             let cq_unit = CqUnit {
                 phy_offset: log_point.position() as i64,
                 size: journal_unit.record_size,
                 tags_code: journal_unit.tags_code,
             };
+
+            // A *filler* is a unit that only closes a gap in the offsets. It has no record, so drop
+            // the log position that the journal stores with it.
             out.push(if cq_unit.is_filler() {
                 CqUnit::FILLER
             } else {
@@ -573,20 +598,22 @@ impl LightQueueIndex {
     }
 }
 
-/// Finds the unit of `queue` with the offset `target`. The units form a skip list whose links point
-/// backwards. The search starts at `from`, an offset after `target`, and `links` are the links at
-/// that offset. `read_journal` fills a buffer from a position in the journal.
+/// Finds the index entry (*unit*) of `queue` at `target_offset`. The units in the journal form a
+/// skip list whose links point backwards. The search starts at `start_offset`, which is greater
+/// than `target_offset`, and `links` are the links from there. `read_journal` fills a buffer from a
+/// position in the journal.
 ///
 /// Returns the place of the unit's record in the commit log, and the unit. Fails with `InvalidData`
 /// if a link does not lead to the expected unit.
-fn seek(
+fn find_unit_in_journal(
     read_journal: &impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     queue: &str,
-    (from, links): (i64, &[u64]),
-    target: i64,
+    start_offset: i64,
+    links: &[u64],
+    target_offset: i64,
 ) -> io::Result<(CommitLogPoint, LightQueueUnit)> {
     let mut buffer = [0; MAX_ENTRY];
-    let mut next_link = best_link(from, links, target);
+    let mut next_link = best_link(start_offset, links, target_offset);
     while let Some((position, offset)) = next_link {
         let read_len = read_journal(position, &mut buffer)?;
         let Some((entry, _)) = JournalEntry::decode(&buffer[..read_len]) else {
@@ -599,16 +626,16 @@ fn seek(
             break;
         }
 
-        if offset == target {
+        if offset == target_offset {
             return Ok((entry.commit_log_point, unit));
         }
-        next_link = best_link(offset, &unit.links, target);
+        next_link = best_link(offset, &unit.links, target_offset);
     }
 
     Err(io::Error::new(
         io::ErrorKind::InvalidData,
         format!(
-            "unit {target} has just been removed, or is damaged: if this persists, stop the broker and delete the directory {DIRECTORY}"
+            "unit {target_offset} has just been removed, or is damaged: if this persists, stop the broker and delete the directory {DIRECTORY}"
         ),
     ))
 }

@@ -57,9 +57,14 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Exports the units `min..max` of the light queue `name` from the shared index to a new queue
-    /// with files of its own. The last units may still be in memory afterwards, so the caller must
-    /// write them and sync the files.
+    /// Exports the light queue `name` to a new queue with consume queue files of its own. Normally,
+    /// light queues share one index instead of having such files.
+    ///
+    /// A *unit* is an entry of a consume queue. `min..max` are the queue offsets of the light
+    /// queue's units.
+    ///
+    /// The last units may still be in memory afterwards, so the caller must write them and sync the
+    /// files.
     fn export(&self, name: &str, min: i64, max: i64) -> Result<(), StoreError> {
         let queue = Arc::new(self.new_queue(name, 0));
         if min == max && max > 0 {
@@ -89,10 +94,10 @@ impl ConsumeQueueStore {
                 offset += 1;
             }
             if self.unwritten_units() >= EXPORT_BATCH {
-                // Treat every record as having left the ring, so that all written units are evicted from
-                // memory.
-                let ring_oldest = u64::MAX;
-                self.write_dirty(ring_oldest)?;
+                // `write_dirty` evicts the written units that point to records before the given log
+                // position. Evict all of them, to bound the memory of the export.
+                let evict_before = u64::MAX;
+                self.write_dirty(evict_before)?;
             }
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::commit_log::lmq::{
-    NAMED, NAMES, OFFSETS, REMOVED, SEPARATOR, light_queues, may_be_in_light_queues,
+    NAMES, NAMES_FINDER, OFFSETS, REMOVED, SEPARATOR, light_queues, may_be_in_light_queues,
 };
 use crate::commit_log::record;
 use crate::commit_log::record::MAX_PROPERTIES;
@@ -22,8 +22,8 @@ pub(crate) struct RecordLmqDispatchPlan {
     pub(crate) properties: Vec<u8>,
     /// Length of [`Self::properties`] without the offsets.
     properties_len_without_offsets: usize,
-    /// The number of names in the property [`NAMES`], including names that do not belong to a light
-    /// queue.
+    /// The number of names in the property [`NAMES`]. The count includes names that are not names
+    /// of light queues.
     listed_queue_name_count: usize,
     pub(crate) queues: SmallVec<[LmqDispatchTarget; 1]>,
     /// Whether the record removes the queues in [`Self::queues`], instead of being added to them.
@@ -38,13 +38,17 @@ pub(crate) struct LmqDispatchTarget {
 }
 
 impl RecordLmqDispatchPlan {
-    /// Plans the dispatch of a record to the light queues that its properties name. Returns `None`
-    /// if the record enters no light queue. Fails if the record would raise the number of light
-    /// queues above `max_light_queues`. A limit of `usize::MAX` means no limit.
+    /// Looks up the light queues that a record enters. Returns `None` if there are none.
     ///
-    /// One append may contain a batch of records. `batch_counts` then holds, for each queue, the
-    /// number of earlier records in the batch, and this function increments these numbers.
-    /// `batch_counts` is `None` for a single record.
+    /// A *light queue* is a queue that a record enters in addition to the queue of its topic. The
+    /// record lists the names of its light queues in the property `NAMES`.
+    ///
+    /// Fails if the record would raise the number of light queues above `max_light_queues`. A limit
+    /// of `usize::MAX` means no limit.
+    ///
+    /// A record's offset in a queue depends on how many earlier records of the same batch enter
+    /// that queue. `batch_counts` holds this number for each queue, and this function adds the
+    /// record to it. `batch_counts` is `None` for a record that is appended alone.
     pub(crate) fn from_properties(
         queues: &ConsumeQueueStore,
         max_light_queues: usize,
@@ -53,13 +57,15 @@ impl RecordLmqDispatchPlan {
         mut batch_counts: Option<&mut BatchRecordCounts>,
     ) -> Result<Option<Box<Self>>, PutError> {
         // Rule out most records with a byte search for the property that names the light queues.
-        if NAMED.find(properties).is_none() || !may_be_in_light_queues(topic) {
+        if NAMES_FINDER.find(properties).is_none() || !may_be_in_light_queues(topic) {
             return Ok(None);
         }
         let Some(queue_names) = record::property(properties, NAMES) else {
             return Ok(None);
         };
 
+        // A message that is stored a second time may still have the property with its old offsets
+        // in the light queues. Remove that property, because the record gets new offsets.
         let properties_without_offsets = without_offsets(properties);
 
         let mut targets = SmallVec::new();
@@ -69,8 +75,9 @@ impl RecordLmqDispatchPlan {
         {
             let queue = queues.light_queue_index.get(name);
 
-            // A queue that has never been assigned an offset is created by this record.
-            if max_light_queues != usize::MAX && queue.end_offset() == 0 {
+            // A queue whose end offset is 0 has never had a record, so this record creates it.
+            let is_limited = max_light_queues != usize::MAX;
+            if is_limited && queue.end_offset() == 0 {
                 new_queue_count += 1;
                 if queues.light_queue_index.count() + new_queue_count > max_light_queues {
                     return Err(PutError::TooManyLightQueues(max_light_queues));
@@ -123,8 +130,8 @@ impl RecordLmqDispatchPlan {
         })
     }
 
-    /// Allocates the record's offset in `queue`, which is one of its light queues. The caller must
-    /// hold the append lock.
+    /// Allocates an offset for the record in `queue`, which is one of the record's light queues.
+    /// The caller must hold the append lock.
     pub(crate) fn take_offset(&self, queue: &ConsumeQueue) -> i64 {
         if self.is_queue_removal {
             REMOVED
@@ -133,9 +140,11 @@ impl RecordLmqDispatchPlan {
         }
     }
 
-    /// Adds the property [`OFFSETS`] to the record's properties. That property lists the record's
-    /// offset in each queue that the property [`NAMES`] lists, in the same order. A record that
-    /// removes its queues needs no offsets.
+    /// Adds the property [`OFFSETS`] to a record that enters light queues.
+    ///
+    /// The record lists the names of these queues in its property [`NAMES`]. The new property lists
+    /// the record's offset in each of these queues, in the same order. A special kind of record
+    /// removes the listed queues instead of entering them. Such a record needs no offsets.
     ///
     /// The caller must hold the append lock.
     pub(crate) fn assign_offsets(&mut self) -> Result<(), PutError> {
@@ -154,12 +163,15 @@ impl RecordLmqDispatchPlan {
         out.truncate(self.properties_len_without_offsets);
         out.extend_from_slice(OFFSETS.as_bytes());
         out.push(END_OF_NAME);
+
+        // Write one offset for each name in `NAMES`. Some of the names may not be light queues, and
+        // `targets` has no entry for these names.
         let mut targets = self.queues.iter().peekable();
         for name_index in 0..self.listed_queue_name_count {
             if name_index > 0 {
                 out.push(SEPARATOR as u8);
             }
-            // Upstream expects a number for each name, so write 0 for a name that is no light queue.
+            // Upstream expects a number for every name, so write 0 for a name without a target.
             let target = targets.next_if(|target| target.index_in_dispatch_property == name_index);
             let offset = target.map_or(0, |target| {
                 target.queue.end_offset() + target.earlier_records_in_batch

@@ -4,8 +4,8 @@
 use super::*;
 
 impl ConsumeQueueStore {
-    /// Returns the queue in `slot`. On first use, reads the queue's files and repairs them from the
-    /// log.
+    /// Returns the queue in `slot`. On first use, reads the queue's files and repairs their entries
+    /// (*units*) from the log.
     pub(super) fn load(
         &self,
         slot: &RwLock<LazyConsumeQueue>,
@@ -33,15 +33,16 @@ impl ConsumeQueueStore {
         if self.are_first_files_missing(&queue, checkpointed_range.as_ref())? {
             self.rebuild_first_files(&queue)?;
         }
-        if checkpointed_range
-            .is_some_and(|checkpointed_range| queue.max_offset() < checkpointed_range.max_offset)
-        {
-            self.rebuild(&queue)?;
+        let is_end_missing =
+            checkpointed_range.is_some_and(|range| queue.max_offset() < range.max_offset);
+        if is_end_missing {
+            self.rebuild_end(&queue)?;
         }
 
-        // A queue without readable units must continue at `end_if_empty`, if its end is still below
-        // that offset.
-        if queue.min_offset() == queue.max_offset() && queue.max_offset() < end_if_empty {
+        // A queue whose messages have all expired has no units that show where it ended.
+        // `end_if_empty` remembers that end, so that the queue's offsets do not go back.
+        let is_empty = queue.min_offset() == queue.max_offset();
+        if is_empty && queue.max_offset() < end_if_empty {
             self.continue_empty_queue_at(&queue, end_if_empty)?;
         }
 
@@ -59,8 +60,8 @@ impl ConsumeQueueStore {
     /// Makes `end` the next offset of a queue that has no readable units.
     fn continue_empty_queue_at(&self, queue: &ConsumeQueue, end: i64) -> Result<(), StoreError> {
         if queue.has_files() {
-            // The queue's files are left over from an earlier commit log, so start the queue
-            // afresh.
+            // The queue's files are left over from an earlier commit log, so discard them and
+            // restart the queue at `end`.
             self.restart_queue(queue, end)?;
         }
 
@@ -77,8 +78,9 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Sets the offsets of a queue from its files, and erases everything after the last valid unit.
-    /// A unit is valid if it points to a record in the log that has the unit's queue and offset.
+    /// Sets the offsets of a queue from its files, and erases everything after the queue's last
+    /// valid entry (*unit*). A unit is valid if it points to a log record that has the same queue
+    /// and offset as the unit.
     pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let io = |e| StoreError::io("read", &queue.dir, e);
         let mut inner = queue.inner.lock();
@@ -120,8 +122,11 @@ impl ConsumeQueueStore {
         self.correct_min_offset(queue, self.log.min_offset())
     }
 
-    /// Returns the start positions of the queue's files that can be used, and restores the length
-    /// of truncated files.
+    /// Returns the start positions of the queue's files that can be used. The queue's entries
+    /// (*units*) must have no gap, so only the files after the last missing or truncated file are
+    /// usable. The newest file is usable even if it is truncated.
+    ///
+    /// Also extends each truncated file to its full length.
     fn usable_files(&self, queue: &ConsumeQueue) -> io::Result<Vec<u64>> {
         let mut file_starts = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir))?;
         file_starts.retain(|file_start| file_start % self.file_size == 0);
@@ -133,26 +138,30 @@ impl ConsumeQueueStore {
             .map_or(0, |i| i + 1);
         file_starts.drain(..first_after_gap);
 
-        // Extend each truncated file to its full length, because Apache's broker rejects short
-        // files. The units that were cut off are rebuilt later.
-        let mut unusable_count = 0;
-        for (i, file_start) in file_starts.iter().enumerate() {
+        // A truncated file other than the last leaves a gap in the units, so that file and all
+        // earlier files count as missing.
+        let mut first_usable_index = 0;
+        for (index, file_start) in file_starts.iter().enumerate() {
             let path = queue.dir.join(file_name(*file_start));
-            if fs::metadata(&path)?.len() < self.file_size {
-                OpenOptions::new()
-                    .write(true)
-                    .open(&path)?
-                    .set_len(self.file_size)?;
-                let is_last_file = i + 1 == file_starts.len();
-                if !is_last_file {
-                    unusable_count = i + 1;
-                }
+            let is_truncated = fs::metadata(&path)?.len() < self.file_size;
+            if !is_truncated {
+                continue;
+            }
+
+            // Extend the file, because Apache's broker rejects short files. The units that were cut
+            // off are rebuilt later.
+            OpenOptions::new()
+                .write(true)
+                .open(&path)?
+                .set_len(self.file_size)?;
+
+            let is_last_file = index + 1 == file_starts.len();
+            if !is_last_file {
+                first_usable_index = index + 1;
             }
         }
 
-        // A truncated file other than the last leaves a gap in the units. So treat that file and
-        // all earlier files as missing.
-        file_starts.drain(..unusable_count);
+        file_starts.drain(..first_usable_index);
         Ok(file_starts)
     }
 
@@ -205,9 +214,10 @@ impl ConsumeQueueStore {
     /// Writes zeros over the queue's files, from the queue offset `end` onwards. `files` are
     /// the start positions of the files.
     ///
-    /// A power cut can lose one page and keep later pages. The stale units in the later pages would
-    /// become visible again once new units fill the gap. By then, retention may have deleted the
-    /// records that the stale units point to, so the units could no longer be checked.
+    /// This is needed because a power cut can lose one page of a file and keep later pages. Once
+    /// new units filled the gap, the stale units in the later pages would become visible again.
+    /// They could not be checked against the log then, because retention may have deleted their
+    /// records.
     pub(super) fn zero_after_end(
         &self,
         queue: &ConsumeQueue,
@@ -237,19 +247,22 @@ impl ConsumeQueueStore {
         Ok(())
     }
 
-    /// Rebuilds the end of a damaged queue from the log, starting after its last valid unit.
-    pub(super) fn rebuild(&self, queue: &Arc<ConsumeQueue>) -> Result<(), StoreError> {
+    /// Rebuilds the end of a damaged queue from the log, starting after the queue's last valid
+    /// entry (*unit*).
+    pub(super) fn rebuild_end(&self, queue: &Arc<ConsumeQueue>) -> Result<(), StoreError> {
         // Scan the log from the end of the last unit's record, or else from the start of the log.
         let last_unit = self.unit(queue, queue.max_offset() - 1)?;
         let from = last_unit.map_or(0, CqUnit::end).max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
 
-        // Stop at the log position from which units are obsolete.
-        let log_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
+        // If the queues were truncated, the units that point to `scan_end` or beyond are obsolete
+        // and must not be recreated. So the scan stops there. Without a truncation, `scan_end` is
+        // `u64::MAX`.
+        let scan_end = self.truncate_units_from_phy_offset.load(Ordering::Acquire);
         crate::commit_log::scan::scan(
             &self.log,
             from,
-            log_end,
+            scan_end,
             |position, record: &StoredRecord<'_>, _| {
                 let Some(offset) = record.offset_in(&queue.topic, queue.queue_id) else {
                     return Ok(());
@@ -262,7 +275,7 @@ impl ConsumeQueueStore {
                 self.push(queue, offset, unit)
             },
         )?;
-        self.sync_next_offset(queue);
+        self.reset_next_append_offset(queue);
 
         // Write and sync the units now. The checkpoint file `offsets` already says that these units
         // are on disk, and retention relies on the checkpoint.
@@ -282,9 +295,13 @@ impl ConsumeQueueStore {
     /// Whether the queue's first files are missing.
     ///
     /// Retention deletes a queue file only when all its records have expired. So an earlier file
-    /// may be missing if the first existing file does not start at offset 0, and its first unit
-    /// points past the start of the log. The exception is when the checkpointed range `expected`
-    /// shows that the queue already started with the first existing file.
+    /// may be missing if both of these conditions hold:
+    ///
+    /// - The first existing file does not start at offset 0.
+    /// - The first unit of that file points past the start of the log.
+    ///
+    /// However, no file is missing if the checkpointed range `expected` shows that the queue
+    /// already started with the first existing file.
     pub(super) fn are_first_files_missing(
         &self,
         queue: &ConsumeQueue,
@@ -312,15 +329,17 @@ impl ConsumeQueueStore {
         }))
     }
 
-    /// Rebuilds from the log the units that precede the queue's first file. Does nothing unless the
-    /// log still has the records whose offsets lead up to that file without a gap.
+    /// Repairs a queue whose first files were lost. Rebuilds the lost entries (*units*) from the
+    /// log's records. The rebuilt offsets must reach the first remaining file without a gap. If the
+    /// log no longer has the records for that, the queue stays unchanged.
     pub(super) fn rebuild_first_files(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let first_offset_in_files = queue
             .inner
             .lock()
             .file_start_positions
             .first()
-            .map_or(0, |base| base / UNIT as u64) as i64;
+            .map_or(0, |file_start| file_start / UNIT as u64)
+            as i64;
         let scan_end = self
             .unit(queue, first_offset_in_files)?
             .map_or(0, |unit| unit.phy_offset as u64);
@@ -363,8 +382,9 @@ impl ConsumeQueueStore {
         self.correct_min_offset(queue, self.log.min_offset())
     }
 
-    /// Writes and syncs new files for `units`, which start at the offset `first_offset` and end where the
-    /// queue's first file starts.
+    /// Recreates the lost first files of a queue from `units` (the queue's entries), and syncs
+    /// these files. The units start at the offset `first_offset`, and end where the first remaining
+    /// file starts.
     fn prepend_units(
         &self,
         queue: &ConsumeQueue,
@@ -374,8 +394,8 @@ impl ConsumeQueueStore {
         let io = |e| StoreError::io("write", &queue.dir, e);
         let _flush_state = self.flush_state.lock();
 
-        // Write the files from the last to the first. If a crash interrupts this loop, the queue's
-        // first files are still missing, and the next startup detects that.
+        // Write the files from the last to the first. A crash then leaves no gap between files,
+        // only missing first files, which the next startup detects.
         let mut to = first_offset + units.len() as i64;
         while to > first_offset {
             // This iteration writes the file that contains the unit before `to`.
@@ -383,7 +403,8 @@ impl ConsumeQueueStore {
             let file_start = last_unit_position / self.file_size * self.file_size;
             let first_offset_in_file = (file_start / UNIT as u64) as i64;
 
-            // The file gets the units `from..to`. Fillers take the place of any earlier units.
+            // The file gets the units with the offsets `from..to`. If the file begins before
+            // `from`, pad its beginning with placeholder units (*fillers*).
             let from = first_offset.max(first_offset_in_file);
             let filler_count = (from - first_offset_in_file) as usize;
             let mut bytes = CqUnit::FILLER.encode().repeat(filler_count);
@@ -413,7 +434,8 @@ impl ConsumeQueueStore {
         *self.checkpointed_ranges.lock() = expected;
     }
 
-    /// Whether some queues have not been compared with their expected content yet.
+    /// Whether the files of some queues have not yet been checked against their checkpointed
+    /// ranges.
     pub(crate) fn has_unverified_queues(&self) -> bool {
         !self.checkpointed_ranges.lock().is_empty()
     }
@@ -438,17 +460,18 @@ impl ConsumeQueueStore {
     /// sync. These ranges are saved in the table of queues. A queue that is not loaded keeps its
     /// checkpointed range.
     ///
-    /// The range of a loaded queue stops at the queue's end offset in `ends`. The caller got `ends`
-    /// from [`Self::ends`] before it chose the log positions for the checkpoint file `offsets`.
-    /// Recovery rebuilds all later units from those log positions, so the loss of later units does
-    /// not count as damage.
+    /// The range of a loaded queue is capped at the queue's end offset in `ends`. The caller must
+    /// get `ends` from [`Self::ends`] before it chooses the log positions for the checkpoint file
+    /// `offsets`. Recovery starts at those log positions, so it rebuilds all units after `ends`.
+    /// Losing those units therefore does not count as damage.
     pub(crate) fn durable_ranges(&self, ends: &HashMap<u64, i64>) -> CheckpointedRanges {
         let mut ranges = self.checkpointed_ranges.lock().clone();
         for (topic, queues) in self.queues_by_topic.read().iter() {
             for (queue_id, slot) in queues {
                 if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
-                    // Use `written_until_queue_offset` and not `max_offset`, because units that
-                    // have not been written are not synced either.
+                    // Use `written_until_queue_offset` instead of `max_offset`. `max_offset`
+                    // includes units that have not been written to the files yet, and a sync does
+                    // not cover those units.
                     let inner = queue.inner.lock();
                     let Some(base) = inner.file_start_positions.first() else {
                         continue;
@@ -470,11 +493,11 @@ impl ConsumeQueueStore {
         ranges
     }
 
-    /// Whether `unit`, which is at `offset` in `queue`, points to a record that has the same queue
-    /// and offset.
+    /// Whether `unit`, the entry at `offset` in `queue`, points to a log record that has the same
+    /// queue and offset.
     ///
-    /// Also returns true if there is no record to check: the unit is a filler, or the record has
-    /// expired or is lost.
+    /// Also returns true if there is no record to check: the unit is a *filler* (a placeholder
+    /// without a record), the record has expired, or the record's log file is missing.
     pub(super) fn points_at_its_record(
         &self,
         queue: &ConsumeQueue,

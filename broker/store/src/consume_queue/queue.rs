@@ -16,13 +16,13 @@ pub struct ConsumeQueue {
     /// Next offset to assign. Changed only under the append lock, or by recovery.
     pub(super) next_append_offset: AtomicI64,
     pub(super) min_offset: AtomicI64,
-    /// The offset of the next visible record. It is at least [`min_offset`](field@Self::min_offset)
-    /// and at most [`Self::next_append_offset`].
+    /// The offset that the next record to become visible will have. It is at least
+    /// [`min_offset`](field@Self::min_offset) and at most [`Self::next_append_offset`].
     pub(super) max_offset: AtomicI64,
     /// Whether the queue is in [`ConsumeQueueStore::dirty_queues`].
     pub(super) has_unwritten_units: AtomicBool,
     pub(super) deleted: AtomicBool,
-    /// A bit set of [`REFUSED`] and [`WATCHED`].
+    /// A bit set of [`QUEUE_BEING_DELETED`] and [`QUEUE_BEING_COMPACTED`].
     pub(super) append_control_flags: AtomicU8,
     pub(super) inner: Mutex<ConsumeQueueInner>,
 }
@@ -91,7 +91,7 @@ impl ConsumeQueue {
         self.index_key_prefix_hash
     }
 
-    /// The flags that an append must respect ([`REFUSED`], [`WATCHED`]); 0 for nearly all queues.
+    /// The flags that an append must respect ([`QUEUE_BEING_DELETED`], [`QUEUE_BEING_COMPACTED`]); 0 for nearly all queues.
     pub(crate) fn flags(&self) -> u8 {
         self.append_control_flags.load(Ordering::Relaxed)
     }
@@ -105,11 +105,11 @@ impl ConsumeQueue {
         };
     }
 
-    /// Sets or clears the flag `WATCHED`. While it is set, each record that is appended to this
+    /// Sets or clears the flag `QUEUE_BEING_COMPACTED`. While it is set, each record that is appended to this
     /// queue is compared with the newest record that has the same key. Set the flag only under the
     /// append lock.
     pub(crate) fn watch(&self, is_watched: bool) {
-        self.mark(WATCHED, is_watched);
+        self.mark(QUEUE_BEING_COMPACTED, is_watched);
     }
 
     pub(crate) fn has_files(&self) -> bool {

@@ -4,9 +4,9 @@
 //!
 //! | magic 8 | index files 4, each: number of its name 8 | per queue: topic length 2, topic, queue id 4, first offset on file 8, max offset 8 | CRC 4 |
 //!
-//! A queue may be longer than its [`max_offset`](CheckpointedRange::max_offset) in the table. The
-//! table is valid only if the store's `offsets` file is valid too. The table is deleted before an
-//! operation truncates a queue or deletes the newest index files.
+//! A queue may extend beyond the [`max_offset`](CheckpointedRange::max_offset) that the table
+//! records for it. The table is valid only if the store's `offsets` file is valid too. The store
+//! deletes the table before it truncates a queue or deletes the newest index files.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -18,7 +18,8 @@ const MAGIC: &[u8; 8] = b"RCqtab02";
 /// contain at least this range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CheckpointedRange {
-    /// First offset in the queue's files, whether it is readable or not.
+    /// The first offset that is stored in the queue's files, whether or not its message is still
+    /// readable.
     pub(crate) first_offset: i64,
     /// The queue offset after the last synced offset.
     pub(crate) max_offset: i64,
@@ -33,8 +34,8 @@ pub(crate) struct QueueTable {
     pub(crate) index_file_names: Vec<u64>,
 }
 
-/// Reads the table. If the file is missing or damaged, returns an empty table, so that no queue or
-/// index file is expected to exist.
+/// Reads the queue table from `path`. If the file is missing or damaged, returns an empty table.
+/// The store then does not expect any queue or index file to exist.
 pub(crate) fn read(path: &Path) -> io::Result<QueueTable> {
     let bytes = match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {

@@ -35,7 +35,8 @@ impl CqUnit {
         })
     }
 
-    /// Whether this is a unit or a filler, and not the zeros in the unused part of a file.
+    /// Whether this entry has been written, either as a real unit or as a filler. False for the
+    /// zeros in the unused part of a file.
     pub(crate) fn is_written(self) -> bool {
         self.phy_offset >= 0 && self.size > 0
     }

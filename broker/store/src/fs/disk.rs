@@ -51,8 +51,8 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
-/// Size and free space of a file system in bytes. As in `df`, neither includes the space that is
-/// reserved for root.
+/// The size and the free space of a file system, in bytes. As in `df`, neither value includes the
+/// space that is reserved for root.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUsage {
     /// Used plus available bytes.

@@ -1,5 +1,5 @@
-//! Functions that depend on the operating system. All of them work on Linux. On other systems some
-//! are unavailable, which makes the store slower but no less safe.
+//! Functions that depend on the operating system. All of these functions work on Linux. On other
+//! systems, some functions are unavailable, which makes the store slower but no less safe.
 
 use std::fs::File;
 

@@ -8,8 +8,9 @@ use std::path::Path;
 const OWNER_ONLY: u32 = 0o700;
 const OTHERS: u32 = 0o007;
 
-/// Creates a directory that only its owner can enter. If the directory exists and other users have
-/// access, it is restricted to its owner. That also protects the files that are already in it.
+/// Creates a directory that only its owner can enter. If the directory already exists and is open
+/// to all users, this function restricts it to its owner. The restriction also protects the files
+/// that are already in the directory.
 ///
 /// If only the owner and the group have access, the permissions stay as they are, because an
 /// administrator or Kubernetes (`fsGroup`) has granted that access.

@@ -52,9 +52,10 @@ const MAGIC: &[u8; 8] = b"RCslot01";
 /// The size of a slot is a multiple of this, so that two slots never share a block of the disk.
 const SLOT: usize = 4096;
 
-/// A file that can be changed even if the disk is full. It has two slots, which are overwritten in
-/// turn; the intact slot with the higher sequence number has the current content. A crash during a
-/// write damages only that slot, so the previous content survives in the other.
+/// A file that can be changed even if the disk is full. The file has two slots, which are
+/// overwritten in turn. The current content is in the intact slot with the higher sequence number.
+/// A crash during a write damages only the slot that is being written, so the previous content
+/// survives in the other slot.
 pub struct DoubleBufferedFile {
     path: PathBuf,
     handle: Option<OpenSlots>,
@@ -154,11 +155,12 @@ impl DoubleBufferedFile {
     /// Replaces the file's content. The new content is durable when the function returns. After an
     /// error, the next process that opens the file may read either the old or the new content.
     ///
-    /// The file has two slots, and a save normally overwrites the slot with the older content. In
-    /// two cases, the save replaces the whole file instead:
+    /// The file has two slots, and a save normally overwrites the slot with the older content. A
+    /// crash then damages only that slot. In two cases, the save replaces the whole file instead:
     /// - The content does not fit into a slot.
-    /// - This is the first save of the process. The newer slot may then exist only in the page
-    ///   cache, so the older slot may be the only valid slot on disk.
+    /// - This is the first save of the process, so `handle` is `None`. The previous process may
+    ///   have died before it synced the newer slot. The older slot is then the only valid slot on
+    ///   disk, so overwriting it is not safe.
     ///
     /// If the disk is too full for a new file, the save falls back to overwriting a slot of the
     /// existing file.
@@ -258,7 +260,8 @@ mod tests {
         let mut new = 0;
 
         for cut in changed.chain([SLOT]) {
-            // The first part of the new content, followed by the rest of the old one.
+            // Simulate a torn write: the file has the first part of the new content, followed by
+            // the rest of the old content.
             let torn = [&after[..cut], &before[cut..]].concat();
             fs::write(&path, torn).unwrap();
             match DoubleBufferedFile::read(&path).unwrap().unwrap().as_slice() {
@@ -273,9 +276,9 @@ mod tests {
         assert!(old > 5 && new == 1);
     }
 
-    /// If an earlier process failed to sync its last save, the newest slot may exist only in the
-    /// page cache. The older slot is then the only intact one on disk, so it must not be
-    /// overwritten either.
+    /// A save normally overwrites the older slot. But if an earlier process failed to sync its last
+    /// save, the newest slot may exist only in the page cache. The older slot is then the only
+    /// intact slot on disk. So the first save of a process must overwrite neither slot.
     #[test]
     fn the_first_save_of_a_process_overwrites_neither_slot() {
         let dir = tempfile::tempdir().unwrap();

@@ -13,27 +13,12 @@ use crate::fs::disk::RealDisk;
 ///
 /// The index is stored in two parts, a table and a journal. The first byte of the input selects how
 /// many entries go into the table; the other entries go into the journal.
-///
-/// In the input, each entry is a length byte followed by the content. In the files, an entry is its
-/// length, its content, its length again, and a CRC.
 pub fn light_queues(bytes: &[u8]) {
-    let Some((&table_entry_count, mut rest)) = bytes.split_first() else {
+    let Some((&table_entry_count, rest)) = bytes.split_first() else {
         return;
     };
 
-    let mut entries = Vec::new();
-    while let Some((content, after)) = rest
-        .split_first()
-        .and_then(|(&length, rest)| rest.split_at_checked(length.into()))
-    {
-        // The stored length includes the two 2-byte lengths and the 4-byte CRC.
-        let length = (content.len() as u16 + 8).to_be_bytes();
-        entries.push(with_crc(&[&length, content, &length].concat()));
-        rest = after;
-    }
-
-    // The bytes that are left over become a damaged last entry.
-    entries.push(rest.to_vec());
+    let entries = encode_entries(rest);
 
     let (table, journal) = entries.split_at(usize::from(table_entry_count) % entries.len());
     let root = temp_dir();
@@ -47,32 +32,8 @@ pub fn light_queues(bytes: &[u8]) {
     let open = || LightQueueIndex::open(dir.clone(), SEGMENT, Arc::new(RealDisk), includes_all_lmq);
     let index = open().unwrap_or_else(|e| panic!("a damaged index is rebuilt: {e}"));
 
-    // Read both ends of each queue, and add a unit to the queue.
-    const MAX_QUEUES: usize = 16;
-    const MAX_UNITS: usize = 7;
-    let indexed_log_end = index.covered();
-    let store_timestamp = 1;
-    let unit = CqUnit {
-        phy_offset: indexed_log_end as i64,
-        size: 100,
-        tags_code: 0,
-    };
-    for parent_topic in index.parents() {
-        let (first_page, _next_cursor) = index.page(&parent_topic, 0, MAX_QUEUES);
-        for (queue, offsets) in first_page {
-            for offset in [offsets.min_offset, offsets.max_offset - 1] {
-                let mut units = Vec::new();
-                let _ = index.units(&queue, offset, MAX_UNITS, &mut units);
-                assert!(units.len() <= MAX_UNITS);
-            }
-            index.push(
-                &queue,
-                index.get(&queue).max_offset(),
-                unit,
-                store_timestamp,
-            );
-        }
-    }
+    let indexed_log_end = index.indexed_until();
+    read_and_extend_queues(&index, indexed_log_end);
 
     // Expire the first quarter of the log, and truncate its second half. These steps may fail, but
     // must not panic.
@@ -83,6 +44,52 @@ pub fn light_queues(bytes: &[u8]) {
 
     drop(index);
     open().unwrap_or_else(|e| panic!("{e}"));
+}
+
+/// Converts fuzz input to the entries of a light queue index.
+///
+/// In the input, each entry is a length byte followed by the content. In the files, an entry is its
+/// length, its content, its length again, and a CRC.
+fn encode_entries(mut input: &[u8]) -> Vec<Vec<u8>> {
+    let mut entries = Vec::new();
+    while let Some((&content_len, rest)) = input.split_first()
+        && let Some((content, rest)) = rest.split_at_checked(content_len.into())
+    {
+        // The stored length includes the two 2-byte lengths and the 4-byte CRC.
+        let length = (content.len() as u16 + 8).to_be_bytes();
+        entries.push(with_crc(&[&length, content, &length].concat()));
+        input = rest;
+    }
+
+    // The bytes that are left over become a damaged last entry.
+    entries.push(input.to_vec());
+    entries
+}
+
+/// Exercises some queues of each parent topic. For each queue, reads the units at both ends, and
+/// then appends a unit for a message at the log position `log_end`.
+fn read_and_extend_queues(index: &LightQueueIndex, log_end: u64) {
+    const MAX_QUEUES: usize = 16;
+    const MAX_UNITS: usize = 7;
+    let store_timestamp = 1;
+    let unit = CqUnit {
+        phy_offset: log_end as i64,
+        size: 100,
+        tags_code: 0,
+    };
+
+    for parent_topic in index.parents() {
+        let (first_page, _next_cursor) = index.page(&parent_topic, 0, MAX_QUEUES);
+        for (queue, offsets) in first_page {
+            for offset in [offsets.min_offset, offsets.max_offset - 1] {
+                let mut units = Vec::new();
+                let _ = index.units(&queue, offset, MAX_UNITS, &mut units);
+                assert!(units.len() <= MAX_UNITS);
+            }
+            let next_offset = index.get(&queue).max_offset();
+            index.push(&queue, next_offset, unit, store_timestamp);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Fuzz targets for the Raft log of a dledger group member. They cover both our log format and that
 //! of Apache's broker.
 //!
-//! The input describes a valid log and changes to it. Checksums are computed after the changes.
+//! The fuzz input describes a valid log, and changes that damage the log. Checksums are computed
+//! after the changes have been applied.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,9 +20,9 @@ use crate::java_dledger::{JavaDLedgerPaths, JavaDLedgerStore};
 use crate::log_files::{init_dledger_group, normalize_dledger_log};
 use crate::recovery::format_check::JAVA_ENTRY_MAGIC;
 
-/// The size of a *step*, the part of the fuzz input that describes one log entry. A step has the
-/// length of the message (1 byte), a selector for the field to change (1 byte), and the new value
-/// of that field (8 bytes).
+/// The size of a *step* in bytes. A step is the part of the fuzz input that describes one log
+/// entry. It consists of the length of the message (1 byte), a selector for the field to change (1
+/// byte), and the new value of that field (8 bytes).
 const STEP: usize = 10;
 const MAX_ENTRIES: usize = 32;
 
@@ -49,7 +50,10 @@ fn write_log(
     for &[length, damage_kind, ref damage_value @ ..] in steps {
         let message = vec![1; 4 * usize::from(length)];
         let damage_value = u64::from_be_bytes(*damage_value);
-        let frame_len = FRAME_HEADER + encoded_record(0, 0, &message).len();
+
+        // A record's length does not depend on its queue offset or log position.
+        let (queue_offset, any_position) = (0, 0);
+        let frame_len = FRAME_HEADER + encoded_record(queue_offset, any_position, &message).len();
 
         // If the entry does not fit into the current segment, pad that segment and start the next
         // one.
@@ -59,7 +63,8 @@ fn write_log(
             log.resize(log.len().next_multiple_of(SEGMENT as usize), 0);
         }
 
-        let mut body = encoded_record(0, (log.len() + FRAME_HEADER) as u64, &message);
+        let record_position = (log.len() + FRAME_HEADER) as u64;
+        let mut body = encoded_record(queue_offset, record_position, &message);
         let mut frame = RaftFrameHeader {
             index: index.wrapping_add(1),
             term,
@@ -70,10 +75,13 @@ fn write_log(
         };
 
         // Damage the entry according to `damage_kind`:
-        // - 1 to 5 set a field of the header, and the checksums stay valid;
+        // - 1 to 5 set a field of the header to `damage_value`, and the checksums stay valid;
         // - 6 overwrites a byte of the body, and the checksums stay valid;
         // - 7 overwrites a byte of the encoded header, which breaks the header's checksum;
         // - any other kind leaves the entry intact.
+        //
+        // For the kinds 6 and 7, the lowest byte of `damage_value` is the byte to write, and the
+        // other bytes select the position to overwrite.
         let byte_index = (damage_value >> 8) as usize;
         let byte = damage_value as u8;
         let body_index = byte_index % body.len();
@@ -95,6 +103,7 @@ fn write_log(
 
         log.extend(header_bytes.into_iter().chain(body));
 
+        // The next entry continues from this entry's index and term, even if they are damaged.
         (index, term) = (frame.index, frame.term);
     }
 
@@ -144,7 +153,7 @@ pub fn raft_log(bytes: &[u8]) {
 fn use_log(dir: &Path) -> Result<(), StoreError> {
     let log = CommitLogSegments::open(dir.to_owned(), SEGMENT, Arc::new(RealDisk))?;
     let log = Arc::new(log);
-    let compacted = frame::prepare(&log)?;
+    let compacted = frame::prepare_recovery(&log)?;
     let end = scan(&log, log.min_offset(), u64::MAX, |_, _, _| Ok(()))?;
     let end = frame::unpadded_end(&log, end)?;
     let table = RaftFramePositionIndex::open(Arc::clone(&log), compacted, end)?;
@@ -163,7 +172,7 @@ fn use_log(dir: &Path) -> Result<(), StoreError> {
     if let Some(middle) = positions.get(positions.len() / 2) {
         table.truncate_to(*middle, read)?;
     }
-    table.compact(read).map(drop)
+    table.compact_oldest_segment(read).map(drop)
 }
 
 /// The header that the DLedger library writes.

@@ -44,11 +44,11 @@ pub fn timers(bytes: &[u8]) {
     use_index(dir, stored.read_time_ms, Vec::new()).unwrap_or_else(|e| panic!("{e}"));
 }
 
-/// Opens the index, and adds `entries` and duplicates of the entries that the index already has.
-/// Then takes all entries out of the index.
+/// Opens the timer index and adds `entries` to it. Also adds a duplicate of each entry that the
+/// index already has. Then takes all entries out of the index.
 fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io::Result<()> {
     let mut index = TimerIndex::open(dir.to_owned(), from_ms)?;
-    entries.extend(index.only_in(from_ms, 0..u64::MAX)?);
+    entries.extend(index.entries_stored_only_in(from_ms, 0..u64::MAX)?);
     index.add(&entries)?;
     index.for_each(from_ms, |_| Ok(()))?;
     index.skip_until(from_ms)?;

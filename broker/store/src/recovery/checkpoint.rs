@@ -12,10 +12,12 @@ use crate::fs::disk::read_full_at;
 const CHECKPOINT_LEN: u64 = 4096;
 const CHECKPOINT_FIELDS: usize = 40;
 
-/// The content of upstream's file `checkpoint`, encoded as big-endian 64-bit integers from byte 0.
-/// It has three store timestamps: those of the newest records that are durable in the log
-/// (`physic`), in the queues (`logics`) and in the index. It also has two log positions that this
-/// broker does not use.
+/// The content of upstream's file `checkpoint`. The fields are big-endian 64-bit integers, starting
+/// at byte 0.
+///
+/// Three fields are store timestamps. Each belongs to the newest record that is durable in one part
+/// of the store: the log (`physic`), the queues (`logics`) or the index. The other two fields are
+/// log positions that this broker does not use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreCheckpoint {
     pub(crate) physic_msg_timestamp: i64,
@@ -28,8 +30,8 @@ pub(crate) struct StoreCheckpoint {
 /// The start of the year 2100. A timestamp at or after this time is treated as damaged.
 const MAX_TIMESTAMP_MS: i64 = 4_102_444_800_000;
 
-/// A safety margin that upstream subtracts from the log's or the queues' timestamp, whichever is
-/// older (`StoreCheckpoint.getMinTimestamp`).
+/// A safety margin. Upstream takes the older of the log's and the queues' checkpoint timestamps,
+/// and subtracts this margin from it (`StoreCheckpoint.getMinTimestamp`).
 pub(crate) const SAFETY_MS: i64 = 3_000;
 
 impl StoreCheckpoint {
@@ -49,8 +51,8 @@ impl StoreCheckpoint {
     }
 
     /// Decodes the file. If one of the three timestamps is damaged, returns a checkpoint of zeros,
-    /// which means "unknown". A timestamp in the future would make recovery start too late in the
-    /// log.
+    /// which means "unknown". A damaged timestamp could lie in the future, and recovery would then
+    /// start too late in the log.
     fn decode(bytes: &[u8; CHECKPOINT_FIELDS]) -> Self {
         let field = |i: usize| crate::commit_log::record::i64_at(bytes, i * 8).unwrap_or(0);
         let is_damaged = (0..3).any(|i| !(0..MAX_TIMESTAMP_MS).contains(&field(i)));
@@ -64,7 +66,8 @@ impl StoreCheckpoint {
         }
     }
 
-    /// Log and queues are on disk for all records up to this store timestamp.
+    /// Returns the store timestamp up to which all records are on disk, both in the log and in the
+    /// queues.
     pub(crate) fn safe_timestamp(&self) -> i64 {
         (self.physic_msg_timestamp.min(self.logics_msg_timestamp) - SAFETY_MS).max(0)
     }
@@ -75,7 +78,7 @@ impl StoreCheckpoint {
 /// that copy, another broker has used this store in the meantime, and the offsets are invalid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CrashRecoveryCheckpoint {
-    pub(crate) checkpoint: StoreCheckpoint,
+    pub(crate) apache_checkpoint: StoreCheckpoint,
     pub(crate) os_boot_id: [u8; 16],
     /// Queues and index contain everything below this position, at least in the page cache.
     pub(crate) dispatched_phy_offset: u64,
@@ -86,15 +89,15 @@ pub(crate) struct CrashRecoveryCheckpoint {
     /// Recovery checks that this record still exists.
     pub(crate) last_record_phy_offset: u64,
     pub(crate) queue_count: u64,
-    /// Start of the last record in the index, or `u64::MAX` if the index is empty.
+    /// The log position of the last indexed record, or `u64::MAX` if the index is empty.
     pub(crate) last_indexed_phy_offset: u64,
     /// The table of queues includes the records below this position. No queue was deleted or
     /// truncated after the log had reached this position.
-    pub(crate) queue_manifest_end_phy_offset: u64,
+    pub(crate) queue_table_end_phy_offset: u64,
     /// The [fingerprint](super::identity) of the record at `last_record_phy_offset`.
     pub(crate) last_record_fingerprint: u32,
-    /// The fingerprint of the log file in which the synced part of the log ends. It identifies the
-    /// log even if the last record was lost in a power cut.
+    /// The fingerprint of the log file that contains the end of the synced data. This fingerprint
+    /// identifies the log even if the last record was lost in a power cut.
     pub(crate) synced_file_fingerprint: u32,
 }
 
@@ -120,7 +123,7 @@ impl CrashRecoveryCheckpoint {
         };
 
         put(OFFSETS_MAGIC);
-        put(&self.checkpoint.encode());
+        put(&self.apache_checkpoint.encode());
         put(&self.os_boot_id);
         for field in [
             self.dispatched_phy_offset,
@@ -128,7 +131,7 @@ impl CrashRecoveryCheckpoint {
             self.last_record_phy_offset,
             self.queue_count,
             self.last_indexed_phy_offset,
-            self.queue_manifest_end_phy_offset,
+            self.queue_table_end_phy_offset,
             self.last_record_fingerprint.into(),
             self.synced_file_fingerprint.into(),
         ] {
@@ -140,7 +143,8 @@ impl CrashRecoveryCheckpoint {
         out
     }
 
-    /// Reads the files of a store that a broker may be using, and changes nothing.
+    /// Reads the files `checkpoint` and `offsets` without changing anything. A broker may be using
+    /// the store at the same time.
     pub(crate) fn read(root: &Path) -> Result<CheckpointReadResult, StoreError> {
         let read = |name: &str| match fs::read(root.join(name)) {
             Ok(bytes) => Ok(bytes),
@@ -154,7 +158,7 @@ impl CrashRecoveryCheckpoint {
 
         Ok(match saved_offsets {
             None => CheckpointReadResult::Unavailable,
-            Some(offsets) if Some(offsets.checkpoint) == checkpoint => {
+            Some(offsets) if Some(offsets.apache_checkpoint) == checkpoint => {
                 CheckpointReadResult::Valid(offsets)
             }
             Some(_) => CheckpointReadResult::Outdated,
@@ -173,7 +177,9 @@ impl CrashRecoveryCheckpoint {
             Some(crate::commit_log::record::i64_at(content, fields_start + i * 8)? as u64)
         };
         Some(Self {
-            checkpoint: StoreCheckpoint::decode(content[8..8 + CHECKPOINT_FIELDS].try_into().ok()?),
+            apache_checkpoint: StoreCheckpoint::decode(
+                content[8..8 + CHECKPOINT_FIELDS].try_into().ok()?,
+            ),
             os_boot_id: content[8 + CHECKPOINT_FIELDS..fields_start]
                 .try_into()
                 .ok()?,
@@ -182,7 +188,7 @@ impl CrashRecoveryCheckpoint {
             last_record_phy_offset: field(2)?,
             queue_count: field(3)?,
             last_indexed_phy_offset: field(4)?,
-            queue_manifest_end_phy_offset: field(5)?,
+            queue_table_end_phy_offset: field(5)?,
             last_record_fingerprint: field(6)?.try_into().ok()?,
             synced_file_fingerprint: field(7)?.try_into().ok()?,
         })
@@ -205,8 +211,8 @@ pub fn boot_id() -> [u8; 16] {
     id
 }
 
-/// Whether the machine has not been rebooted since `saved_id` was saved. Returns false if the
-/// system has no boot id, because a power loss cannot be excluded then.
+/// Whether the machine is still in the same boot as when `saved_id` was saved. Returns false if the
+/// system has no boot id, because a power loss cannot be ruled out in that case.
 pub fn is_same_boot(saved_id: &[u8; 16]) -> bool {
     is_known_and_equal(saved_id, &boot_id())
 }
@@ -217,13 +223,15 @@ fn is_known_and_equal(saved_id: &[u8; 16], current_id: &[u8; 16]) -> bool {
 
 /// The open files `checkpoint` and `offsets`.
 pub(crate) struct StoreCheckpointFiles {
-    checkpoint: File,
-    crash_recovery_checkpoint: File,
+    checkpoint_file: File,
+    offsets_file: File,
 }
 
 impl StoreCheckpointFiles {
-    /// Opens or creates the files `checkpoint` and `offsets`. Returns the open files, the
-    /// checkpoint from the first file, and the saved offsets from the second file.
+    /// Opens or creates two files. `checkpoint` has the format of Apache's broker. `offsets` has
+    /// this broker's own offsets for crash recovery.
+    ///
+    /// Returns the open files, the checkpoint, and the saved offsets.
     ///
     /// The saved offsets are `None` if they are missing or damaged, or if they were saved together
     /// with a different checkpoint.
@@ -241,55 +249,53 @@ impl StoreCheckpointFiles {
                 .map_err(|e| StoreError::io("open", path, e))
         };
         let files = Self {
-            checkpoint: open("checkpoint")?,
-            crash_recovery_checkpoint: open("offsets")?,
+            checkpoint_file: open("checkpoint")?,
+            offsets_file: open("offsets")?,
         };
 
         let checkpoint_path = root.join("checkpoint");
 
         // A new, empty file gives a checkpoint of zeros.
         let mut checkpoint_bytes = [0; CHECKPOINT_FIELDS];
-        read_full_at(&files.checkpoint, &mut checkpoint_bytes, 0)
+        read_full_at(&files.checkpoint_file, &mut checkpoint_bytes, 0)
             .map_err(|e| StoreError::io("read", &checkpoint_path, e))?;
 
         // Extend the file `checkpoint` to the length that it has in Apache's broker.
         let length = files
-            .checkpoint
+            .checkpoint_file
             .metadata()
             .map_err(|e| StoreError::io("look at", &checkpoint_path, e))?
             .len();
         if length < CHECKPOINT_LEN {
             files
-                .checkpoint
+                .checkpoint_file
                 .set_len(CHECKPOINT_LEN)
                 .map_err(|e| StoreError::io("extend", &checkpoint_path, e))?;
         }
         let checkpoint = StoreCheckpoint::decode(&checkpoint_bytes);
 
         let mut offsets_bytes = [0; OFFSETS_LEN];
-        read_full_at(&files.crash_recovery_checkpoint, &mut offsets_bytes, 0)
+        read_full_at(&files.offsets_file, &mut offsets_bytes, 0)
             .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
         let offsets = CrashRecoveryCheckpoint::decode(&offsets_bytes)
-            .filter(|saved| saved.checkpoint == checkpoint);
+            .filter(|saved| saved.apache_checkpoint == checkpoint);
         Ok((files, checkpoint, offsets))
     }
 
     pub(crate) fn write(&self, offsets: &CrashRecoveryCheckpoint) -> io::Result<()> {
-        self.checkpoint
-            .write_all_at(&offsets.checkpoint.encode(), 0)?;
-        self.crash_recovery_checkpoint
-            .write_all_at(&offsets.encode(), 0)
+        self.checkpoint_file
+            .write_all_at(&offsets.apache_checkpoint.encode(), 0)?;
+        self.offsets_file.write_all_at(&offsets.encode(), 0)
     }
 
     /// Invalidates the saved offsets by overwriting them with zeros.
-    pub(crate) fn invalidate_offsets(&self) -> io::Result<()> {
-        self.crash_recovery_checkpoint
-            .write_all_at(&[0; OFFSETS_LEN], 0)
+    pub(crate) fn invalidate_recovery_checkpoint(&self) -> io::Result<()> {
+        self.offsets_file.write_all_at(&[0; OFFSETS_LEN], 0)
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.checkpoint.sync_data()?;
-        self.crash_recovery_checkpoint.sync_data()
+        self.checkpoint_file.sync_data()?;
+        self.offsets_file.sync_data()
     }
 }
 
@@ -316,14 +322,14 @@ mod tests {
         };
 
         let offsets = CrashRecoveryCheckpoint {
-            checkpoint,
+            apache_checkpoint: checkpoint,
             os_boot_id: boot_id(),
             dispatched_phy_offset: 7,
             dispatch_synced_phy_offset: 5,
             last_record_phy_offset: 3,
             queue_count: 2,
             last_indexed_phy_offset: 3,
-            queue_manifest_end_phy_offset: 6,
+            queue_table_end_phy_offset: 6,
             last_record_fingerprint: u32::MAX,
             synced_file_fingerprint: 9,
         };
@@ -336,19 +342,16 @@ mod tests {
             CHECKPOINT_LEN
         );
 
-        files
-            .crash_recovery_checkpoint
-            .write_all_at(&[0xff], 60)
-            .unwrap();
+        files.offsets_file.write_all_at(&[0xff], 60).unwrap();
         assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
 
         files
             .write(&CrashRecoveryCheckpoint {
-                checkpoint,
+                apache_checkpoint: checkpoint,
                 ..Default::default()
             })
             .unwrap();
-        files.checkpoint.write_all_at(&[1], 30).unwrap();
+        files.checkpoint_file.write_all_at(&[1], 30).unwrap();
         assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
     }
 }

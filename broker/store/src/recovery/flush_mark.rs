@@ -1,15 +1,16 @@
-//! Saves the position up to which the log was synced. The next broker process reads it, unless the
-//! machine has rebooted in between.
+//! The file `flushed`, which stores the position up to which the log was synced. The next broker
+//! process uses this file, unless the machine has rebooted in between.
 //!
 //! If writing a page to disk fails, Linux marks the page as clean. The page can still be read, and
 //! a later fdatasync succeeds without writing it, so a power cut loses the page. Therefore, after a
 //! process has died, a sync alone does not make its unsynced data durable. The next process first
 //! writes that data again ([`CommitLogSegments::rewrite`]).
 //!
-//! For queues and index this effort is not needed: after a failure their pages are removed from the
-//! page cache, and missing content is rebuilt from the log.
+//! The consume queues and the key index do not have to be written again. After a failure, their
+//! pages are removed from the page cache, and missing content is rebuilt from the log.
 //!
-//! After a restart of the machine everything is read from disk, and this file has no meaning.
+//! After a reboot, the page cache is empty and everything is read from disk, so the file `flushed`
+//! no longer applies.
 //!
 //! | magic 8 | boot id 16 | position 8 | a sync failed 1 | CRC 4 |
 //!
@@ -33,13 +34,14 @@ const MAGIC: &[u8; 8] = b"RCflsh01";
 const LEN: usize = 8 + 16 + 8 + 1 + 4;
 const FILE: &str = "flushed";
 
-/// The content of the file `flushed`, as the last process on this boot of the machine saved it.
+/// The content of the file `flushed`, as saved by the most recent broker process since the machine
+/// booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SavedCommitLogFlushState {
     /// The log was synced up to this position.
     pub(crate) flushed_offset: u64,
-    /// A write or a sync failed. Data that was not synced can disappear when it leaves the page
-    /// cache.
+    /// Whether the store has failed, for example in a write or a sync. If so, data that was not
+    /// synced can be lost when it is evicted from the page cache.
     pub(crate) io_failed: bool,
 }
 
@@ -55,8 +57,8 @@ impl SavedCommitLogFlushState {
         out
     }
 
-    /// Reads the file of a store that a broker may be using. Returns `None` if the file is missing
-    /// or damaged, or was written before the last reboot.
+    /// Reads the file `flushed` of the store in `root`, even while a broker is using that store.
+    /// Returns `None` if the file is missing or damaged, or was written before the last reboot.
     pub(crate) fn read(root: &Path) -> Result<Option<Self>, StoreError> {
         let path = root.join(FILE);
         match fs::read(&path) {
@@ -70,8 +72,9 @@ impl SavedCommitLogFlushState {
 
     fn decode(bytes: &[u8; LEN], boot: [u8; 16]) -> Option<Self> {
         let (content, crc) = bytes.split_at(LEN - 4);
-        // A system without boot ids uses a boot id of zeros. Such an id counts as a match here (it
-        // does not for the file `offsets`), so on that system this file stays valid after a reboot.
+        // On a system without boot ids, the boot id consists of zeros and always matches. So on
+        // such a system, this file stays valid after a reboot. (For the file `offsets`, in
+        // contrast, a boot id of zeros never matches.)
         let is_valid = content.starts_with(MAGIC)
             && content[8..24] == boot
             && crc32fast::hash(content).to_be_bytes() == crc;
@@ -139,8 +142,8 @@ impl CommitLogFlushStateFile {
         self.change(|state| state.flushed_offset = flushed_offset)
     }
 
-    /// Records a successful sync. If the file cannot be updated because the disk is full, it keeps
-    /// an older position, which is safe.
+    /// Records a successful sync of the log. If the file `flushed` cannot be updated because the
+    /// disk is full, the file keeps an older position, which is safe.
     pub(crate) fn record_sync(&self, flushed_offset: u64) {
         let result = self.change(|state| {
             *state = SavedCommitLogFlushState {
@@ -183,8 +186,8 @@ pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Resu
         }
 
         let file = File::open(entry.path())?;
-        // Modified pages stay in the page cache until they are written. Pages whose write failed
-        // count as clean and are removed.
+        // Sync the file first, because dirty pages cannot be dropped from the page cache. Pages
+        // whose write has failed count as clean, so they are dropped even if the sync fails.
         if let Err(error) = disk.sync_data(&file) {
             tracing::warn!(%error, path = %entry.path().display(), "a file could not be synced");
         }

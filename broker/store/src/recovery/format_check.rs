@@ -47,7 +47,8 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
     }
 
     // With `storePathDLedgerCommitLog`, the Java broker's log can also be in this broker's own log
-    // directory. There, only the content of the first file shows which broker wrote the log.
+    // directory. In that directory, only the content of the first file shows which broker wrote the
+    // log. `raft_log` is set if this broker is a DLedger member.
     let log_dir = config.commit_log_dir();
     let base_offsets = numbered_files(&log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
     if config.raft_log.is_some()
@@ -196,8 +197,9 @@ fn has_entries(dir: &Path) -> Result<bool, StoreError> {
 mod tests {
     use super::*;
 
-    /// Tests one file at a time: each file that a 5.3.3 broker with `storeType=defaultRocksDB`
-    /// leaves behind, and the files of other unsupported kinds of store.
+    /// Checks the error for each file that reveals an unsupported kind of store, one file at a
+    /// time. The files include those that a 5.3.3 broker with `storeType=defaultRocksDB` leaves
+    /// behind.
     #[test]
     fn unsupported_store_formats_are_named_in_the_error() {
         for (file, sentence) in [

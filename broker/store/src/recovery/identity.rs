@@ -46,12 +46,12 @@ pub(super) fn has_fingerprint(
     Ok(fingerprint(&head) == expected)
 }
 
-/// Fails if the store has consume queues, but the log that they point into is missing entirely.
-/// Does not change any file.
+/// Fails if the store has consume queues, but its commit log is missing entirely. Does not change
+/// any file.
 pub(crate) fn check_log_exists(config: &StoreConfig) -> Result<(), StoreError> {
     let log_dir = config.commit_log_dir();
     let queues_dir = config.root.join("consumequeue");
-    if !is_log_empty(&config.root, &log_dir)? {
+    if !has_log_lost_content(&config.root, &log_dir)? {
         return Ok(());
     }
 
@@ -79,15 +79,16 @@ pub(crate) fn check_log_exists(config: &StoreConfig) -> Result<(), StoreError> {
 /// record. The content is lost in two cases:
 ///
 /// - The log directory has no log files.
-/// - All log files are blank, although the saved offsets say that records in them were synced.
-fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
+/// - All log files are blank, although the recovery checkpoint says that records in them were
+///   synced.
+fn has_log_lost_content(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     let list_error = |e| StoreError::io("list", log_dir, e);
 
-    // Collect the range of positions and the path of each blank file. Any file that begins with
-    // data shows that the log exists.
+    // Collect each blank file, with the range of log positions that it covers. A file of length 0
+    // counts as missing. If any file begins with data, the content is not lost.
     let mut blank_files = Vec::new();
-    for base in numbered_files(log_dir).map_err(list_error)? {
-        let path = log_dir.join(file_name(base));
+    for file_start in numbered_files(log_dir).map_err(list_error)? {
+        let path = log_dir.join(file_name(file_start));
         let length = fs::metadata(&path).map_err(list_error)?.len();
         if length == 0 {
             continue;
@@ -95,7 +96,7 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
         if !is_blank_at(&path, 0)? {
             return Ok(false);
         }
-        blank_files.push((base..base + length, path));
+        blank_files.push((file_start..file_start + length, path));
     }
 
     let Some((first_range, _)) = blank_files.first() else {
@@ -103,18 +104,19 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     };
 
     // A power cut can also leave a file blank, but only if nothing in the file was synced. So blank
-    // files prove a loss only if the saved offsets report a synced position past the start of the
+    // files prove a loss only if the checkpoint reports a synced position past the start of the
     // first file.
-    let CheckpointReadResult::Valid(saved_offsets) = CrashRecoveryCheckpoint::read(root)? else {
+    let CheckpointReadResult::Valid(checkpoint) = CrashRecoveryCheckpoint::read(root)? else {
         return Ok(false);
     };
-    if saved_offsets.dispatch_synced_phy_offset <= first_range.start {
+    if checkpoint.dispatch_synced_phy_offset <= first_range.start {
         return Ok(false);
     }
 
-    // The files may only look blank because their first block is damaged. In that case the last
-    // record still exists, so check whether its position is blank, too.
-    let last_record_position = saved_offsets.last_record_phy_offset;
+    // A file also looks blank if only its first block is damaged. The log's last record would then
+    // still exist. So the content is lost only if that record is zeroed too, or lies in none of the
+    // files.
+    let last_record_position = checkpoint.last_record_phy_offset;
     match blank_files
         .iter()
         .find(|(range, _)| range.contains(&last_record_position))
@@ -124,7 +126,8 @@ fn is_log_empty(root: &Path, log_dir: &Path) -> Result<bool, StoreError> {
     }
 }
 
-/// Whether the file has only zeros at `position`, where a record or a Raft frame would begin.
+/// Whether the file has only zeros at `position`. That position is one at which a record or a Raft
+/// frame would begin.
 fn is_blank_at(path: &Path, position: u64) -> Result<bool, StoreError> {
     let mut head = [0; FRAME_HEADER];
     File::open(path)

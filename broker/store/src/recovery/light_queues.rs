@@ -9,11 +9,12 @@ use crate::config::StoreConfig;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit};
 use crate::error::StoreError;
 
-/// Makes the index of the light queues end at `replay_start`, the log position from which recovery
-/// replays the records for all queues. Index entries past that position are removed. Missing
-/// entries before it are rebuilt from the log.
+/// Prepares the light queues for recovery's replay of the log, which begins at the log position
+/// `replay_start`. *Light queues* have no files of their own, but share one index. That index must
+/// end exactly at `replay_start`. So later entries are removed, and missing earlier entries are
+/// rebuilt from the log.
 ///
-/// `may_be_foreign_log` says whether Apache's broker may have written the log.
+/// `may_be_foreign_log` says whether the log may be *foreign*, that is, written by Apache's broker.
 pub(super) fn catch_up(
     log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
@@ -24,8 +25,8 @@ pub(super) fn catch_up(
     let light_index = &queues.light_queue_index;
     let log_start = log.min_offset();
 
-    // Apache's broker keeps light queues in ordinary queue files. This broker uses the index
-    // instead.
+    // Apache's broker has no such index, and keeps light queues in ordinary queue files. So if a
+    // light queue has files, Apache's broker may have used this store.
     let has_apache_files = !queues.light_queues_with_files().is_empty();
     // Apache's broker can also keep light queues in RocksDB, which leaves no queue files. So with
     // `enableLmq`, any foreign log may have light queues.
@@ -33,20 +34,20 @@ pub(super) fn catch_up(
         light_index.has_files() || has_apache_files || (may_be_foreign_log && config.enable_lmq);
     if !may_have_light_queues {
         // There is nothing to index, so mark the index as complete without scanning the log.
-        light_index.cover(replay_start);
+        light_index.mark_indexed_until(replay_start);
         return Ok(());
     }
 
     // Rebuild the index from the start of the log if Apache's broker has used the store, or if the
     // index ends before the log begins.
-    if has_apache_files || light_index.covered() < log_start {
+    if has_apache_files || light_index.indexed_until() < log_start {
         light_index.clear()?;
-        light_index.cover(log_start);
+        light_index.mark_indexed_until(log_start);
     }
 
     // Cut off any index entries past the start of the replay. If the index ends earlier, scan the
     // log from the end of the index.
-    let scan_start = light_index.covered().min(replay_start).max(log_start);
+    let scan_start = light_index.indexed_until().min(replay_start).max(log_start);
     light_index.truncate_to(scan_start, log_start)?;
     if scan_start < replay_start {
         tracing::info!(
@@ -61,8 +62,9 @@ pub(super) fn catch_up(
     Ok(())
 }
 
-/// Adds a record to the index of each of its light queues. A special kind of record, a removal,
-/// instead removes the queues that it names.
+/// Adds a record to its *light queues*. These are queues without files of their own, which share
+/// one index. If the record is a *removal* record, the light queues that it names are removed
+/// instead.
 pub(super) fn dispatch(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -70,9 +72,13 @@ pub(super) fn dispatch(
 ) -> Result<(), StoreError> {
     let light_index = &queues.light_queue_index;
 
-    // The record's properties name its light queues. A record that was sent directly to a light
-    // queue also belongs to the queue that its topic names.
+    // The record's properties name its light queues, each with the record's offset in that queue.
+    // In a removal record, each offset is the marker `REMOVED`, which makes `push` below remove the
+    // queue.
     let mut queue_names_and_offsets = lmq::lmq_offsets(record);
+
+    // A record can also be sent directly to a light queue. The record's topic is then the name of
+    // that queue.
     let is_sent_to_light_queue = light_index.owns(record.topic)
         && record.queue_id == 0
         && record::enters_queue(record.sys_flag);

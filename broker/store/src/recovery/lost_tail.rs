@@ -1,5 +1,5 @@
-//! A marker that records that the log may have lost its tail, including records that consumers have
-//! already read.
+//! The lost-tail marker. It records that the log may have lost its tail, and that consumers may
+//! already have read some of the lost records.
 //!
 //! The marker must survive restarts until a master has handled the loss, so the marker is an empty
 //! file in the store's directory. An administrator may also set the marker by creating that file.

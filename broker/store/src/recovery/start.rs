@@ -10,19 +10,19 @@ pub(super) struct StoreRecoveryInputs {
     /// End of the last log file that has content.
     pub(super) last_segment_end: u64,
     pub(super) was_clean_shutdown: bool,
-    /// The saved offsets, which say where recovery may start. `None` unless the log still has the
-    /// last record that they refer to.
-    pub(super) recovery_checkpoint: Option<CrashRecoveryCheckpoint>,
-    /// Whether all data that `recovery_checkpoint` describes is known to be intact. That is the
+    /// The *saved offsets* from the file `offsets`, which say where recovery may start. They are
+    /// present only if the log still contains the last record that they refer to.
+    pub(super) matching_saved_offsets: Option<CrashRecoveryCheckpoint>,
+    /// Whether all data that `matching_saved_offsets` describes is known to be intact. That is the
     /// case if the stop was clean, or if the machine has not been rebooted since the stop.
     pub(super) is_checkpointed_data_intact: bool,
-    /// The end of the synced records. It is set only if the log still has those records, but has
-    /// lost newer ones.
+    /// The position at which the synced part of the log ends. It is set only if the log still has
+    /// all synced records, but has lost records after them.
     pub(super) records_lost_after_phy_offset: Option<u64>,
     /// Number of queues on disk.
     pub(super) queue_count: u64,
-    /// Whether the saved offsets and the queues belong to another log, because they describe
-    /// records that this log does not have.
+    /// Whether the saved offsets and the queues belong to another log. Recovery concludes this if
+    /// they describe records that this log does not have.
     pub(super) is_other_log: bool,
 }
 
@@ -38,30 +38,31 @@ pub(super) enum QueueRecoveryStart {
 
 impl StoreRecoveryInputs {
     /// The saved offsets, if none of the data that they describe can be missing.
-    pub(super) fn complete_offsets(&self) -> Option<&CrashRecoveryCheckpoint> {
-        self.recovery_checkpoint
+    pub(super) fn intact_offsets(&self) -> Option<&CrashRecoveryCheckpoint> {
+        self.matching_saved_offsets
             .as_ref()
             .filter(|_| self.is_checkpointed_data_intact)
     }
 
     /// Whether the disk has fewer queues than the number that is recorded in the saved offsets.
     pub(super) fn lacks_queues(&self) -> bool {
-        self.recovery_checkpoint
+        self.matching_saved_offsets
             .as_ref()
             .is_some_and(|offsets| self.queue_count < offsets.queue_count)
     }
 
     /// Returns where recovery starts reading the log to rebuild the consume queues.
     pub(super) fn queue_recovery_start(&self) -> QueueRecoveryStart {
-        let has_no_offsets_or_queues = self.recovery_checkpoint.is_none() && self.queue_count == 0;
+        let has_no_offsets_or_queues =
+            self.matching_saved_offsets.is_none() && self.queue_count == 0;
         if self.is_other_log || self.lacks_queues() || has_no_offsets_or_queues {
             return QueueRecoveryStart::At(self.min_phy_offset);
         }
 
-        if let Some(offsets) = self.complete_offsets() {
+        if let Some(offsets) = self.intact_offsets() {
             return QueueRecoveryStart::At(offsets.dispatched_phy_offset);
         }
-        if let Some(offsets) = &self.recovery_checkpoint {
+        if let Some(offsets) = &self.matching_saved_offsets {
             return QueueRecoveryStart::At(offsets.dispatch_synced_phy_offset);
         }
 
@@ -79,7 +80,7 @@ impl StoreRecoveryInputs {
         last_indexed: Option<u64>,
         is_newest_file_empty: bool,
     ) -> u64 {
-        let start = match (last_indexed, &self.recovery_checkpoint) {
+        let start = match (last_indexed, &self.matching_saved_offsets) {
             // None of the dispatched records had a key.
             (None, Some(offsets)) if offsets.last_indexed_phy_offset == u64::MAX => {
                 offsets.dispatched_phy_offset
@@ -88,10 +89,10 @@ impl StoreRecoveryInputs {
             // The newest index file is empty. The previous file may have filled up before all keys
             // of the last indexed record were added, so read that record again.
             (Some(position), _) if is_newest_file_empty => position,
-            (Some(position), _) => match self.complete_offsets() {
-                // The index still has every record that it had when the offsets were saved. So the
-                // records between the last indexed record and the dispatched position have no keys,
-                // and can be skipped.
+            (Some(position), _) => match self.intact_offsets() {
+                // The index still has every record that it had when the offsets were saved. So if a
+                // dispatched record comes after the last indexed record, it has no keys. Recovery
+                // can skip all such records.
                 Some(offsets)
                     if offsets.last_indexed_phy_offset != u64::MAX
                         && position >= offsets.last_indexed_phy_offset =>
@@ -126,7 +127,7 @@ mod tests {
         StoreRecoveryInputs {
             min_phy_offset: 100,
             last_segment_end: 1000,
-            recovery_checkpoint: Some(CrashRecoveryCheckpoint {
+            matching_saved_offsets: Some(CrashRecoveryCheckpoint {
                 dispatched_phy_offset: 900,
                 dispatch_synced_phy_offset: 700,
                 queue_count: 4,
@@ -141,7 +142,7 @@ mod tests {
 
     fn without_own() -> StoreRecoveryInputs {
         StoreRecoveryInputs {
-            recovery_checkpoint: None,
+            matching_saved_offsets: None,
             ..known()
         }
     }
@@ -205,7 +206,7 @@ mod tests {
         let no_keys = |recovery_offsets_intact| {
             let mut known = known();
             known
-                .recovery_checkpoint
+                .matching_saved_offsets
                 .as_mut()
                 .unwrap()
                 .last_indexed_phy_offset = u64::MAX;

@@ -1,9 +1,10 @@
-//! Appending: assigns offsets, encodes records and copies them into the ring, under one short lock.
+//! Appends records to the log. Under one short lock, an append assigns offsets, encodes the
+//! records, and copies them into the ring (the in-memory tail of the log).
 
 use super::*;
 use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 
-/// The number of bytes of the ring that a Raft log reserves for entries without messages. The
+/// The number of bytes in the ring buffer that are reserved for Raft entries without messages. The
 /// reserve lets the Raft group keep working even if the disk is full.
 const RAFT_ENTRY_RESERVE: u64 = 128 << 10;
 /// The buffer for building frames is shrunk to this size after use.
@@ -48,10 +49,10 @@ impl MessageStore {
         result
     }
 
-    /// Like [`MessageStore::append_with`], but also appends records of the broker's own state:
-    /// `before` ahead of the messages, and `after` following the messages. `maxMessageSize` does
-    /// not apply to these state records. They also do not appear in the statistics or in
-    /// [`AppendResult::records`].
+    /// Like [`MessageStore::append_with`], but also appends records of the broker's own state. The
+    /// optional record `before` precedes the messages, and the record `after` follows them.
+    /// `maxMessageSize` does not apply to these state records. State records also do not appear in
+    /// the statistics or in [`AppendResult::records`].
     ///
     /// # Errors
     ///
@@ -108,8 +109,10 @@ impl MessageStore {
     }
 
     /// Checks the messages against the size limits, and pushes a record for each message onto
-    /// `encoded`. An output parameter is used because the records are large, and returning them
-    /// would copy them.
+    /// `encoded`. `body_limit` is the maximum size of a message body, in bytes.
+    ///
+    /// `encoded` is an output parameter because the records are large, and returning them would
+    /// copy them.
     pub(crate) fn encode<'a>(
         &self,
         messages: &[PutMessage<'a>],
@@ -245,11 +248,14 @@ impl MessageStore {
         let queue_flags = messages
             .iter()
             .fold(0, |flags, message| flags | message.queue.flags());
-        if queue_flags & REFUSED != 0 {
+        if queue_flags & QUEUE_BEING_DELETED != 0 {
             return Err(PutError::Busy("the topic is being deleted"));
         }
 
         admit()?;
+
+        // If this broker was a slave or follower, reject the batch until all replicated records are
+        // in their queues, because the queue offsets of new records must follow theirs.
         self.stop_dispatching_from_log(state)?;
 
         self.check_capacity(
@@ -257,19 +263,19 @@ impl MessageStore {
             total_bytes + max_padding,
         )?;
 
-        // In a Raft log, a hook can still reject the new entry. The hook is the last check, because
-        // the append must not fail once the hook has accepted the entry.
+        // In a Raft log, the batch becomes one log entry, called a *frame*. A hook can still reject
+        // the frame. The hook is the last check, because the append must not fail once the hook has
+        // accepted the frame.
         if let (Some(frame_index), Some(term)) = (&self.raft_frame_index, state.leader_term) {
             self.run_frame_append_hook(frame_index, state, term, total_bytes)?;
         }
 
         // Copy the records into the ring. In a Raft log, the records are first collected in
-        // `frame_body`, and then enter the ring as one frame. A frame must not span two segments,
-        // so `roll` starts a new segment if the frame does not fit.
+        // `frame_body`, and then enter the ring as one frame. A frame must not span two segments.
         let store_timestamp = self.next_store_timestamp(state);
         let mut frame_body = std::mem::take(&mut state.raft_frame_buffer);
         if is_raft_log {
-            self.roll(state, total_bytes);
+            self.start_new_segment_if_needed(state, total_bytes);
             frame_body.clear();
         }
         for (message, record) in messages.iter().zip(encoded) {
@@ -291,22 +297,18 @@ impl MessageStore {
             );
         }
 
-        // A queue is `WATCHED` while it is being compacted. Tell the compaction which keys now have
-        // a newer record.
-        if queue_flags & WATCHED != 0 {
+        // Tell a running compaction which keys now have a newer record.
+        if queue_flags & QUEUE_BEING_COMPACTED != 0 {
             self.mark_superseded_keys(messages);
         }
 
-        // Keep the allocation of `frame_body` for the next append.
-        frame_body.clear();
-        frame_body.shrink_to(MAX_RETAINED_FRAME_BYTES);
-        state.raft_frame_buffer = frame_body;
+        keep_frame_buffer_for_reuse(state, frame_body);
 
         // Publish the new end of the log, so that the thread that writes the log sees the records.
         let end_phy_offset = state.tail_cache_writer.next_phy_offset;
         self.appended_offset
             .store(end_phy_offset, Ordering::Release);
-        self.debug_check();
+        self.debug_check_watermarks();
         drop(guard);
 
         let (phy_offset, queue_offset) = match records.first() {
@@ -322,16 +324,16 @@ impl MessageStore {
         })
     }
 
-    /// Returns how many bytes a batch takes in the log, and how much padding the batch can cause by
-    /// starting a new segment. In a Raft log, the batch is a single frame, and this function fails
-    /// if that frame is larger than a segment.
+    /// Returns two sizes in bytes: the space that a batch takes in the log, and the most padding
+    /// that is needed if the batch has to start a new segment. In a Raft log, the batch is a single
+    /// frame, and this function fails if that frame is larger than a segment.
     #[inline]
     fn required_space(&self, encoded: &[EncodedRecord<'_>]) -> Result<(u64, u64), PutError> {
         let sizes = || encoded.iter().map(|record| record.size as u64);
         let record_bytes: u64 = sizes().sum();
 
-        // The padding is at most as long as the frame or record that did not fit, plus a blank
-        // record.
+        // A segment is padded when a frame or record does not fit into it. So the padding is at
+        // most the length of that frame or record, plus the length of a blank record.
         if self.is_raft_log() {
             let frame_len = self.checked_frame_len(FRAME_HEADER + record_bytes as usize)?;
             Ok((frame_len, frame_len + END_FILE_MIN_BLANK))
@@ -341,9 +343,11 @@ impl MessageStore {
         }
     }
 
-    /// Switches a former slave or follower from dispatching records that it reads from the log to
-    /// dispatching its own appends. Fails until all replicated records are in their queues, because
-    /// the queue offsets of new records must follow those of the replicated records.
+    /// Switches the store of a former slave or follower to dispatching its own appends. Until this
+    /// switch, the store dispatches replicated records by reading them from the log.
+    ///
+    /// Fails as long as some replicated records are not in their queues, because the queue offsets
+    /// of new records must follow those of the replicated records.
     #[inline]
     fn stop_dispatching_from_log(&self, state: &CommitLogAppendState) -> Result<(), PutError> {
         if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
@@ -361,8 +365,8 @@ impl MessageStore {
     ///
     /// Timestamps should not decrease, because searches by time rely on their order. So if the
     /// clock moves back a little, the last timestamp is reused. But if the clock was far ahead and
-    /// is corrected, the corrected time is used. Otherwise delayed messages would be delivered much
-    /// too late.
+    /// has been corrected, the corrected time is used. Reusing a timestamp from the far future
+    /// would make delayed messages arrive much too late.
     #[inline]
     fn next_store_timestamp(&self, state: &mut CommitLogAppendState) -> i64 {
         let now = self.clock.now_ms();
@@ -375,9 +379,11 @@ impl MessageStore {
 
     /// Assigns a record its offsets, writes its bytes, and queues the record for dispatch.
     ///
-    /// The bytes are written to the ring, the in-memory buffer for the end of the log
-    /// (`tail_cache`). In a Raft log they are written to `frame_body` instead, which the caller
-    /// later copies to the ring as one frame.
+    /// In a plain log, the bytes go directly to the *ring* (`tail_cache`), the in-memory buffer for
+    /// the end of the log.
+    ///
+    /// In a Raft log, a batch of records is stored as one *frame*. So the bytes go to `frame_body`,
+    /// and the caller copies the complete frame to the ring later.
     #[inline]
     fn push_record(
         &self,
@@ -387,14 +393,17 @@ impl MessageStore {
         store_timestamp: i64,
         frame_body: &mut Vec<u8>,
     ) -> AppendedRecord {
-        // In a Raft log, the frame's header and the earlier records of the batch precede this
-        // record. They are not in the ring yet, so their size is added. In a plain log, first start
-        // a new segment if the record does not fit into the current segment.
+        // Find the record's log position.
+        //
+        // - In a Raft log, the frame's header and the earlier records of the batch precede this
+        //   record. They are not in the ring yet, so their size is added.
+        // - In a plain log, first start a new segment if the record does not fit into the current
+        //   one.
         let is_raft_log = self.is_raft_log();
         let phy_offset = if is_raft_log {
             state.tail_cache_writer.next_phy_offset + (FRAME_HEADER + frame_body.len()) as u64
         } else {
-            self.roll(state, record.size as u64);
+            self.start_new_segment_if_needed(state, record.size as u64);
             state.tail_cache_writer.next_phy_offset
         };
         let queue_offset = if record.in_consume_queue {
@@ -445,10 +454,10 @@ impl MessageStore {
         }
     }
 
-    /// Makes room for `size` bytes. If these bytes and a final blank record do not fit into the
-    /// current segment, pads the segment with a blank record and zeros, so that the log continues
-    /// in the next one.
-    pub(super) fn roll(&self, state: &mut CommitLogAppendState, size: u64) {
+    /// Makes room for `size` bytes. These bytes and a final blank record must fit into the current
+    /// segment. If they do not fit, pads the segment with a blank record and zeros, so that the log
+    /// continues in the next segment.
+    pub(super) fn start_new_segment_if_needed(&self, state: &mut CommitLogAppendState, size: u64) {
         let free_bytes = state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset;
         if size + END_FILE_MIN_BLANK <= free_bytes {
             return;
@@ -484,7 +493,8 @@ impl MessageStore {
         }
         self.check_capacity(end, bytes.len() as u64)?;
 
-        // Switch to dispatching from the log, once the broker's own appends are dispatched.
+        // Replicated records are dispatched by reading them from the log. Switch to that mode if
+        // necessary, but only after the broker's own appends have been dispatched.
         if self.reput_from_offset.load(Ordering::Acquire) == u64::MAX {
             if self.confirm_offset() < end {
                 return Err(PutError::Busy(
@@ -499,7 +509,7 @@ impl MessageStore {
         state.segment_end_phy_offset =
             new_end - new_end % self.log.segment_size() + self.log.segment_size();
         self.appended_offset.store(new_end, Ordering::Release);
-        self.debug_check();
+        self.debug_check_watermarks();
         Ok(new_end)
     }
 }
@@ -558,4 +568,12 @@ fn assign_lmq_offsets(state: &mut CommitLogAppendState, plan: &RecordLmqDispatch
             ..message.clone()
         });
     }
+}
+
+/// Keeps the allocation of `frame_body` for the next append.
+#[inline]
+fn keep_frame_buffer_for_reuse(state: &mut CommitLogAppendState, mut frame_body: Vec<u8>) {
+    frame_body.clear();
+    frame_body.shrink_to(MAX_RETAINED_FRAME_BYTES);
+    state.raft_frame_buffer = frame_body;
 }

@@ -21,12 +21,21 @@ pub enum StoreBackgroundTaskKind {
 /// A snapshot of how far the log's records have been dispatched, that is, added to the queues and
 /// the index.
 struct DispatchProgress {
-    /// The confirm offset.
+    /// The log position up to which records have been dispatched. This is the store's confirm
+    /// offset at the time of the snapshot.
     phy_offset: u64,
-    /// Start of the last dispatched record, or `u64::MAX`.
+    /// The log position at which the last dispatched record starts, or `u64::MAX` if there is no
+    /// such record.
     last_record_phy_offset: u64,
     /// Store timestamp of the last written record.
     last_store_timestamp: i64,
+}
+
+/// Where each queue ended at one moment. The queue table is built from such a snapshot.
+struct QueueEndsSnapshot {
+    /// The confirm offset at that moment.
+    confirm_offset: u64,
+    queue_ends: std::collections::HashMap<u64, i64>,
 }
 
 impl MessageStore {
@@ -99,9 +108,9 @@ impl MessageStore {
                 continue;
             };
 
-            // The previous run of the broker may have left unsynced data in the page cache. If the
-            // kernel has already failed to write that data to disk, a sync alone would not try
-            // again. So write that data again first.
+            // The log before `previous_run_end` was written by the previous run of the broker, and
+            // may still be unsynced in the page cache. If the kernel has already failed to write
+            // that data to disk, a sync alone would not try again. So write that data again first.
             let previous_run_end = self
                 .previous_run_end_phy_offset
                 .load(Ordering::Relaxed)
@@ -126,7 +135,7 @@ impl MessageStore {
             .store(written_timestamp, Ordering::Release);
         self.flushed_offset.fetch_max(written_end, Ordering::AcqRel);
         self.flush_state_file.record_sync(written_end);
-        self.debug_check();
+        self.debug_check_watermarks();
         drop(flush_guard);
 
         self.wake_flush_waiters();
@@ -140,8 +149,8 @@ impl MessageStore {
             .raft_frame_index
             .as_ref()
             .map_or(Ok(()), RaftFramePositionIndex::save);
-        // Ignore a lack of disk space or file descriptors here. The saved positions of Raft entries
-        // are only a cache, and such a shortage is reported elsewhere.
+        // Do not log the error if it is a lack of disk space or file descriptors. Such a shortage
+        // is reported elsewhere, and the saved positions of Raft entries are only a cache.
         if let Err(error) = frames_result
             && !error.is_disk_full()
             && !error.is_descriptor_shortage()
@@ -186,24 +195,30 @@ impl MessageStore {
         self.save_offsets(true)
     }
 
-    /// Writes the consume queues to their files, and then saves the recovery checkpoint, which
-    /// holds the log offsets from which recovery starts.
+    /// Writes the consume queues to their files, and then saves the *recovery checkpoint*, which
+    /// holds the log offsets from which recovery starts. These offsets come from the *dispatch
+    /// progress*, which says how far the log's records have been added to the queues.
     ///
-    /// If a sync is due, or if `force_sync` is set, also writes the index and the queue table, and
-    /// syncs all these files. The queue table lists where each consume queue ends.
+    /// From time to time a *sync* is due, and `force_sync` makes it due now. A sync also writes the
+    /// index and the *queue table*, which lists where each consume queue ends. It then makes all
+    /// these files durable.
     pub(super) fn save_offsets(&self, force_sync: bool) -> Result<(), StoreError> {
         let mut checkpoint_writer = self.checkpoint.lock();
 
-        // Read the ends of the queues for the queue table before reading the dispatch progress.
-        // That way, the table lists no queue unit beyond the offsets in the checkpoint.
+        // A sync needs the ends of the queues for the queue table. Read them before the dispatch
+        // progress, so that the table counts no record that lies beyond the checkpoint's offsets.
         let is_sync_due = self.is_queue_sync_due(&checkpoint_writer) || force_sync;
-        let table_snapshot = is_sync_due.then(|| (self.confirm_offset(), self.queues.ends()));
+        let queue_ends_snapshot = is_sync_due.then(|| QueueEndsSnapshot {
+            confirm_offset: self.confirm_offset(),
+            queue_ends: self.queues.ends(),
+        });
         let progress = self.dispatch_progress();
 
         self.queues.write_dirty(self.tail_cache.min_offset())?;
         self.update_index(&mut checkpoint_writer, progress.phy_offset, is_sync_due)?;
 
-        // Stop here if the checkpoint is still current and nothing has to be synced.
+        // Stop here if the checkpoint is still current and nothing has to be synced. A sync that is
+        // due but not forced is skipped if no record was dispatched since the last sync.
         let saved_checkpoint = &checkpoint_writer.recovery_checkpoint;
         let has_changed = progress.phy_offset != saved_checkpoint.dispatched_phy_offset
             || saved_checkpoint.queue_count != self.queues.count_on_disk() as u64;
@@ -214,30 +229,20 @@ impl MessageStore {
             return Ok(());
         }
 
-        // Sync the queues and the index. Build the queue table first, so that it lists only units
-        // and index files that this sync includes.
-        let mut new_queue_table = None;
-        if must_sync && let Some((confirm_offset_of_table, queue_ends)) = table_snapshot {
-            let index_files = self.index.as_ref().map(IndexService::names);
-            new_queue_table = Some(queue_table::QueueTable {
-                queues: self.queues.durable_ranges(&queue_ends),
-                index_file_names: index_files.unwrap_or_default(),
-            });
-
-            self.queues.sync()?;
-            if let Some(index) = &self.index {
-                index.sync()?;
-            }
-            checkpoint_writer.since_last_sync = Stopwatch::start();
-            checkpoint_writer.dispatch_synced_phy_offset = progress.phy_offset;
-            checkpoint_writer
-                .recovery_checkpoint
-                .queue_manifest_end_phy_offset = confirm_offset_of_table;
-        }
+        // `must_sync` implies `is_sync_due`, so the snapshot exists whenever it is needed.
+        let new_queue_table = match queue_ends_snapshot {
+            Some(snapshot) if must_sync => Some(self.sync_queues_and_index(
+                &mut checkpoint_writer,
+                &snapshot,
+                progress.phy_offset,
+            )?),
+            _ => None,
+        };
 
         // Save the checkpoint. If the queues were synced, also write the queue table and sync the
         // checkpoint's files.
-        self.update_recovery_checkpoint(&mut checkpoint_writer, &progress, must_sync);
+        let are_queues_synced = must_sync;
+        self.update_recovery_checkpoint(&mut checkpoint_writer, &progress, are_queues_synced);
         let checkpoint_path = self.config.root.join("checkpoint");
         checkpoint_writer
             .files
@@ -256,6 +261,35 @@ impl MessageStore {
         Ok(())
     }
 
+    /// Syncs the queues and the index, and notes in `checkpoint_writer` that they are on disk up to
+    /// `dispatched_end`. Returns the queue table that describes what was synced.
+    fn sync_queues_and_index(
+        &self,
+        checkpoint_writer: &mut CheckpointWriter,
+        snapshot: &QueueEndsSnapshot,
+        dispatched_end: u64,
+    ) -> Result<queue_table::QueueTable, StoreError> {
+        // Build the queue table before the sync. The table then lists only queue entries and index
+        // files that the sync makes durable.
+        let index_files = self.index.as_ref().map(IndexService::names);
+        let table = queue_table::QueueTable {
+            queues: self.queues.durable_ranges(&snapshot.queue_ends),
+            index_file_names: index_files.unwrap_or_default(),
+        };
+
+        self.queues.sync()?;
+        if let Some(index) = &self.index {
+            index.sync()?;
+        }
+
+        checkpoint_writer.since_last_sync = Stopwatch::start();
+        checkpoint_writer.dispatch_synced_phy_offset = dispatched_end;
+        checkpoint_writer
+            .recovery_checkpoint
+            .queue_table_end_phy_offset = snapshot.confirm_offset;
+        Ok(table)
+    }
+
     /// Whether enough time has passed, or enough bytes were dispatched, since queues and index were
     /// last synced.
     fn is_queue_sync_due(&self, state: &CheckpointWriter) -> bool {
@@ -272,7 +306,9 @@ impl MessageStore {
     /// moment.
     fn dispatch_progress(&self) -> DispatchProgress {
         let writer = self.writer.lock();
-        self.queues.light_queue_index.cover(self.confirm_offset());
+        self.queues
+            .light_queue_index
+            .mark_indexed_until(self.confirm_offset());
         let progress = DispatchProgress {
             phy_offset: self.confirm_offset(),
             last_record_phy_offset: writer.last_record_phy_offset,
@@ -289,8 +325,9 @@ impl MessageStore {
     /// Adds the pending keys to the index. Writes the index to its files only if `must_write` is
     /// set, or if the log has moved far since the last write.
     ///
-    /// Writes are kept rare because nearly every key dirties another page of the hash table. After
-    /// a kill, recovery indexes the log again from the last record that was written to the index.
+    /// The index is written rarely, because nearly every key dirties another page of its hash
+    /// table. Keys that were not written are not lost if the process is killed: recovery indexes
+    /// the log again, from the last record whose keys were written.
     fn update_index(
         &self,
         state: &mut CheckpointWriter,
@@ -316,10 +353,13 @@ impl MessageStore {
     /// Updates the recovery checkpoint in `checkpoint_writer`, without writing it to disk.
     ///
     /// The recovery checkpoint is the content of the file `offsets`, from which this broker's
-    /// recovery starts. It includes the content of the file `checkpoint`, from which the recovery
-    /// of Apache's broker starts.
+    /// recovery starts. One part of it, `apache_checkpoint`, is the content of the file
+    /// `checkpoint`. Apache's broker starts its recovery from that file if it takes over this
+    /// store.
     ///
-    /// `are_queues_synced` says whether the caller has just synced the queues up to `progress`.
+    /// `progress` says how far the log's records have been *dispatched*, that is, added to the
+    /// queues and the index. `are_queues_synced` says whether the caller has just synced the queues
+    /// up to `progress`.
     fn update_recovery_checkpoint(
         &self,
         checkpoint_writer: &mut CheckpointWriter,
@@ -334,7 +374,7 @@ impl MessageStore {
         // Apache's checkpoint has the store timestamp of the newest record that is on disk, once
         // for the log ("physic") and once for the queues ("logics"). Never move these timestamps
         // back.
-        let apache_checkpoint = &mut recovery_checkpoint.checkpoint;
+        let apache_checkpoint = &mut recovery_checkpoint.apache_checkpoint;
         apache_checkpoint.physic_msg_timestamp = apache_checkpoint
             .physic_msg_timestamp
             .max(log_synced_timestamp);
@@ -344,10 +384,11 @@ impl MessageStore {
                 .max(progress.last_store_timestamp);
         }
 
-        // After a kill, Apache's broker deletes each index file whose newest entry is later than
-        // the index timestamp (`IndexService.load`). It then indexes only the last seconds of the
-        // log again, so older entries would be lost. Therefore keep the index timestamp ahead of
-        // all entries, even if the index is not synced.
+        // When Apache's broker recovers from a kill, it deletes each index file whose newest entry
+        // is later than `index_msg_timestamp` (`IndexService.load`). The broker then indexes only
+        // the last seconds of the log again, so the older entries of a deleted file would be lost.
+        // Therefore keep `index_msg_timestamp` ahead of all entries, even if the index is not
+        // synced.
         if self.index.is_some() {
             let ahead_of_entries =
                 progress.last_store_timestamp + crate::recovery::checkpoint::SAFETY_MS;
@@ -359,17 +400,18 @@ impl MessageStore {
         // that Apache's broker has left, because that value would be stale.
         apache_checkpoint.confirm_phy_offset = 0;
 
-        // After a power cut, recovery reads the log from `dispatch_synced_phy_offset` on. So
-        // advance that offset only to a position up to which both the queues and the log are
-        // synced. If the log lags behind the queues, keep the previous offset. `log_synced_end`
-        // cannot be used instead, because on a slave it may lie inside a record.
+        // After a power cut, recovery reads the log from the checkpoint's
+        // `dispatch_synced_phy_offset` on. Both the queues and the log must be synced up to that
+        // offset. So if the queues are synced further than the log, keep the previous offset.
+        // `log_synced_end` cannot serve as the offset, because on a slave it may lie inside a
+        // record.
         if queues_synced_end <= log_synced_end {
             recovery_checkpoint.dispatch_synced_phy_offset = queues_synced_end;
         }
 
         // After a kill or a clean stop, recovery starts at `dispatched_phy_offset` instead.
         // Recovery uses the other values below to check that the log, the queues and the index are
-        // still complete.
+        // still complete. `last_indexed_phy_offset` is `u64::MAX` if nothing is indexed.
         recovery_checkpoint.dispatched_phy_offset = progress.phy_offset;
         recovery_checkpoint.last_record_phy_offset = progress.last_record_phy_offset;
         recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
@@ -381,8 +423,9 @@ impl MessageStore {
         self.update_fingerprints(recovery_checkpoint);
     }
 
-    /// Updates the fingerprints in `offsets`, which identify this log. If the log cannot be read,
-    /// the fingerprints keep their old values, and the next start may rebuild the queues.
+    /// Updates the fingerprints in the recovery checkpoint `offsets`. The fingerprints identify
+    /// this log. If the log cannot be read, they keep their old values, and the store may then
+    /// rebuild its queues at the next start.
     pub(super) fn update_fingerprints(&self, offsets: &mut CrashRecoveryCheckpoint) {
         let fingerprint_at = |position| {
             let mut head = Vec::with_capacity(RECORD_HEAD_BYTES);
@@ -402,14 +445,15 @@ impl MessageStore {
         }
     }
 
-    /// Prepares disk space after the end of the log, so that later writes are faster.
+    /// Prepares disk space after the end of the log, so that later writes are faster. Each
+    /// iteration prepares one piece, until the space is prepared `PREPARE_AHEAD` bytes ahead.
     ///
     /// With ASYNC_FLUSH, the space is only allocated. With SYNC_FLUSH, it is filled with zeros,
     /// because overwriting existing blocks halves the time of a sync.
     ///
     /// After an error, this function just returns. The log's writer will get the same error and
     /// handle it.
-    pub(super) fn prepare_round(&self) {
+    pub(super) fn preallocate_log_space(&self) {
         loop {
             // A reset moves the log to a new start position. Prevent a reset between choosing
             // `from` and creating the segment that contains `from`.
@@ -445,7 +489,7 @@ impl MessageStore {
                     from - segment.base_offset,
                     to - from,
                 ),
-                FlushDiskType::SyncFlush => self.zero_ahead(&segment, from, to),
+                FlushDiskType::SyncFlush => self.fill_with_zeros(&segment, from, to),
             };
             self.preallocated_offset.store(to, Ordering::Relaxed);
             if !is_prepared {
@@ -454,9 +498,9 @@ impl MessageStore {
         }
     }
 
-    /// Returns the position at which to prepare disk space next. This is normally where the last
-    /// preparation step ended. If the writer has come too close to that position, a block boundary
-    /// further ahead of the writer is returned instead.
+    /// Returns the log position from which to preallocate disk space next. Normally this is where
+    /// the last preallocation ended. If the written end of the log has come too close to that
+    /// position, the result is a block boundary further ahead.
     fn next_prepare_start(&self, written_end: u64) -> u64 {
         let prepared_end = self.preallocated_offset.load(Ordering::Relaxed);
         let earliest_start = match self.config.flush {
@@ -471,8 +515,9 @@ impl MessageStore {
     }
 
     /// Fills the log positions `from..to` of `segment` with zeros, and syncs the zeros to disk.
-    /// Returns false if the log's writer has reached this range, or after an I/O error.
-    pub(super) fn zero_ahead(
+    /// This prepares unused space ahead of the log's writer, which keeps appending records
+    /// meanwhile. Returns false if the writer has reached this range, or after an I/O error.
+    pub(super) fn fill_with_zeros(
         &self,
         segment: &crate::commit_log::segment::CommitLogSegment,
         from: u64,
@@ -487,7 +532,7 @@ impl MessageStore {
             // only then check how far the writer has come. The writer likewise announces its range
             // first, and then checks where the zeros start. If the ranges overlap, the writer waits
             // for `zero_fill_lock` (see "Zero fill" in the parent module).
-            let _zeroing = self.zero_fill_lock.lock();
+            let _zero_fill_guard = self.zero_fill_lock.lock();
             self.zero_fill_start_phy_offset
                 .store(position, Ordering::Relaxed);
             fence(Ordering::SeqCst);
@@ -495,23 +540,20 @@ impl MessageStore {
             let piece_end = to.min(position + PIECE);
             let is_ahead_of_writer =
                 self.ongoing_write_end_phy_offset.load(Ordering::Relaxed) <= position;
-            let result = if is_ahead_of_writer {
-                crate::fs::disk::write_all_at(
+            let is_piece_written = is_ahead_of_writer
+                && crate::fs::disk::write_all_at(
                     &*self.disk,
                     &segment.file,
                     &zeros[..(piece_end - position) as usize],
                     position - segment.base_offset,
                 )
-            } else {
-                // Give up, as after an I/O error.
-                Err(io::ErrorKind::Other.into())
-            };
+                .is_ok();
 
             // Withdraw the announcement: `u64::MAX` means that no zeros are being written.
             self.zero_fill_start_phy_offset
                 .store(u64::MAX, Ordering::Release);
 
-            if result.is_err() {
+            if !is_piece_written {
                 return false;
             }
             position = piece_end;
@@ -575,7 +617,7 @@ mod tests {
             });
             while !resets.is_finished() {
                 store.preallocated_offset.store(0, Ordering::Relaxed);
-                store.prepare_round();
+                store.preallocate_log_space();
             }
         });
     }

@@ -137,7 +137,8 @@ impl ColdReadBuffer {
 }
 
 /// Plans one read of the log that covers several records, and returns the log position at which the
-/// read ends. Returns 0 if none of the `units` is wanted.
+/// read ends. `units` are consume queue entries, each of which points to a record. Returns 0 if
+/// none of the units is wanted.
 ///
 /// The read starts with the record of the first wanted unit. It includes the records of further
 /// wanted units as long as they are close together and fit within `remaining_count` and

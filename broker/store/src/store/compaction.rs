@@ -2,12 +2,13 @@
 //! record must be kept if it is still the newest record with its key.
 //!
 //! The caller appends copies of these records to the log ([`MessageStore::append_copies`]). While a
-//! [`CompactionScan`] exists, each append to the scanned queue marks its keys as superseded. It
-//! does so under the append lock, which also determines the order of the records. A copy is
-//! therefore never appended after a newer record with the same key.
+//! [`CompactionScan`] exists, each append to the scanned queue marks the keys of its messages as
+//! superseded in the scan. The marking happens under the append lock, which also determines the
+//! order of the records. A copy is therefore never appended after a newer record with the same key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -29,6 +30,13 @@ const READ_BYTES: usize = 1 << 20;
 
 /// Hash of a key. It has 128 bits and random seeds, so collisions can be ignored.
 type CompactionKeyHash = [u64; 2];
+
+/// The key of a record in a compacted topic.
+struct RecordKey<'a> {
+    name: &'a str,
+    /// Whether the record is a tombstone: a record with an empty body, which deletes its key.
+    is_deleted: bool,
+}
 
 /// The newest record of a key within the scanned part of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +121,8 @@ pub(crate) struct QueueUnderCompaction {
 pub struct CompactionScan<'a> {
     store: &'a MessageStore,
     queue: &'a Arc<ConsumeQueue>,
-    /// The queue offset at which the next part begins, or `None` if this scan covers the last part.
+    /// If the queue has too many keys, it is scanned in several parts. This is the queue offset at
+    /// which the next part begins, or `None` if this scan covers the last part.
     next_part_start_queue_offset: Option<i64>,
     /// Records from this queue offset on have not been scanned.
     first_unscanned_queue_offset: i64,
@@ -124,9 +133,10 @@ fn has_record(unit: &CqUnit) -> bool {
     !unit.is_filler() && unit.is_written()
 }
 
-/// Chooses how many units from the start of `units` form the next read batch, whose records take up
-/// to [`READ_BYTES`]. Returns the number of these units, and the position and size of each of their
-/// records.
+/// Chooses the next read batch from the start of `units`. The records of a batch take up at most
+/// [`READ_BYTES`], unless the first record alone is larger.
+///
+/// Returns the number of units in the batch, and the log position and size of each record.
 fn next_read_batch(units: &[CqUnit]) -> (usize, SmallVec<[(u64, u32); 64]>) {
     let mut locations = SmallVec::<[(u64, u32); 64]>::new();
     let mut total_bytes = 0;
@@ -156,21 +166,23 @@ impl MessageStore {
     /// # Errors
     ///
     /// If the scan of the queue and its records cannot be completed.
-    pub fn newest_records<'a>(
+    pub fn scan_newest_records<'a>(
         &'a self,
         queue: &'a Arc<ConsumeQueue>,
         from: i64,
         below: u64,
         stopped: &AtomicBool,
     ) -> Result<CompactionScan<'a>, StoreError> {
-        self.newest_of(queue, (from, below), MAX_KEYS, stopped)
+        self.scan_with_key_limit(queue, (from, below), MAX_KEYS, stopped)
     }
 
-    /// Implements [`Self::newest_records`] with a limit of `max_keys` keys.
+    /// Scans a queue for the newest record of each key, which compaction must keep. Implements
+    /// [`Self::scan_newest_records`] with a limit of `max_keys` keys.
     ///
-    /// Scans from the queue offset `from` up to the log position `below`. Then starts to watch the
-    /// queue: from then on, each append marks the scanned record with the same key as superseded.
-    fn newest_of<'a>(
+    /// Scans from the queue offset `from` up to the log position `below`. Then starts to *watch*
+    /// the queue: from then on, each append marks the scanned record with the same key as
+    /// superseded, so that this record need not be kept.
+    fn scan_with_key_limit<'a>(
         &'a self,
         queue: &'a Arc<ConsumeQueue>,
         (from, below): (i64, u64),
@@ -180,34 +192,35 @@ impl MessageStore {
         let mut newest_by_key = CompactionOffsetMap::default();
         let mut next_part_offset = None;
 
-        // The closure returns whether to continue. The scan stops at `below`, or at the first key
-        // that exceeds `max_keys`. In the second case, `next_part_offset` says where the next scan
-        // must begin.
+        // The scan stops at `below`, or at the first new key for which the map has no room. In the
+        // second case, a later scan covers the next part of the queue, from `next_part_offset` on.
         let first_unscanned_offset =
-            self.read_keys(queue, from, stopped, |offset, unit, key_and_deletion| {
+            self.read_keys(queue, from, stopped, |offset, unit, key| {
                 if unit.phy_offset.unsigned_abs() >= below {
-                    return false;
+                    return ControlFlow::Break(());
                 }
 
-                // Skip a unit whose record is missing or has no key.
-                let Some((key, is_deleted)) = key_and_deletion else {
-                    return true;
-                };
-                if is_deleted {
-                    newest_by_key.remove(key);
-                    return true;
+                match key {
+                    // The unit's record is missing or has no key.
+                    None => {}
+                    // The record has an empty body, which deletes its key.
+                    Some(key) if key.is_deleted => {
+                        newest_by_key.remove(key.name);
+                    }
+                    Some(key) => {
+                        let location = CompactionRecordLocation {
+                            phy_offset: unit.phy_offset.unsigned_abs(),
+                            size: unit.size.unsigned_abs(),
+                            is_superseded: false,
+                        };
+                        let has_space = newest_by_key.add(key.name, location, max_keys);
+                        if !has_space {
+                            next_part_offset = Some(offset);
+                            return ControlFlow::Break(());
+                        }
+                    }
                 }
-
-                let location = CompactionRecordLocation {
-                    phy_offset: unit.phy_offset.unsigned_abs(),
-                    size: unit.size.unsigned_abs(),
-                    is_superseded: false,
-                };
-                let has_space = newest_by_key.add(key, location, max_keys);
-                if !has_space {
-                    next_part_offset = Some(offset);
-                }
-                has_space
+                ControlFlow::Continue(())
             })?;
 
         // Start watching the queue under the append lock. Then each append either is complete
@@ -227,18 +240,18 @@ impl MessageStore {
         })
     }
 
-    /// Calls `visit` for each visible unit of the queue from the offset `from` on, until `visit`
-    /// returns false. Returns the offset of the unit at which `visit` returned false, or else the
-    /// end of the queue. Fails if `stopped` is set.
+    /// Calls `visit` for each visible *unit* (queue entry) from the offset `from` on, until `visit`
+    /// breaks. Returns the offset of the unit at which `visit` broke, or else the end of the queue.
+    /// Fails if `stopped` is set.
     ///
-    /// `visit` gets the unit's queue offset, the unit, and a pair of the record's key and whether
-    /// the record deletes that key. The pair is `None` if the record is missing or has no key.
+    /// `visit` gets the unit's queue offset, the unit, and its record's key. The key is `None` if
+    /// the record is missing or has no key.
     fn read_keys(
         &self,
         queue: &ConsumeQueue,
         from: i64,
         stopped: &AtomicBool,
-        mut visit: impl FnMut(i64, &CqUnit, Option<(&str, bool)>) -> bool,
+        mut visit: impl FnMut(i64, &CqUnit, Option<RecordKey<'_>>) -> ControlFlow<()>,
     ) -> Result<i64, StoreError> {
         let mut next_offset = from.max(queue.min_offset());
         let mut units = Vec::new();
@@ -280,13 +293,14 @@ impl MessageStore {
                     let check_crc = false;
                     let record =
                         range.and_then(|range| StoredRecord::parse(&bytes[range], check_crc));
-                    let key = record.as_ref().and_then(|record| record.property("KEYS"));
-                    // An empty body deletes the key.
-                    let key_and_deletion = record
-                        .as_ref()
-                        .zip(key.as_deref())
-                        .map(|(record, key)| (key, record.body_len == 0));
-                    if !visit(next_offset, unit, key_and_deletion) {
+                    let key_name = record.as_ref().and_then(|record| record.property("KEYS"));
+
+                    // A record with an empty body deletes its key.
+                    let key = key_name.as_deref().map(|name| RecordKey {
+                        name,
+                        is_deleted: record.as_ref().is_some_and(|record| record.body_len == 0),
+                    });
+                    if visit(next_offset, unit, key).is_break() {
                         return Ok(next_offset);
                     }
                     next_offset += 1;
@@ -362,35 +376,38 @@ impl CompactionScan<'_> {
         self.next_part_start_queue_offset
     }
 
-    /// Reads the visible records that follow the scanned part of the queue. Such a record
-    /// supersedes the scanned record with the same key, so that key is removed from the scan's key
-    /// map. Returns how many keys remain in the map.
+    /// Removes the superseded keys from the scan's *key map*, and returns how many keys remain.
+    ///
+    /// The key map has the newest record of each key in the scanned part of the queue, and
+    /// compaction copies these records. But the queue may continue after the scanned part. A later
+    /// record with the same key *supersedes* the scanned record, which then needs no copy. So this
+    /// function reads the keys of the visible records after the scanned part.
     ///
     /// # Errors
     ///
     /// If the scan of the queue and its records cannot be completed.
-    pub fn catch_up(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
+    pub fn drop_superseded_keys(&mut self, stopped: &AtomicBool) -> Result<usize, StoreError> {
         let mut superseded_keys = Vec::with_capacity(UNITS);
         let mut remaining_keys = self.with_key_map(|key_map| key_map.locations.len());
 
-        // Records that are appended from now on need not be read, because each append marks the
-        // record that it supersedes.
+        // Records that are appended from now on need not be read, because each append itself marks
+        // its key in the key map as superseded.
         let end = self.queue.max_offset();
         while remaining_keys > 0 && self.first_unscanned_queue_offset < end {
-            // Appends need the lock of the key map. So collect the keys of one batch of records
-            // without that lock, and then take the lock to remove them. A record without a key is
-            // collected as `None`.
+            // Collect the keys of one batch of at most `UNITS` records. Do so without the lock of
+            // the key map, because appends need that lock. A record without a key is collected as
+            // `None`.
             superseded_keys.clear();
             self.first_unscanned_queue_offset = self.store.read_keys(
                 self.queue,
                 self.first_unscanned_queue_offset,
                 stopped,
-                |_, _, key_and_deletion| {
-                    let is_batch_full = superseded_keys.len() == UNITS;
-                    if !is_batch_full {
-                        superseded_keys.push(key_and_deletion.map(|(key, _)| key.to_owned()));
+                |_offset, _unit, key| {
+                    if superseded_keys.len() == UNITS {
+                        return ControlFlow::Break(());
                     }
-                    !is_batch_full
+                    superseded_keys.push(key.map(|key| key.name.to_owned()));
+                    ControlFlow::Continue(())
                 },
             )?;
 
@@ -404,8 +421,8 @@ impl CompactionScan<'_> {
         Ok(remaining_keys)
     }
 
-    /// Returns the records that must be copied, which are those whose key has not received a newer
-    /// record.
+    /// Returns the records that must be copied: all records of this scan that no newer record with
+    /// the same key has superseded.
     pub fn to_copy(&self) -> Vec<NewestKeyRecord> {
         self.with_key_map(|newest| newest.to_copy())
     }
@@ -420,7 +437,7 @@ impl CompactionScan<'_> {
         self.with_key_map(|newest| newest.locations.remove(&record.key));
     }
 
-    /// Position of the oldest record that remains in the scan.
+    /// The log position of the oldest record that this scan still holds.
     pub fn min_phy_offset(&self) -> Option<u64> {
         self.with_key_map(|newest| {
             newest
@@ -431,8 +448,8 @@ impl CompactionScan<'_> {
         })
     }
 
-    /// Calls `change` with the map from each key to its newest record, while holding the lock of
-    /// the running compaction.
+    /// Locks the running compaction, and calls `change` with the compaction's key map. The map
+    /// holds the newest record of each key.
     fn with_key_map<T: Default>(&self, change: impl FnOnce(&mut CompactionOffsetMap) -> T) -> T {
         let mut compaction = self.store.queue_under_compaction.lock();
         compaction
@@ -540,14 +557,14 @@ mod tests {
     fn copy(store: &MessageStore, queue: &Arc<ConsumeQueue>, below: u64, limit: usize) {
         let mut from = 0;
         loop {
-            let list = store.newest_of(queue, (from, below), limit, &RUNNING);
+            let list = store.scan_with_key_limit(queue, (from, below), limit, &RUNNING);
             let mut newest = list.unwrap();
             loop {
                 let appended = store.appended_offset();
                 while store.confirm_offset() < appended {
                     store.drive_blocking();
                 }
-                if newest.catch_up(&RUNNING).unwrap() == 0 {
+                if newest.drop_superseded_keys(&RUNNING).unwrap() == 0 {
                     break;
                 }
                 for record in newest.to_copy() {
@@ -586,7 +603,7 @@ mod tests {
         put(&store, &queue, "k8", "after the border");
         let before = values(&store, &queue, 0);
 
-        // Only some of the keys fit into memory at once.
+        // Limit each scan to 16 keys, so that the queue must be scanned in several parts.
         copy(&store, &queue, border, 16);
         let mut after = values(&store, &queue, border);
         assert_eq!(after.len(), 39, "all but the deleted one");

@@ -123,9 +123,9 @@ impl DynamicStoreConfig {
         )
     }
 
-    /// The size of the log's tail that is assumed to be in memory, as a percentage of the usable
-    /// memory. The usable memory is the machine's memory or the process's memory limit, whichever
-    /// is smaller.
+    /// How much of the log's tail is assumed to be in memory, as a percentage of the usable memory.
+    /// The usable memory is the machine's memory or the process's memory limit, whichever is
+    /// smaller.
     pub(crate) fn in_memory_ratio(&self) -> f64 {
         self.access_message_in_memory_max_ratio.load(Relaxed).into()
     }

@@ -4,13 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::commit_log::record::{
     BORN_HOST_V6, MAGIC_V1, MAGIC_V2, MAX_HEAD, MAX_TOPIC, MAX_TOPIC_V1, PHY_OFFSET_AT,
-    QUEUE_OFFSET_AT, STORE_HOST_V6, SYS_FLAG_AT, enters_queue, is_indexed, store_time_at,
+    QUEUE_OFFSET_AT, STORE_HOST_V6, SYS_FLAG_AT, enters_queue, is_indexed,
+    store_timestamp_position,
 };
 use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
 use crate::error::PutError;
 
-/// An encoded record. Only its offsets and its store timestamp are still missing, as they are known
-/// only under the append lock.
+/// An encoded record that still lacks its offsets and its store timestamp. These values are filled
+/// in later, because they are known only once the append lock is held.
 pub(crate) struct EncodedRecord<'a> {
     header: [u8; MAX_HEAD],
     header_len: usize,
@@ -18,8 +19,8 @@ pub(crate) struct EncodedRecord<'a> {
     topic: &'a [u8],
     is_magic_v2: bool,
     properties: &'a [u8],
-    /// Set if the record is also dispatched to light queues. It holds the list of these queues, and
-    /// the properties that are written instead of `properties`.
+    /// Set if the record is also dispatched to light queues. The plan lists those queues. It also
+    /// holds the properties that are written to the log instead of the field `properties`.
     pub(crate) lmq_dispatch: Option<Box<RecordLmqDispatchPlan>>,
     store_timestamp_pos: usize,
     pub(crate) size: usize,
@@ -126,15 +127,15 @@ impl<'a> EncodedRecord<'a> {
             is_magic_v2,
             properties: fields.properties,
             lmq_dispatch: None,
-            store_timestamp_pos: store_time_at(sys_flag),
+            store_timestamp_pos: store_timestamp_position(sys_flag),
             size,
             in_consume_queue: enters_queue(sys_flag),
             needs_key_index: is_indexed(sys_flag),
         }
     }
 
-    /// Adds the record's offset in each of its light queues to its properties. Call this under the
-    /// append lock.
+    /// Adds to the record's properties the offset that the record gets in each of its light queues.
+    /// Call this while holding the append lock.
     pub(crate) fn place_in_light_queues(&mut self) -> Result<(), PutError> {
         if let Some(plan) = &mut self.lmq_dispatch {
             plan.assign_offsets()?;
@@ -175,8 +176,8 @@ impl<'a> EncodedRecord<'a> {
         let topic_end = topic_start + self.topic.len();
         topic_piece[topic_start..topic_end].copy_from_slice(self.topic);
 
-        // If the record is dispatched to light queues, write the extended properties of the
-        // dispatch. They also contain the record's offsets in those queues.
+        // A record that is dispatched to light queues has longer properties, which also list the
+        // record's offsets in those queues. `lmq_dispatch` holds these properties.
         let properties = match &self.lmq_dispatch {
             None => self.properties,
             Some(dispatch) => &dispatch.properties,

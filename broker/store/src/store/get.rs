@@ -54,8 +54,8 @@ pub enum MessageFilter<'a> {
     All,
     /// Hashes of the wanted tags, sign-extended to 64 bits.
     Tags(&'a [i64]),
-    /// Hashes of the wanted tags, and a filter that each record with one of these hashes must also
-    /// pass.
+    /// The hashes of the wanted tags, and an additional filter. A record is returned only if it has
+    /// one of these hashes and also passes the filter.
     ExactTags(&'a [i64], &'a dyn PropertyFilter),
     /// A predicate on the properties, such as an SQL92 expression. Each record must be read to
     /// evaluate it.
@@ -105,13 +105,14 @@ pub enum NonBlockingGetOutcome {
     /// The read is complete, with or without messages.
     Done(GetMessageResult),
     /// The read needs a thread that may block: either the first record is not in memory, or a
-    /// property filter has many messages to examine. Call `get_message_cold` from such a thread.
+    /// property filter has many messages to examine. Repeat the read with `get_message_cold` on
+    /// such a thread.
     Cold,
 }
 
-/// The maximum number of queue units that one read checks. As in upstream, it corresponds to 16,000
-/// bytes of the queue. If 20 units for each wanted message amount to more, a read may check that
-/// many instead.
+/// The maximum number of queue units that one read checks. As in upstream, this corresponds to
+/// 16,000 bytes of the queue. A request for many messages gets a higher limit, namely 20 units for
+/// each requested message.
 const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
 /// The maximum number of messages that one read examines with a property filter. Examining this
 /// many takes a few milliseconds on a thread that may block. The limit is high so that a consumer
@@ -119,12 +120,13 @@ const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
 const MAX_FILTER_MESSAGES: usize = 64_000;
 /// The maximum number of bytes that one read examines with a property filter.
 const MAX_FILTER_BYTES: usize = 16 * 1024 * 1024;
-/// Replaces [`MAX_FILTER_MESSAGES`] on a thread that must not block. If examining so few messages
-/// does not fill the response, the read starts over on a thread that may block.
+/// The limit that applies instead of [`MAX_FILTER_MESSAGES`] on a thread that must not block. If
+/// the response is not full when this limit is reached, the read starts over on a thread that may
+/// block.
 const QUICK_FILTER_MESSAGES: usize = 500;
-/// Replaces [`MAX_FILTER_BYTES`] on a thread that must not block.
+/// The limit that applies instead of [`MAX_FILTER_BYTES`] on a thread that must not block.
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
-/// Number of units that are loaded at once.
+/// The number of queue units that a read loads at once.
 const STEP: usize = 128;
 
 impl MessageFilter<'_> {
@@ -236,9 +238,9 @@ impl MessageStore {
 
     /// Reads the requested records into `out`, as upstream's `DefaultMessageStore.getMessage` does.
     ///
-    /// Files may be read only if `cold_buffer` is given. Without it, a read that needs a file
-    /// returns [`NonBlockingGetOutcome::Cold`]. `known_queue` saves the lookup of the queue, and
-    /// `units` is scratch space.
+    /// `cold_buffer` is the buffer for reading from files, which may block. If it is `None`, a read
+    /// that needs a file returns [`NonBlockingGetOutcome::Cold`] instead. `known_queue` saves the
+    /// lookup of the queue, and `units` is scratch space.
     fn get(
         &self,
         known_queue: Option<&Arc<ConsumeQueue>>,
@@ -255,8 +257,9 @@ impl MessageStore {
         // Without a queue, the minimum and maximum offsets are reported as 0.
         let outcome_without_queue = |status, next_offset| empty_outcome(status, next_offset, 0, 0);
 
-        // If the offset is outside the queue, the result tells the consumer where to continue. With
-        // such corrections disabled, as they can be on a slave, the consumer keeps its offset.
+        // If the requested offset is outside the queue, the result gives the consumer a corrected
+        // offset at which to continue. A slave may have these corrections disabled. The consumer
+        // then keeps the requested offset.
         let corrected = |new_offset: i64| {
             if self.config.corrects_out_of_range_offsets {
                 new_offset
@@ -301,8 +304,8 @@ impl MessageStore {
         scan.finish(stop_reason, output_start, out)
     }
 
-    /// Evicts the part of the log that a slow consumer has read from the page cache. That old data
-    /// would otherwise displace the newest part of the log.
+    /// Evicts the log range `from..to` from the page cache, after a slow consumer has read that
+    /// range. The old data would otherwise displace the newest part of the log from the cache.
     fn drop_page_cache(&self, from: u64, to: u64) {
         let Some(segment) = self.log.at(from) else {
             return;
@@ -330,9 +333,17 @@ enum ScanStop {
 enum RecordCopy {
     /// The record is deleted, lost or damaged.
     Missing,
-    /// The record exists. If the filter was already applied in place, `is_match` holds its result,
-    /// and a rejected record was not copied.
-    Found { is_match: Option<bool> },
+    /// The record exists. It was copied unless the filter has rejected it.
+    Found(FilterVerdict),
+}
+
+/// What the filter has said about a record before the record was copied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FilterVerdict {
+    Rejected,
+    Matched,
+    /// The filter has not been applied yet. It must be applied to the copied record.
+    NotApplied,
 }
 
 /// One read in progress: walks a queue's units and copies the matching records to the output.
@@ -379,20 +390,21 @@ impl<'a> QueueScan<'a> {
         let in_memory_bytes =
             (store.usable_ram_bytes as f64 * store.dynamic_config.in_memory_ratio() / 100.0) as u64;
 
-        // Limit how many units and bytes this read examines. A filter by properties has to read
-        // every record, so it has limits of its own. These are lower if the thread must not block.
+        // Limit how many *units* (queue entries) this read examines, and how many bytes of records
+        // it filters. A filter by properties has to read every record, so it has limits of its own.
+        // Its limits are lower (`QUICK_*`) if the thread must not block.
         let filters_by_properties = matches!(request.filter, MessageFilter::Properties(_));
-        let (max_units, max_filter_bytes) = if !filters_by_properties {
+        let (max_units, max_filter_bytes) = if filters_by_properties && may_block {
+            (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES)
+        } else if filters_by_properties {
+            (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES)
+        } else {
             const UNITS_PER_WANTED_MESSAGE: usize = 20;
             let max_count = usize::try_from(request.max_count).unwrap_or(usize::MAX);
             (
                 MAX_FILTER_UNITS.max(max_count.saturating_mul(UNITS_PER_WANTED_MESSAGE)),
                 MAX_FILTER_BYTES,
             )
-        } else if may_block {
-            (MAX_FILTER_MESSAGES, MAX_FILTER_BYTES)
-        } else {
-            (QUICK_FILTER_MESSAGES, QUICK_FILTER_BYTES)
         };
 
         Self {
@@ -419,9 +431,9 @@ impl<'a> QueueScan<'a> {
         }
     }
 
-    /// Examines the queue's units, and copies the matching records to `out`. Returns `Continue` if
-    /// the scan reaches the end of the queue or has examined `max_units` units. Returns `Break`
-    /// with the reason if the scan stops earlier.
+    /// Examines the queue's *units* (entries), and copies the matching records to `out`. Returns
+    /// `Continue` if the scan reaches the end of the queue or has examined `max_units` units.
+    /// Returns `Break` with the reason if the scan stops earlier.
     ///
     /// Files are read only if `cold_buffer` is given. `units` is scratch space.
     #[inline]
@@ -460,23 +472,27 @@ impl<'a> QueueScan<'a> {
                 }
 
                 // Filter by the tag hash first, because that needs no record. Then copy the record,
-                // if possible from the *ring*, the in-memory cache of the log's tail. Finally apply
-                // the rest of the filter.
+                // if possible from the *ring*, the in-memory cache of the log's tail. Finally
+                // `keep_or_discard` applies the rest of the filter, and removes a rejected record
+                // from `out` again.
                 if self.request.filter.matches_tags_code(unit.tags_code) {
                     let record_start = out.len();
-                    let copy = match self.copy_from_ring(&mut cursor, unit, out) {
-                        Some(copy) => copy,
+                    let copy_outcome = match self.copy_from_ring(&mut cursor, unit, out) {
+                        Some(copy_outcome) => copy_outcome,
                         None => {
                             self.copy_from_file(cold_buffer.as_deref_mut(), &units[index..], out)?
                         }
                     };
-                    self.keep_or_discard(copy, unit, record_start, out);
+                    self.keep_or_discard(copy_outcome, unit, record_start, out);
                 }
 
                 // If the last examined record is on disk, the consumer is far behind and should
                 // pull from a slave.
                 self.result.suggest_pulling_from_slave = is_on_disk;
                 self.advance();
+
+                // A filter by properties has to read every record, so limit the bytes that it
+                // reads.
                 if self.filters_by_properties {
                     self.filtered_bytes += size;
                     if self.filtered_bytes >= self.max_filter_bytes {
@@ -499,8 +515,8 @@ impl<'a> QueueScan<'a> {
         self.scanned_units += 1;
     }
 
-    /// Replaces the contents of `units` with the queue's next units, at most `max_count` of them.
-    /// Takes them from memory if possible.
+    /// Replaces the contents of `units` with the queue's next *units* (entries), at most
+    /// `max_count` of them. Takes them from memory if possible.
     ///
     /// Returns `Break` if the units are not in memory and this read must not block, or if the
     /// queue's file is unreadable or missing.
@@ -548,7 +564,8 @@ impl<'a> QueueScan<'a> {
     }
 
     /// Reserves space in `out` for the records of these units. A read from files begins with an
-    /// empty output buffer, whose content would otherwise be copied each time the buffer grows.
+    /// empty output buffer. Without the reservation, the buffer would grow repeatedly, and its
+    /// content would be copied each time.
     #[inline]
     fn reserve_output(&self, units: &[CqUnit], out: &mut BytesMut) {
         let Some(first) = units.first() else {
@@ -565,13 +582,19 @@ impl<'a> QueueScan<'a> {
         out.reserve(max_bytes.min(record_bytes));
     }
 
-    /// Applies a property filter to a record before the record is copied, because most records are
-    /// rejected and need no copy. Returns whether the record matches. Returns `None` for other
-    /// kinds of filters, or if `bytes` is only a part of the record.
+    /// Applies a property filter to a record before the record is copied. This saves work, because
+    /// most records are rejected and then need no copy. Returns `NotApplied` if the request's
+    /// filter is not a property filter, or if `bytes` is only a part of the record.
     #[inline]
-    fn filter_in_place(&self, bytes: &[u8], unit: &CqUnit) -> Option<bool> {
+    fn filter_in_place(&self, bytes: &[u8], unit: &CqUnit) -> FilterVerdict {
         let can_filter = self.filters_by_properties && bytes.len() == unit.size as usize;
-        can_filter.then(|| self.request.filter.matches_record(bytes))
+        if !can_filter {
+            FilterVerdict::NotApplied
+        } else if self.request.filter.matches_record(bytes) {
+            FilterVerdict::Matched
+        } else {
+            FilterVerdict::Rejected
+        }
     }
 
     /// Copies the record of `unit` from the ring. Returns `None` if the ring does not have it.
@@ -588,10 +611,10 @@ impl<'a> QueueScan<'a> {
         }
 
         let record_start = out.len();
-        let mut is_match = None;
+        let mut verdict = FilterVerdict::NotApplied;
         let is_in_ring = cursor.read(phy_offset, phy_offset + unit.size as u64, |piece| {
-            is_match = self.filter_in_place(piece, unit);
-            if is_match != Some(false) {
+            verdict = self.filter_in_place(piece, unit);
+            if verdict != FilterVerdict::Rejected {
                 out.extend_from_slice(piece);
             }
         });
@@ -599,11 +622,12 @@ impl<'a> QueueScan<'a> {
             out.truncate(record_start);
             return None;
         }
-        Some(RecordCopy::Found { is_match })
+        Some(RecordCopy::Found(verdict))
     }
 
     /// Copies the record of `units[0]` from the log's file to `out`, unless a filter by properties
-    /// rejects the record. The other units show how far to read ahead.
+    /// rejects the record. `units` are consecutive entries of the queue. The entries after the
+    /// first show how far to read ahead.
     ///
     /// Returns `Break` if the file cannot be read, or if `cold_buffer` is `None`, which means that
     /// this read must not block.
@@ -642,7 +666,8 @@ impl<'a> QueueScan<'a> {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return ControlFlow::Continue(RecordCopy::Missing),
             Err(_) => {
-                // If earlier records were found, return them as a success.
+                // Report the error only if no earlier record was found. Otherwise the read returns
+                // the earlier records as a success.
                 if self.result.message_count == 0 {
                     self.result.status = GetMessageStatus::ServiceNotAvailable;
                 }
@@ -650,17 +675,15 @@ impl<'a> QueueScan<'a> {
             }
         };
 
-        // `is_match` is `None` if the filter was not applied here.
-        let is_match = self.filter_in_place(bytes, &unit);
-        let is_rejected = is_match == Some(false);
-        if !is_rejected {
+        let verdict = self.filter_in_place(bytes, &unit);
+        if verdict != FilterVerdict::Rejected {
             // Leave a damaged record out, because clients ignore everything after it in a response.
             if !record::is_valid(bytes, phy_offset) {
                 return ControlFlow::Continue(RecordCopy::Missing);
             }
             out.extend_from_slice(bytes);
         }
-        ControlFlow::Continue(RecordCopy::Found { is_match })
+        ControlFlow::Continue(RecordCopy::Found(verdict))
     }
 
     /// Applies the filter to the record that was copied to `out[record_start..]`. A matching record
@@ -674,12 +697,17 @@ impl<'a> QueueScan<'a> {
         out: &mut BytesMut,
     ) {
         let phy_offset = unit.phy_offset as u64;
-        let RecordCopy::Found { is_match } = copy else {
+        let RecordCopy::Found(verdict) = copy else {
             self.note_missing_record(phy_offset);
             return;
         };
 
-        if is_match.unwrap_or_else(|| self.request.filter.matches_record(&out[record_start..])) {
+        let is_match = match verdict {
+            FilterVerdict::Rejected => false,
+            FilterVerdict::Matched => true,
+            FilterVerdict::NotApplied => self.request.filter.matches_record(&out[record_start..]),
+        };
+        if is_match {
             self.result.status = GetMessageStatus::Found;
             self.result.message_count += 1;
             self.result.total_bytes += unit.size as usize;
@@ -717,9 +745,9 @@ impl<'a> QueueScan<'a> {
             return NonBlockingGetOutcome::Cold;
         }
 
-        // A read with a property filter has stopped before it filled the response, either at the
-        // low limits of a non-blocking read or at a record on disk. Discard the records so far, and
-        // start over on a thread that may block, where the high limits apply.
+        // A non-blocking read with a property filter may stop before the response is full, because
+        // it reaches its low limits or a record on disk. In that case, discard the records found so
+        // far. The read then starts over on a thread that may block, where the higher limits apply.
         let has_quick_limits = self.filters_by_properties && !self.may_block;
         if has_quick_limits && stop != Some(ScanStop::ResponseFull) && self.has_more_units() {
             out.truncate(output_start);

@@ -25,9 +25,11 @@ impl PendingLightQueueRemoval {
 }
 
 impl MessageStore {
-    /// Whether this store treats `topic` as the name of a light queue. If
-    /// [`StoreConfig::enable_lmq`] is off, only the queues of lite topics count as light queues.
-    /// The exception is a store that already had other light queues when it was opened.
+    /// Whether this store treats `topic` as the name of a light queue.
+    ///
+    /// If [`StoreConfig::enable_lmq`] is off, only the queues of lite topics count as light queues.
+    /// However, the setting is treated as on if the store already had other light queues when it
+    /// was opened.
     pub fn is_light_queue(&self, topic: &str) -> bool {
         self.queues.light_queue_index.owns(topic)
     }
@@ -153,7 +155,7 @@ impl MessageStore {
         let _append = self.append_state.lock();
         for (queue, end) in &removal.queues_with_end_offset {
             if queue.max_offset() == 0 && queue.end_offset() == *end {
-                self.queues.sync_next_offset(queue);
+                self.queues.reset_next_append_offset(queue);
             }
         }
     }
@@ -184,8 +186,8 @@ impl MessageStore {
         let queue_of_that_name = light_index.info(topic).map(|info| (topic.to_owned(), info));
         remove(Vec::from_iter(queue_of_that_name))?;
 
-        // The parent `""` stands for all light queues that belong to no lite topic, and these must
-        // stay.
+        // Never remove the queues of the parent `""`. That parent stands for all light queues that
+        // belong to no lite topic.
         if !topic.is_empty() {
             self.light_queue_pages(topic).try_for_each(remove)?;
         }
@@ -193,9 +195,10 @@ impl MessageStore {
     }
 
     /// Sets the next offset of an empty light queue to `end`, the offset at which the queue ended
-    /// in another store. If `end` is 0, removes the queue instead. This is needed for a store that
-    /// began in the middle of the log: such a store cannot know about queues whose messages have
-    /// all expired.
+    /// in another store. If `end` is 0, removes the queue instead.
+    ///
+    /// A store needs this if it began copying the other store's log in the middle. Such a store
+    /// cannot learn from the log about queues whose messages have all expired.
     ///
     /// # Errors
     ///
@@ -230,7 +233,8 @@ impl MessageStore {
             let _append = self.append_state.lock();
             change();
         }
-        // While we held the writer lock, other threads left their records for us to write.
+        // Other threads may have appended records while we held the writer lock. They rely on the
+        // lock holder to write those records, so write them now.
         self.drive();
         recovery::ignore_disk_full(self.queues.light_queue_index.write_if_large())
     }

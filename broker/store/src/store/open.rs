@@ -25,7 +25,7 @@ use crate::recovery::flush_mark::{self, CommitLogFlushStateFile, SavedCommitLogF
 use crate::recovery::lost_tail::LostTailMarker;
 use crate::recovery::{self, PreviousStop, StoreRecoveryResult, format_check, identity};
 
-/// A segment of the commit log is this many times larger than a file of the light queues' journal.
+/// The ratio of the size of a commit log segment to the size of a journal file of the light queues.
 const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
 
 /// The files of a store after recovery, before any thread uses them.
@@ -97,7 +97,7 @@ impl MessageStore {
 
 impl RecoveredStoreComponents {
     /// Locks the store's directory, opens the store's files and recovers them. Finally creates the
-    /// file `abort`, which marks the store as running.
+    /// file `abort`, which marks the store as running. A clean shutdown removes that file.
     pub(super) fn open(
         config: &StoreConfig,
         clock: &Arc<dyn Clock>,
@@ -106,8 +106,9 @@ impl RecoveredStoreComponents {
         let root = &config.root;
         let store_dir_lock = lock_and_check(config)?;
 
-        // Find out how the previous process ended. If one of its writes or syncs failed, the page
-        // cache may show data that is not on disk.
+        // Find out how the previous process ended. `flush_state` is what that process recorded
+        // about its syncs, and is `None` after a reboot. If one of its writes or syncs failed
+        // (`io_failed`), the page cache may show data that is not on disk.
         let (flush_state_file, flush_state) = CommitLogFlushStateFile::open(root)?;
         let io_failed = flush_state.is_some_and(|state| state.io_failed);
         let was_clean = !abort_file(config).exists() && !io_failed;
@@ -115,32 +116,33 @@ impl RecoveredStoreComponents {
             drop_cached_queues_and_index(config, &**disk)?;
         }
 
-        let (log, compaction_point) = open_log(config, disk)?;
+        let (log, compaction_point_file) = open_log(config, disk)?;
         let queues = open_queues(config, disk, &log)?;
 
-        // Every broker writes the file `checkpoint`, and no backup contains it. So a log without
-        // that file was restored from a backup, and may lack its tail.
+        // After a power cut or a restore, the log may lack its tail, that is, its newest records.
+        // `lost_tail` is a marker file that remembers this across restarts.
         //
-        // Note that in the lost-tail marker now. The next step creates `checkpoint`, so after a
-        // crash the restore could no longer be detected. The position 0 is a placeholder until the
-        // end of the log is known.
+        // Every broker writes the file `checkpoint`, but no backup contains it. So a log without
+        // that file was restored. Detect this now, because the next step creates the file.
         let lost_tail = LostTailMarker::open(root)?;
         if log.last_end() > 0 && !root.join("checkpoint").exists() {
-            lost_tail.set(0);
+            // The marker holds the end of the log, which is filled in after the recovery.
+            let placeholder_log_end = 0;
+            lost_tail.set(placeholder_log_end);
         }
 
-        let (checkpoint_files, saved_checkpoint, mut saved_offsets) =
+        let (checkpoint_files, saved_checkpoint, mut recovery_checkpoint) =
             StoreCheckpointFiles::open(root)?;
-        if io_failed && let Some(offsets) = &mut saved_offsets {
+        if io_failed && let Some(recovery_checkpoint) = &mut recovery_checkpoint {
             // After an I/O failure, unsynced data may be missing, just as after a power cut. Clear
             // the saved boot id, so that the recovery acts as if the machine had rebooted.
-            offsets.os_boot_id = [0; 16];
+            recovery_checkpoint.os_boot_id = [0; 16];
         }
 
         let previous_run = PreviousStoreRunState::inspect(
             config,
             &log,
-            saved_offsets.as_ref(),
+            recovery_checkpoint.as_ref(),
             was_clean,
             io_failed,
         );
@@ -161,7 +163,7 @@ impl RecoveredStoreComponents {
             config,
             previous_stop,
             &saved_checkpoint,
-            saved_offsets,
+            recovery_checkpoint,
         )?;
         let end = recovery_result.end_phy_offset;
 
@@ -173,7 +175,7 @@ impl RecoveredStoreComponents {
             previous_run.last_shutdown()
         };
 
-        // If the log may have lost its tail, now or earlier, store its current end in the marker.
+        // If the log may have lost its tail, now or earlier, store its current end in `lost_tail`.
         if last_shutdown == LastShutdown::PowerLost || lost_tail.get().is_some() {
             lost_tail.set(end);
         }
@@ -199,22 +201,23 @@ impl RecoveredStoreComponents {
             flushed_offset = end;
         }
 
-        // If the previous process died and the machine has not rebooted since, the log may have
-        // unsynced data up to `end`. The first flush must write that data again. The offset 0 means
-        // that there is no such data.
+        // If the previous process died but the machine did not reboot, the page cache may hold
+        // unsynced data up to `end`. The kernel may already have failed to write that data, and a
+        // sync alone would not retry. So the first flush writes the log again up to
+        // `previous_run_end_phy_offset`. The value 0 means that nothing has to be written again.
         let previous_run_end_phy_offset = if was_clean || flush_state.is_none() {
             0
         } else {
             end
         };
 
-        let raft_frame_index = match compaction_point {
+        let raft_frame_index = match compaction_point_file {
             Some(point) => Some(RaftFramePositionIndex::open(log.clone(), point, end)?),
             None => None,
         };
 
         // Save the results of the recovery, and mark the store as running.
-        let checkpoint = persist_recovery(
+        let checkpoint = invalidate_stale_checkpoints(
             &checkpoint_files,
             &recovery_result,
             saved_checkpoint,
@@ -259,8 +262,9 @@ fn lock_and_check(config: &StoreConfig) -> Result<StoreDirLock, StoreError> {
     Ok(store_dir_lock)
 }
 
-/// Evicts the files of the queues and the index from the page cache, including any content whose
-/// sync has failed. Recovery then repairs these files from what is on disk, as after a power cut.
+/// Evicts the queue files and the index files from the page cache. This also evicts any content
+/// that failed to sync. Recovery then sees only what is on disk, and repairs the files as it would
+/// after a power cut.
 fn drop_cached_queues_and_index(config: &StoreConfig, disk: &dyn Disk) -> Result<(), StoreError> {
     let root = &config.root;
     for directory in [
@@ -295,8 +299,8 @@ fn open_log(
     log.check_complete(is_raft_log)?;
     log.set_read_ahead(config.read_ahead);
 
-    let compaction_point = match config.raft_log {
-        Some(_) => Some(frame::prepare(&log)?),
+    let compaction_point_file = match config.raft_log {
+        Some(_) => Some(frame::prepare_recovery(&log)?),
         None => None,
     };
 
@@ -306,7 +310,7 @@ fn open_log(
             log.segment_size()
         )));
     }
-    Ok((log, compaction_point))
+    Ok((log, compaction_point_file))
 }
 
 /// Opens the consume queues and the index of the light queues.
@@ -360,8 +364,9 @@ fn mark_running(
     last_shutdown: LastShutdown,
 ) -> Result<(), StoreError> {
     // After a power loss, this broker must first inform the other brokers that messages may be
-    // missing. So do not save the boot id yet. If this process is killed before it has informed
-    // them, the next process then assumes another power loss rather than a harmless kill.
+    // missing. So do not write the boot id into the `abort` file yet. This process might be killed
+    // before it has informed the other brokers. Without the boot id, the next process then assumes
+    // a power loss again, rather than a harmless kill.
     let boot = match last_shutdown {
         LastShutdown::PowerLost => None,
         LastShutdown::Clean | LastShutdown::Killed => Some(boot_id()),
@@ -377,16 +382,17 @@ pub(super) struct PreviousStoreRunState {
     /// Whether a write or a sync failed in the previous process.
     pub(super) io_failed: bool,
     pub(super) are_last_segments_missing: bool,
-    /// `None` if there are no valid saved offsets.
+    /// What the recovery checkpoint (the file `offsets`) reveals about the previous process. `None`
+    /// if there is no valid checkpoint.
     pub(super) saved_offsets: Option<SavedOffsetsSummary>,
     /// Whether the previous process was started after the machine's last boot.
     pub(super) started_since_os_boot: bool,
 }
 
-/// What the saved offsets reveal about the last process.
+/// What the recovery checkpoint (the file `offsets`) reveals about the previous broker process.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SavedOffsetsSummary {
-    /// The offsets were saved since the machine last booted.
+    /// Whether the recovery checkpoint was saved after the machine's last boot.
     is_same_boot: bool,
     /// Queues and index were synced up to this position.
     synced_phy_offset: u64,
@@ -426,8 +432,8 @@ impl PreviousStoreRunState {
     }
 
     pub(super) fn last_shutdown(&self) -> LastShutdown {
-        // Report missing log files like a power loss, even after a clean stop, because slaves or
-        // other members may still have the missing messages.
+        // If the last log files are missing, report a power loss, even after a clean stop. As after
+        // a power loss, slaves or other members may have messages that this log lacks.
         if self.are_last_segments_missing {
             return LastShutdown::PowerLost;
         }
@@ -439,9 +445,9 @@ impl PreviousStoreRunState {
             .saved_offsets
             .is_some_and(|offsets| offsets.is_same_boot);
         // If the machine has not been rebooted since the previous process ran, that process was
-        // merely killed. The saved offsets normally show whether there was a reboot. A process that
-        // died shortly after its start has saved no offsets, but the file `abort` shows when it
-        // started.
+        // merely killed. The boot id in the saved offsets normally shows whether there was a
+        // reboot. But a process that died shortly after its start has saved no offsets. In that
+        // case, the file `abort` shows whether the process started after the last boot.
         if saved_in_this_boot || (self.started_since_os_boot && !self.io_failed) {
             LastShutdown::Killed
         } else {
@@ -478,57 +484,60 @@ fn certainly_flushed_offset(
     if was_clean {
         return end;
     }
+    let recorded_offset = flush_state.map(|state| state.flushed_offset);
 
-    let is_raft_log = config.raft_log.is_some();
-    match flush_state {
-        // A Raft log relies only on what was recorded as synced.
-        Some(state) if is_raft_log => state.flushed_offset.min(end),
-        // This broker leaves at most `max_unflushed_bytes` unsynced. If the recorded offset is
-        // further behind the end, another broker implementation has appended to the log since. Even
-        // then, assume that only the last `max_unflushed_bytes` can be unsynced.
-        Some(state) => {
-            let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
-            state
-                .flushed_offset
-                .max(end.saturating_sub(max_unflushed_bytes))
-                .min(end)
-        }
-        // Nothing is recorded. A Raft member must not count an entry as stored if a power cut could
-        // still remove the entry, so treat the whole log as unsynced.
-        None if is_raft_log => 0,
-        // Nothing is recorded. Without Raft, assume that only a recent part of the log can be
-        // unsynced.
-        None => end.saturating_sub(config.max_unflushed_bytes / 2),
+    // A Raft member must not count an entry as stored if a power cut could still remove the entry.
+    // So it relies only on what was recorded, and otherwise treats the whole log as unsynced.
+    if config.raft_log.is_some() {
+        return recorded_offset.unwrap_or(0).min(end);
     }
+
+    let Some(recorded_offset) = recorded_offset else {
+        // Assume that only a recent part of the log can be unsynced.
+        return end.saturating_sub(config.max_unflushed_bytes / 2);
+    };
+
+    // This broker never leaves more than `max_unsynced_bytes` unsynced. The recorded offset can be
+    // further behind only if another broker implementation has appended to the log since. Assume the
+    // same limit for that implementation.
+    let max_unsynced_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
+    let min_flushed_offset = end.saturating_sub(max_unsynced_bytes);
+    recorded_offset.max(min_flushed_offset).min(end)
 }
 
-/// Marks the data that recovery found to be stale as invalid on disk, before new content takes its
-/// place. Returns the updated checkpoint.
-pub(super) fn persist_recovery(
+/// Invalidates the checkpoint data on disk that recovery has found to be stale, before the store
+/// writes anything new. Returns the updated `checkpoint`.
+///
+/// A store has two checkpoints:
+/// - `checkpoint` is in Apache's format. Its *queue timestamp* (`logics_msg_timestamp`) is the time
+///   up to which the consume queues are on disk.
+/// - The *recovery checkpoint*, in the file `offsets`, tells this broker where to resume after a
+///   crash.
+pub(super) fn invalidate_stale_checkpoints(
     files: &StoreCheckpointFiles,
     recovered: &StoreRecoveryResult,
     mut checkpoint: StoreCheckpoint,
     config: &StoreConfig,
 ) -> Result<StoreCheckpoint, StoreError> {
-    if recovered.queues_rebuilt {
-        // The queues were rebuilt and are not on disk yet. Reset their timestamp in the checkpoint
-        // to 0, so that a Java broker would know this too. The recovery offsets that are written
-        // with the checkpoint are empty.
+    if recovered.is_queue_timestamp_stale {
+        // The queues were rebuilt and are not on disk yet. A queue timestamp of 0 says so, even to
+        // a Java broker. `files.write` writes both checkpoints from one value, so wrap `checkpoint`
+        // in an empty recovery checkpoint.
         checkpoint.logics_msg_timestamp = 0;
-        let offsets = CrashRecoveryCheckpoint {
-            checkpoint,
+        let empty_recovery_checkpoint = CrashRecoveryCheckpoint {
+            apache_checkpoint: checkpoint,
             ..CrashRecoveryCheckpoint::default()
         };
         files
-            .write(&offsets)
+            .write(&empty_recovery_checkpoint)
             .and_then(|()| files.sync())
             .map_err(|e| StoreError::io("write", config.root.join("checkpoint"), e))?;
     }
 
     if !recovered.was_recovery_checkpoint_valid {
-        // The saved recovery offsets describe content that no longer exists.
+        // The saved recovery checkpoint describes content that no longer exists.
         files
-            .invalidate_offsets()
+            .invalidate_recovery_checkpoint()
             .map_err(|e| StoreError::io("write", config.root.join("offsets"), e))?;
         super::remove_queue_table(config)?;
     }

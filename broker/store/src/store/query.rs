@@ -13,7 +13,7 @@ use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
-/// Consumers that were running when their master failed reconnect within this time.
+/// How long running consumers are expected to need to reconnect after their master has failed.
 const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
 
 /// Maximum number of records that one query by key returns, even if more are requested (upstream
@@ -23,7 +23,7 @@ const MAX_QUERY: usize = 64;
 /// if it is larger.
 const MAX_QUERY_BYTES: usize = 8 << 20;
 
-/// If the gap between two records is not larger than this, they are read together.
+/// Two records are fetched with a single read if the gap between them is at most this many bytes.
 const MAX_GAP: u64 = 16 << 10;
 
 /// The maximum number of Raft entries that are skipped in the search for the log's first record.
@@ -35,12 +35,15 @@ fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
 }
 
 impl MessageStore {
-    /// Whether the record that a consume queue unit points to is visible to consumers. A unit is
-    /// added to its queue shortly before the confirm offset passes its record, so it can be in the
-    /// queue while the record is still invisible. The arrival listeners are called only after the
-    /// confirm offset has advanced.
+    /// Whether the record at `phy_offset` is visible to consumers. The position and size come from
+    /// a consume queue unit.
+    ///
+    /// A record becomes visible when the confirm offset advances past it. The record's unit is
+    /// added to the queue shortly before that, so a queue can contain the unit of an invisible
+    /// record. The arrival listeners are called only after the confirm offset has advanced.
     pub fn is_visible(&self, phy_offset: u64, size: u32) -> bool {
-        // A filler unit only closes a gap in a queue, so there is no record to wait for.
+        // A filler unit only closes a gap in a queue, and points to no record. So a filler always
+        // counts as visible.
         let is_filler = u64::from(size) > self.log.segment_size();
         is_filler || phy_offset + u64::from(size) <= self.confirm_offset()
     }
@@ -120,7 +123,7 @@ impl MessageStore {
         size: u32,
         out: &mut Vec<u8>,
     ) -> Result<Option<Range<usize>>, ReadError> {
-        let Some(bytes) = self.record_at_known(position)? else {
+        let Some(bytes) = self.record_at_known_position(position)? else {
             return Ok(None);
         };
         if bytes.len() != size as usize || !record::is_valid(&bytes, position) {
@@ -140,7 +143,7 @@ impl MessageStore {
     ///
     /// If a file cannot be read now.
     pub fn record_at(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
-        let bytes = self.record_at_known(phy_offset)?;
+        let bytes = self.record_at_known_position(phy_offset)?;
         let Some(record) = bytes.as_ref().and_then(|b| StoredRecord::parse(b, false)) else {
             return Ok(None);
         };
@@ -199,7 +202,7 @@ impl MessageStore {
     /// # Errors
     ///
     /// If a file cannot be read now.
-    pub fn record_at_known(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
+    pub fn record_at_known_position(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
         let visible_bytes = self.confirm_offset().saturating_sub(phy_offset);
         if phy_offset < self.min_phy_offset() || visible_bytes < END_FILE_MIN_BLANK {
             return Ok(None);
@@ -237,7 +240,7 @@ impl MessageStore {
     ) -> Result<Option<Bytes>, ReadError> {
         let unit = self.query_consume_queue(topic, queue_id, offset, 1)?.pop();
         let position = unit.and_then(|(position, ..)| u64::try_from(position).ok());
-        position.map_or(Ok(None), |position| self.record_at_known(position))
+        position.map_or(Ok(None), |position| self.record_at_known_position(position))
     }
 
     /// Like [`MessageStore::record_at`], but only from memory. Never reads a file.
@@ -325,7 +328,7 @@ impl MessageStore {
         let mut records = Vec::new();
         let mut total_bytes = 0;
         for phy_offset in phy_offsets {
-            let Some(record) = self.record_at_known(phy_offset)?.filter(is_match) else {
+            let Some(record) = self.record_at_known_position(phy_offset)?.filter(is_match) else {
                 continue;
             };
 
@@ -346,10 +349,11 @@ impl MessageStore {
     }
 
     /// Returns the store timestamp of the first readable record of `queue` at or after
-    /// `queue_offset`.
+    /// `queue_offset`. Each entry (*unit*) of the queue holds the log position of one record,
+    /// except for filler units, which are only padding.
     ///
-    /// Returns `None` if there is no such record, or if the search meets a queue entry that points
-    /// before the start of the log.
+    /// Returns `None` if there is no such record, or if the search meets a unit that points before
+    /// the start of the log.
     fn store_time_from(
         &self,
         queue: &ConsumeQueue,
@@ -370,8 +374,9 @@ impl MessageStore {
                     return Ok(None);
                 }
 
-                // If the record's segment file is lost, use the first record of the next segment
-                // that exists.
+                // If the record's segment file is lost, its time is unknown. Approximate it by the
+                // time of the first record in the next segment that exists, whichever queue that
+                // record belongs to.
                 while self.log.is_lost(phy_offset) {
                     let segment_start = phy_offset - phy_offset % self.log.segment_size();
                     phy_offset = segment_start + self.log.segment_size();
@@ -400,8 +405,9 @@ impl MessageStore {
         Ok(record::store_timestamp(&head))
     }
 
-    /// Finds a queue offset by store time. `boundary` selects on which side of `timestamp` the
-    /// offset is searched. Returns 0 if the queue is unknown or empty. May read from disk.
+    /// Finds a queue offset by store time. With the `boundary` `Lower`, returns the first offset
+    /// stored at or after `timestamp`. With `Upper`, returns the last offset stored at or before
+    /// `timestamp`. Returns 0 if the queue is unknown or empty. May read from disk.
     ///
     /// # Errors
     ///
@@ -422,9 +428,9 @@ impl MessageStore {
             return Ok(0);
         }
 
-        // A binary search for the first offset whose time does not satisfy `is_earlier`. Records
-        // before the start of the log are treated as earlier, and a lost record gets the time of
-        // the next one.
+        // Use a binary search to find the first offset whose store time does not satisfy
+        // `is_earlier`. Records before the start of the log count as earlier. For a lost record,
+        // the store time of the next record is used.
         let first_offset_not = |is_earlier: &dyn Fn(i64) -> bool| {
             partition(min, max, |offset| {
                 Ok(self.store_time_from(&queue, offset)?.is_none_or(is_earlier))
@@ -441,9 +447,11 @@ impl MessageStore {
         *self.last_promotion.lock() = Some((self.appended_offset(), self.clock.monotonic()));
     }
 
-    /// Notes that a topic was deleted. A deletion is treated like a promotion to master: if the
-    /// topic is created again, running consumers have offsets past the end of its new queues, just
-    /// as after a failover. If this broker was promoted shortly before, the log position of that
+    /// Notes that a topic was deleted.
+    ///
+    /// If the topic is created again, running consumers have offsets past the end of the new
+    /// queues, just as after a failover. So a deletion is recorded in the same way as a promotion
+    /// to master. If this broker was promoted shortly before the deletion, the log position of that
     /// promotion is kept.
     pub(crate) fn record_topic_deletion(&self) {
         let now = self.clock.monotonic();
@@ -455,13 +463,15 @@ impl MessageStore {
         *promotion = Some((log_end, now));
     }
 
-    /// The offset of the queue's first message since this broker was promoted to master, or since a
-    /// topic was deleted. May read from disk.
+    /// Returns the offset of the first message that was added to the queue after the most recent
+    /// promotion to master or topic deletion. May read from disk.
     ///
-    /// A consumer whose offset is past the end of the queue has read messages that are now lost. It
-    /// has not read the new messages, which begin at the returned offset, so it should continue
-    /// there. Returns `None` if there was no recent promotion or deletion, because an offset past
-    /// the end then has another cause.
+    /// After a promotion or a deletion, a consumer's offset may be past the end of the queue,
+    /// because the consumer has read messages that are now lost. That consumer has not read the new
+    /// messages, so it should continue at the returned offset.
+    ///
+    /// Returns `None` if there was no recent promotion or deletion. An offset past the end then has
+    /// another cause.
     ///
     /// # Errors
     ///
@@ -565,8 +575,8 @@ impl MessageStore {
     }
 
     /// The offset that the queue's next visible record will have; 0 if the queue is unknown or
-    /// cannot be loaded. To base a decision on a queue that may not be loaded yet, use
-    /// [`MessageStore::offset_range`].
+    /// cannot be loaded. If a decision depends on the result and the queue may not be loaded yet,
+    /// use [`MessageStore::offset_range`], which reports a read failure as an error.
     pub fn max_offset(&self, topic: &str, queue_id: i32) -> i64 {
         if queue_id == 0 && self.is_light_queue(topic) {
             return self.light_queue(topic).map_or(0, |info| info.max_offset);
@@ -576,8 +586,8 @@ impl MessageStore {
     }
 
     /// Offset of the oldest message that a queue still has; 0 if the queue is unknown or cannot be
-    /// loaded. To base a decision on a queue that may not be loaded yet, use
-    /// [`MessageStore::offset_range`].
+    /// loaded. If a decision depends on the result and the queue may not be loaded yet, use
+    /// [`MessageStore::offset_range`], which reports a read failure as an error.
     pub fn min_offset(&self, topic: &str, queue_id: i32) -> i64 {
         if queue_id == 0 && self.is_light_queue(topic) {
             return self.light_queue(topic).map_or(0, |info| info.min_offset);

@@ -52,9 +52,9 @@ impl MessageStore {
     /// Returns the index and term of the last compacted entry, and the position of the first entry
     /// that is still in the log.
     ///
-    /// Both values are read atomically, even while retention deletes a file. Another member may
-    /// begin its log with these values. If they did not match, that member would wait for entries
-    /// at positions that do not exist.
+    /// Both values are read atomically, even while retention deletes a file. This matters because
+    /// another member may begin its own log with these values. If the entry and the position did
+    /// not belong together, that member would wait for entries at positions that do not exist.
     pub fn log_start(&self) -> (RaftEntryId, u64) {
         self.raft_frame_index
             .as_ref()
@@ -120,9 +120,11 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Opens the gate, so that `append` is allowed and creates entries of this term. All existing
-    /// entries must be committed, and their messages must be in the queues, because new messages
-    /// get the queue offsets that follow.
+    /// Opens the gate, so that `append` is allowed and creates entries of this term.
+    ///
+    /// Before the call, all existing entries must be committed, and their messages must be in the
+    /// queues. The reason is that a new message gets the offset after the last message in its
+    /// queue.
     ///
     /// # Errors
     ///
@@ -144,8 +146,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Closes the gate, so that `append` is refused. Returns the last entry of the log. No entry
-    /// follows it until the caller adds one.
+    /// Closes the gate, so that `append` is refused. Returns the last entry of the log. That entry
+    /// stays the last one until the caller itself adds another.
     pub fn close_gate(&self) -> RaftEntryId {
         let mut state = self.append_state.lock();
         state.leader_term = None;
@@ -166,23 +168,23 @@ impl MessageStore {
     }
 
     /// Whether the gate is closed and new messages are read back from the log, as after
-    /// [`MessageStore::follow_log`].
+    /// [`MessageStore::start_dispatching_from_log`].
     pub fn is_following(&self) -> bool {
         self.append_state.lock().leader_term.is_none()
             && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Switches the store to dispatching as a follower: from now on, messages are read back from
-    /// the log to be added to queues and index, even those that this store has appended itself.
-    /// Afterwards, uncommitted entries can be removed, and their positions and queue offsets
-    /// reused.
+    /// Makes the store dispatch messages as a follower does. To *dispatch* a message is to add it
+    /// to the queues and the index.
     ///
-    /// The *gate* must be closed, that is, the store must not accept appends as leader.
+    /// A leader dispatches from in-memory lists of the messages that it has appended. A follower
+    /// reads the messages back from the log instead. Only after this switch can uncommitted entries
+    /// be removed, and their positions and queue offsets be reused.
     ///
     /// # Errors
     ///
-    /// If the gate is open.
-    pub fn follow_log(&self) -> Result<(), StoreError> {
+    /// If the store still accepts appends as leader.
+    pub fn start_dispatching_from_log(&self) -> Result<(), StoreError> {
         self.drive();
         let mut writer = self.writer.lock();
         let mut state = self.append_state.lock();
@@ -193,8 +195,7 @@ impl MessageStore {
             ));
         }
 
-        // `reput_from_offset` is `u64::MAX` unless the store already dispatches from the log.
-        if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
+        if self.is_dispatching_from_log() {
             return Ok(());
         }
 
@@ -211,10 +212,11 @@ impl MessageStore {
             .chain(batch.drain(..))
             .chain(unconfirmed.drain(..));
         for message in discarded_messages {
-            self.queues.sync_next_offset(&message.queue);
+            self.queues.reset_next_append_offset(&message.queue);
         }
 
-        // The discarded messages will be read back from the log once they are committed.
+        // Read the log back from the end of the committed entries. So the discarded messages are
+        // still dispatched once they are committed.
         self.reput_from_offset
             .store(self.confirm_offset(), Ordering::Release);
         Ok(())
@@ -249,7 +251,8 @@ impl MessageStore {
         )
     }
 
-    /// Appends a frame. Call it under the append lock, after [`MessageStore::roll`].
+    /// Appends a frame. Call it under the append lock, after
+    /// [`MessageStore::start_new_segment_if_needed`].
     pub(super) fn push_frame(
         &self,
         frame_index: &RaftFramePositionIndex,
@@ -293,13 +296,13 @@ impl MessageStore {
         let mut state = self.append_state.lock();
 
         // Leave room for padding, too, in case the frame has to start a new segment. The padding is
-        // at most as long as the frame and a blank record.
+        // at most the length of the frame plus the length of a blank record.
         self.check_ring_capacity(
             state.tail_cache_writer.next_phy_offset,
             2 * frame_len + END_FILE_MIN_BLANK,
         )?;
 
-        self.roll(&mut state, frame_len);
+        self.start_new_segment_if_needed(&mut state, frame_len);
         let frame = self.push_frame(frame_index, &mut state, term, kind, body);
         self.appended_offset
             .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
@@ -332,9 +335,10 @@ impl MessageStore {
                 .is_ok()
     }
 
-    /// Appends a frame that was received from the leader, at the same position as in the leader's
-    /// log. `bytes` is the whole frame, and `frame` its parsed header. Call [`MessageStore::drive`]
-    /// afterwards.
+    /// Appends a *frame*, an encoded entry of the Raft log, that was received from the leader. The
+    /// frame gets the same position as in the leader's log. `bytes` is the whole frame, and `frame`
+    /// is its parsed header. Call [`MessageStore::drive`] afterwards, which writes the frame to the
+    /// files.
     ///
     /// # Errors
     ///
@@ -352,12 +356,10 @@ impl MessageStore {
         };
 
         // Accept only an intact frame that holds the next entry, and only while this store is a
-        // follower. A follower has no leader term, and dispatches messages by reading them back
-        // from the log (`reput_from_offset` is then a position, not `u64::MAX`).
+        // follower.
         let last_entry = frame_positions.last();
         let continues_log = frame.index == last_entry.index + 1 && frame.term >= last_entry.term;
-        let is_following = state.leader_term.is_none()
-            && self.reput_from_offset.load(Ordering::Acquire) != u64::MAX;
+        let is_following = state.leader_term.is_none() && self.is_dispatching_from_log();
         if !frame.verify(bytes) || !continues_log || !is_following {
             return Err(wrong_position);
         }
@@ -368,11 +370,13 @@ impl MessageStore {
             return Err(wrong_position);
         }
 
-        // The frame may need padding before it, to fill the current segment. That padding is at most as
-        // long as the frame plus a blank record.
+        // Put the frame into the tail cache, the ring buffer that holds it until it is written. If
+        // the frame does not fit into the current segment, padding fills that segment first, so the
+        // ring needs room for the padding too. The padding is at most as long as the frame plus a
+        // blank record.
         let max_padding = frame_len + END_FILE_MIN_BLANK;
         self.check_ring_capacity(end, frame_len + max_padding)?;
-        self.roll(&mut state, frame_len);
+        self.start_new_segment_if_needed(&mut state, frame_len);
         self.tail_cache.push(&mut state.tail_cache_writer, bytes);
         frame_positions.push(*frame);
         self.appended_offset
@@ -401,13 +405,16 @@ impl MessageStore {
         Ok(len as u64)
     }
 
-    /// Removes the entry at `index` and all later entries, none of which may be committed. The
-    /// *gate* must be closed, that is, the store must not accept appends as leader. The removal is
-    /// durable when the function returns.
+    /// Removes the entry at `index` and all later entries from the Raft log. The removal is durable
+    /// when the function returns.
+    ///
+    /// Only uncommitted entries can be removed, and only while the store does not accept appends as
+    /// leader.
     ///
     /// # Errors
     ///
-    /// If the entry is committed or already deleted, the gate is open, or on an I/O error.
+    /// If the entry is committed or already deleted, if the store accepts appends as leader, or on
+    /// an I/O error.
     pub fn truncate_from(&self, index: u64) -> Result<(), StoreError> {
         // An entry past the end of the log needs no removal. Any other missing entry was deleted by
         // retention.
@@ -420,29 +427,36 @@ impl MessageStore {
                 )))
             };
         };
+
+        // The confirm offset is the end of the committed entries.
         if frame.phy_offset < self.confirm_offset() {
             return Err(StoreError::Invalid(format!("entry {index} is committed")));
         }
 
-        // Switch to dispatching from the log. This discards the in-memory list of messages that
-        // wait for dispatch, some of which are about to be removed.
-        self.follow_log()?;
+        // A leader keeps an in-memory list of the messages that it has yet to dispatch to the
+        // queues. Some of these messages are about to be removed, so discard the list and dispatch
+        // from the log instead.
+        self.start_dispatching_from_log()?;
 
-        // Padding may lie between the previous entry and this one. Remove the padding too, by
-        // cutting at the end of the previous entry: the position of the next frame must depend only
-        // on the previous entry, or the members' logs would differ. Padding that is already
-        // confirmed has to stay.
+        // Padding may lie between the previous entry and the entry at `index`. The position of the
+        // next entry must depend only on the previous entry, or the logs of the group's members
+        // would differ. So remove the padding too, by cutting at the end of the previous entry.
+        // Keep the padding only if it begins below the confirm offset, because nothing may be
+        // removed there.
         let cut_position = match self.entry_end(index - 1)? {
             Some(end) if end >= self.confirm_offset() => end,
             _ => frame.phy_offset,
         };
         let were_files_truncated = self.truncate_unconfirmed(cut_position)?;
-        if !were_files_truncated {
-            return Ok(());
+        if were_files_truncated {
+            self.sync_truncation(cut_position)?;
         }
+        Ok(())
+    }
 
-        // Sync the truncation. Otherwise a power cut could bring the removed entries back, mixed
-        // with entries that were appended later.
+    /// Makes a truncation of the log's files at `cut_position` durable. Otherwise a power cut could
+    /// bring the removed entries back, mixed with entries that were appended later.
+    fn sync_truncation(&self, cut_position: u64) -> Result<(), StoreError> {
         let sync_result = match self.log.at(cut_position) {
             Some(segment) => self.log.sync(&segment),
             None => Ok(()),
@@ -458,10 +472,11 @@ impl MessageStore {
             })
     }
 
-    /// Truncates the log at `position`, which must not be below the confirm offset. Unconfirmed
-    /// records have not been dispatched, so the queues and the key index need no change.
+    /// Truncates the log at `position`, which must not be below the confirm offset. The *confirm
+    /// offset* is the end of the committed entries. Only committed records are added to the queues
+    /// and the key index, so the queues and the key index need no change.
     ///
-    /// Returns whether the log's files were truncated. They are not if all removed bytes were still
+    /// Returns true if the log's files were truncated, and false if all removed bytes were still
     /// only in memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
         let _flushing = self.flush_lock.lock();
@@ -483,8 +498,7 @@ impl MessageStore {
                 .fetch_min(position, Ordering::Relaxed);
         }
 
-        // Remove the entries from the frame index and move the watermarks back. Then truncate the
-        // tail cache and the files.
+        // Remove the entries from the frame index, and move the watermarks back to `position`.
         self.frame_index()?
             .truncate_to(position, |frame_position| self.header_at(frame_position))?;
 
@@ -497,8 +511,9 @@ impl MessageStore {
         ] {
             watermark.fetch_min(position, Ordering::AcqRel);
         }
-        self.debug_check();
+        self.debug_check_watermarks();
 
+        // Truncate the tail cache, which is the end of the log in memory. Then truncate the files.
         state.tail_cache_writer = self.tail_cache.truncate(position);
         state.segment_end_phy_offset =
             position - position % self.log.segment_size() + self.log.segment_size();
@@ -518,7 +533,7 @@ impl MessageStore {
     pub fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let frame_index = self.frame_index()?;
         self.close_gate();
-        self.follow_log()?;
+        self.start_dispatching_from_log()?;
         self.drive();
 
         let _resetting = self.commit_log_reset_lock.lock();

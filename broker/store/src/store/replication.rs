@@ -6,7 +6,8 @@ use runtime::descriptors::retry_on_shortage;
 use super::*;
 use crate::recovery::ignore_disk_full;
 
-/// How long a truncation may wait for the part of the log that it keeps to be written.
+/// Before the log is truncated, the part that remains must be written to the log files. This is how
+/// long a truncation waits for that write.
 const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
@@ -22,10 +23,10 @@ impl MessageStore {
         self.write_before_truncation(position)?;
         self.flush_all_written();
 
-        // Load all queues now, so that a shortage of file descriptors rejects the truncation before
-        // anything has changed. A shortage during the truncation would force the truncation to
-        // wait. Any other error is ignored here, because it occurs again when the queues are
-        // truncated.
+        // Loading a queue needs file descriptors. Once the truncation has begun, it cannot give up,
+        // so it would have to wait for free descriptors. Therefore load all queues now, while a
+        // shortage can still fail the call without harm. Any other error is ignored here, because
+        // it occurs again when the queues are truncated.
         if let Err(error) = self.queues.load_all()
             && error.is_descriptor_shortage()
         {
@@ -58,8 +59,8 @@ impl MessageStore {
         // Increment `truncation_count`, by which readers detect that their data may be stale.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
-        // Drop the messages that wait for dispatch. Of the written messages that wait for
-        // confirmation, keep those that stay in the log.
+        // Drop the messages that wait to be added to their queues (*dispatched*). Messages that
+        // wait for confirmation are dropped only if the truncation removes their records.
         append_state.messages_to_dispatch.clear();
         writer.dispatch_batch.clear();
         writer
@@ -68,14 +69,18 @@ impl MessageStore {
 
         // Truncate the queues and the index before the log. A crash in between leaves a log with
         // records that the queues and the index lack, which recovery repairs.
+        //
+        // The *queue table* is a file that records each queue's range of offsets. Remove it first.
+        // Otherwise the next start would find the queues shorter than recorded, and conclude that
+        // data was lost.
         remove_queue_table(&self.config)?;
         let last_record_position = match retry_on_shortage(|| self.queues.truncate_to(position)) {
             // `u64::MAX` means that no queue points to any record.
             Ok(last_record_position) => last_record_position.unwrap_or(u64::MAX),
             Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
-                // Only some queues are truncated, so the store must fail. `poison` calls the
-                // watermark listeners, which must not run under the append lock.
+                // Only some queues are truncated, so mark the store as failed (poisoned). `poison`
+                // calls listeners, which must not run under the append lock.
                 drop(append_state);
                 self.poison(format!("truncate: {}", error_chain(&error)));
                 return Err(error);
@@ -92,7 +97,7 @@ impl MessageStore {
         // may also have read removed records.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
-        self.reset_saved_offsets(&mut checkpoint, last_record_position)
+        self.reset_recovery_checkpoint(&mut checkpoint, last_record_position)
     }
 
     /// Writes the log up to `position`, or waits while another thread writes it. Returns early if
@@ -114,15 +119,19 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Moves the watermarks back to `position`, empties the tail cache, and truncates the log's
-    /// files at `position`. The caller holds the flush lock, the writer lock and the append lock.
+    /// Truncates the log at `position`: first its state in memory, and then its files. The state in
+    /// memory consists of the watermarks (how far the log is written, flushed and so on) and the
+    /// tail cache (the newest bytes of the log).
+    ///
+    /// The caller holds the flush lock, the writer lock and the append lock.
     fn truncate_commit_log(
         &self,
         append_state: &mut CommitLogAppendState,
         position: u64,
     ) -> Result<(), StoreError> {
-        // Before a sync, unsynced data from the broker's previous run is written again. That must
-        // not include the truncated part.
+        // The broker's previous run may have left unsynced data that ends at
+        // `previous_run_end_phy_offset`. The next sync writes that data again. Lower the offset, so
+        // that the sync does not write the truncated part.
         self.previous_run_end_phy_offset
             .fetch_min(position, Ordering::AcqRel);
 
@@ -136,16 +145,16 @@ impl MessageStore {
         ] {
             watermark.fetch_min(position, Ordering::AcqRel);
         }
-        self.debug_check();
+        self.debug_check_watermarks();
 
-        // Move the dispatch position back, too. Leave the special value `u64::MAX` unchanged: it
-        // means that the store does not dispatch by reading its log.
-        if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
+        // A replica reads records back from the log to add them to their queues (*dispatch*).
+        // `reput_from_offset` is where it reads next, so that offset must not lie past the new end.
+        if self.is_dispatching_from_log() {
             self.reput_from_offset.fetch_min(position, Ordering::AcqRel);
         }
 
-        // A Raft log has an index of its frames. Truncate that index before the log, because doing
-        // so reads the headers of frames from the log.
+        // A Raft log has an index of its entries (*frames*). Truncating that index reads frame
+        // headers from the log, so truncate the index before the log.
         if let Some(frames) = &self.raft_frame_index {
             frames.truncate_to(position, |frame_position| {
                 let mut header = Vec::new();
@@ -164,36 +173,39 @@ impl MessageStore {
         self.log.truncate(position)
     }
 
-    /// Saves a new recovery checkpoint after a truncation, because the offsets in the old
-    /// checkpoint may lie past the end of the log.
-    fn reset_saved_offsets(
+    /// Saves a new recovery checkpoint after a truncation. The checkpoint tells the next start how
+    /// much of the log is already in the consume queues and the index. The old checkpoint must be
+    /// replaced because its offsets may lie past the new end of the log.
+    fn reset_recovery_checkpoint(
         &self,
-        checkpoint: &mut CheckpointWriter,
+        checkpoint_writer: &mut CheckpointWriter,
         last_record_phy_offset: u64,
     ) -> Result<(), StoreError> {
         // The truncation has changed the consume queue files, so no part of them is known to be
-        // synced any more. Setting this offset to 0 also resets the queues' timestamp
-        // (`logics_msg_timestamp`) below.
-        checkpoint.dispatch_synced_phy_offset = 0;
+        // synced any more. So reset the three values that say how far these files are synced: the
+        // offset in `checkpoint_writer`, the same offset in the checkpoint, and the timestamp that
+        // Apache's broker reads instead.
+        checkpoint_writer.dispatch_synced_phy_offset = 0;
+        let recovery_checkpoint = &mut checkpoint_writer.recovery_checkpoint;
+        recovery_checkpoint.dispatch_synced_phy_offset = 0;
+        recovery_checkpoint.apache_checkpoint.logics_msg_timestamp = 0;
 
-        let offsets = &mut checkpoint.recovery_checkpoint;
-        offsets.dispatched_phy_offset = self.confirm_offset();
-        offsets.queue_manifest_end_phy_offset = self.confirm_offset();
-        offsets.dispatch_synced_phy_offset = 0;
-        offsets.last_record_phy_offset = last_record_phy_offset;
-        offsets.queue_count = self.queues.count_on_disk() as u64;
-        offsets.last_indexed_phy_offset = self
+        // Describe the queues and the index as they are now. `u64::MAX` stands for an empty index.
+        recovery_checkpoint.dispatched_phy_offset = self.confirm_offset();
+        recovery_checkpoint.queue_table_end_phy_offset = self.confirm_offset();
+        recovery_checkpoint.last_record_phy_offset = last_record_phy_offset;
+        recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
+        recovery_checkpoint.last_indexed_phy_offset = self
             .index
             .as_ref()
             .and_then(IndexService::last_phy)
             .unwrap_or(u64::MAX);
-        offsets.checkpoint.logics_msg_timestamp = 0;
-        self.update_fingerprints(offsets);
+        self.update_fingerprints(recovery_checkpoint);
 
         let path = self.config.root.join("checkpoint");
-        checkpoint
+        checkpoint_writer
             .files
-            .write(&checkpoint.recovery_checkpoint)
+            .write(&checkpoint_writer.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", path, e))
     }
 
@@ -205,18 +217,21 @@ impl MessageStore {
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
         let _resetting = self.commit_log_reset_lock.lock();
-        // Queues that remain from a former log have outdated end offsets. After this call,
-        // `set_queue_end_lazily` corrects these offsets, but it assumes that unloaded queues are
-        // correct. So load all queues.
+        // The queues may still have outdated end offsets from a log that this store had earlier
+        // (the *former log*). After this call, the slave corrects these offsets with
+        // `set_queue_end_lazily`. That function skips queues that are not loaded, so load all
+        // queues now.
         self.queues.load_all()?;
 
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
         let mut append_state = self.append_state.lock();
 
-        let has_content_in_files = self.log.last_end() > self.log.min_offset();
-        let is_log_empty = append_state.tail_cache_writer.next_phy_offset == self.log.min_offset();
-        if has_content_in_files && !is_log_empty {
+        // Fail unless the log is empty. The log has records if it has files and its append position
+        // is past its start.
+        let has_segment_files = self.log.last_end() > self.log.min_offset();
+        let has_records = append_state.tail_cache_writer.next_phy_offset != self.log.min_offset();
+        if has_segment_files && has_records {
             return Err(StoreError::Invalid(format!(
                 "the log holds {}..{}",
                 self.log.min_offset(),
@@ -234,13 +249,14 @@ impl MessageStore {
         // stale.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
-        // If the start of the log moves back, the master will send records again that had already
-        // expired here. The queues must forget these records first.
+        // If the log will start earlier than it does now, the master will send records again that
+        // this store has already had and deleted. The queues must forget these records first.
         if position < self.log.min_offset() {
             self.queues.rewind_to(position)?;
         }
 
-        // Replace the log's files with an empty one at `position`.
+        // Replace the log's files with an empty one at `position`. Nothing remains to be flushed,
+        // neither from this process nor from the broker's previous run.
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
         self.log.clear(position)?;
@@ -249,7 +265,8 @@ impl MessageStore {
         let _ = self.log.ensure(position);
         self.queues.light_queue_index.clear()?;
 
-        // Move all watermarks to the new start.
+        // The *watermarks* are the positions that say how far the log is written, flushed and so
+        // on. Move all of them to the new start.
         for watermark in [
             &self.confirm_offset,
             &self.requested_confirm_offset,
@@ -262,13 +279,13 @@ impl MessageStore {
         ] {
             watermark.store(position, Ordering::Release);
         }
-        // Move the dispatch position too, unless it is `u64::MAX`, which means that the store does
-        // not dispatch by reading its log.
-        if self.reput_from_offset.load(Ordering::Acquire) != u64::MAX {
+        if self.is_dispatching_from_log() {
             self.reput_from_offset.store(position, Ordering::Release);
         }
-        self.debug_check();
+        self.debug_check_watermarks();
 
+        // Queue entries that point to `position` or beyond belong to the former log. They are
+        // removed when their queue is loaded.
         self.queues.set_obsolete_from(position);
 
         // Continue appending at the new start, with an empty tail cache.
@@ -341,18 +358,18 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Prepares a plain log for a group that elects its master. From now on `append` needs
-    /// [`MessageStore::open_gate`], and only [`MessageStore::advance_confirm`] makes records
-    /// visible.
-    pub fn require_gate(&self) {
+    /// Prepares a log without Raft frames for use in a group that elects its master. From now on,
+    /// `append` succeeds only after a call of [`MessageStore::open_gate`], and records become
+    /// visible only through [`MessageStore::advance_confirm`].
+    pub fn require_leadership_for_appends(&self) {
         self.append_state.lock().accepts_appends_only_as_leader = true;
         self.set_confirm(ConfirmMode::External);
     }
 
-    /// Lowers the requested confirm offset to the current end of the log. An earlier call of
-    /// [`MessageStore::advance_confirm`] then cannot make records visible that are appended from
-    /// now on. Returns the end of the log.
-    pub fn hold_confirm(&self) -> u64 {
+    /// Lowers the requested confirm offset to the current end of the log, and returns that end. An
+    /// earlier call of [`MessageStore::advance_confirm`] may have requested a higher offset.
+    /// Without the cap, that request would also make future records visible.
+    pub fn cap_confirm_at_log_end(&self) -> u64 {
         let state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
         self.requested_confirm_offset
@@ -380,12 +397,14 @@ impl MessageStore {
         })
     }
 
-    /// A counter that is incremented before and after visible records are truncated.
+    /// Returns a counter that is incremented twice for each truncation of visible records: once
+    /// before the truncation, and once after it.
     pub fn truncation_count(&self) -> u64 {
         self.truncation_count.load(Ordering::Acquire)
     }
 
-    /// Start of the first log file that is missing although earlier and later files exist.
+    /// Returns the start position of the first gap in the log. A gap is a missing log file between
+    /// two existing log files.
     pub fn first_missing(&self) -> Option<u64> {
         self.log
             .missing()
@@ -398,7 +417,8 @@ impl MessageStore {
         self.last_shutdown
     }
 
-    /// Size of a log file in bytes. Existing files determine it, even if the configuration differs.
+    /// The size of a log file in bytes. If the store already has log files, their size applies,
+    /// even if a different size is configured.
     pub fn segment_size(&self) -> u64 {
         self.log.segment_size()
     }

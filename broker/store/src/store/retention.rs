@@ -109,7 +109,8 @@ impl MessageStore {
             tracing::error!(text, "writes are refused");
             self.pause_writes(NotWritableReason::DiskFull(text));
         } else if self.written_offset() >= self.appended_offset() {
-            // All appended records are written, so a write that had failed has now succeeded.
+            // All appended records are written. So if a failed write caused the pause, that write
+            // has succeeded by now.
             match *self.pause_reason.lock() {
                 NotWritableReason::OutOfDescriptors => {
                     tracing::info!("files can be opened again, writes are accepted");
@@ -120,7 +121,8 @@ impl MessageStore {
         }
     }
 
-    /// Deletes expired segments at the next check, at any hour (request DELETE_EXPIRED_COMMITLOG).
+    /// Makes the next retention check delete expired segments, regardless of the time of day. This
+    /// serves the request DELETE_EXPIRED_COMMITLOG.
     pub fn delete_expired_now(&self) {
         self.is_manual_cleanup_requested
             .store(true, Ordering::Release);
@@ -128,15 +130,15 @@ impl MessageStore {
 
     /// Asks the guard that was set with [`Self::set_deletion_guard`] whether this part of the log
     /// may be deleted. This call may block.
-    pub fn ask_deletion_guard(&self, file: Range<u64>) -> bool {
+    pub fn deletion_guard_allows(&self, file: Range<u64>) -> bool {
         match self.segment_deletion_predicate.get() {
             Some(guard) => guard(file),
             None => !self.config.requires_deletion_guard,
         }
     }
 
-    /// Deletes the segments that retention allows, and the parts of queues and index that point
-    /// into them.
+    /// Deletes the log segments that retention allows to be deleted. Also deletes the parts of the
+    /// queues and the index that point into those segments.
     pub(crate) fn retention_round(&self) {
         if self.poisoned().is_some() {
             return;
@@ -173,9 +175,9 @@ impl MessageStore {
     /// After a forward jump, the times of the files from before the jump are moved forward too.
     /// Otherwise recent files would expire at once.
     ///
-    /// After a backward jump, only the times that now lie in the future are moved back, for example
-    /// those that were moved after an earlier forward jump. Moving the other times back could cause
-    /// files to be deleted too early.
+    /// After a backward jump, a file's time is moved back only if it now lies in the future. That
+    /// happens, for example, if the time was corrected after an earlier forward jump. Moving the
+    /// other times back could cause files to be deleted too early.
     fn move_file_times(&self, step: i64, now: i64) {
         tracing::warn!(
             seconds = step / 1000,
@@ -229,8 +231,10 @@ impl MessageStore {
             let Some(deletion_reason) = self.reason_to_delete_oldest(is_forced, now)? else {
                 break;
             };
+
+            // Other services may still need records in the segment. The *deletion guard* asks them.
             let segment_start = self.log.min_offset();
-            if !self.ask_deletion_guard(segment_start..segment_start + self.log.segment_size()) {
+            if !self.deletion_guard_allows(segment_start..segment_start + self.log.segment_size()) {
                 break;
             }
 
@@ -252,10 +256,13 @@ impl MessageStore {
             }
 
             // The log may have been reset to a new start meanwhile. So check under the lock that
-            // the segment is still the oldest. In a Raft log, `compact_frames` then saves which
-            // entries are about to be deleted, or returns false if the segment must stay.
+            // the segment is still the oldest.
             let _resetting = self.commit_log_reset_lock.lock();
-            if self.log.min_offset() != segment_start || !self.compact_frames()? {
+            if self.log.min_offset() != segment_start {
+                break;
+            }
+            let may_delete = self.prepare_raft_log_for_deletion()?;
+            if !may_delete {
                 break;
             }
 
@@ -278,18 +285,20 @@ impl MessageStore {
         Ok(deleted_count)
     }
 
-    /// For a Raft log, records in the file `compacted` that the entries of the oldest segment are
-    /// about to be deleted. Returns false if that segment must not be deleted.
-    fn compact_frames(&self) -> Result<bool, StoreError> {
+    /// Prepares the deletion of the oldest segment, and returns whether it may be deleted.
+    ///
+    /// Only a Raft log needs preparation: it first writes to its `compacted` file which entries
+    /// the deletion removes.
+    fn prepare_raft_log_for_deletion(&self) -> Result<bool, StoreError> {
         match &self.raft_frame_index {
-            Some(frames) => frames.compact(|at| self.header_at(at)),
+            Some(frames) => frames.compact_oldest_segment(|at| self.header_at(at)),
             None => Ok(true),
         }
     }
 
     /// Returns why the oldest segment may be deleted, or `None` if it must stay. A segment always
     /// stays until it is synced and its records have been dispatched to the queues and the index.
-    /// In a Raft log, its entries must also be final.
+    /// In a Raft log, a segment also stays as long as its entries could still be truncated.
     fn reason_to_delete_oldest(
         &self,
         is_forced: bool,
@@ -317,7 +326,7 @@ impl MessageStore {
         Ok((now.saturating_sub(modified) > reserved_ms).then_some(SegmentDeletionReason::Expired))
     }
 
-    /// Removes from queues and index the entries that point into deleted segments.
+    /// Removes the queue entries and index entries that point into deleted log segments.
     fn expire(&self) -> Result<(), StoreError> {
         let min = self.log.min_offset();
         self.queues.expire(min)?;
@@ -351,7 +360,7 @@ mod tests {
         assert_eq!(store.log_start().1, 0);
         // Mark the entries of the first file as compacted, but stop before retention would delete
         // the file.
-        assert!(store.compact_frames().unwrap());
+        assert!(store.prepare_raft_log_for_deletion().unwrap());
         assert_eq!(store.min_phy_offset(), 0);
 
         let (before, start) = store.log_start();

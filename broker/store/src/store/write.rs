@@ -13,9 +13,9 @@ impl MessageStore {
     /// Writes all pending records, adds them to the queues and the index, and calls the listeners.
     /// If another thread is doing this already, returns at once.
     ///
-    /// If other threads keep appending, the calling thread could be kept writing their records
-    /// forever, while its own connections wait. So after a few rounds, a background thread of the
-    /// store takes over.
+    /// If other threads keep appending, the calling thread could be stuck writing their records
+    /// forever, and would not serve its own connections. So after a few rounds, a background thread
+    /// of the store takes over the writing.
     pub fn drive(&self) {
         if !self.drive_rounds(MAX_ROUNDS) {
             self.signals.write.raise();
@@ -68,9 +68,9 @@ impl MessageStore {
         dispatch_limit > previous_limit
     }
 
-    /// Runs one round of [`MessageStore::drive`]. It writes the appended records to the log's
-    /// files, dispatches to the queues the records that may become visible, and calls the
-    /// listeners.
+    /// Runs one round of [`MessageStore::drive`]. A round writes the appended records from memory
+    /// to the log's files. It then *dispatches* the records that may become visible, which means
+    /// adding them to their queues. Finally it calls the listeners.
     ///
     /// Returns false if there was nothing to do, or if the round failed.
     pub(super) fn write_round(&self, writer: &mut CommitLogWriterState) -> bool {
@@ -98,7 +98,8 @@ impl MessageStore {
             )
         };
 
-        // There is nothing to write if this round only has to dispatch newly confirmed records.
+        // If nothing was appended, there is nothing to write. The round then only dispatches
+        // records that were written earlier and have been confirmed since.
         if appended_end > written_end {
             if let Err(error) = self.write(written_end, appended_end) {
                 self.write_failed(error);
@@ -119,7 +120,7 @@ impl MessageStore {
             return false;
         }
 
-        self.debug_check();
+        self.debug_check_watermarks();
         self.wake_background(appended_end);
         self.notify_watermarks();
         true
@@ -132,10 +133,11 @@ impl MessageStore {
             let segment = self.log.ensure(from)?;
             let end = to.min(segment.end());
 
-            // Another thread fills the file with zeros ahead of the log's end, and must not
-            // overwrite these records. So first announce where this write ends, and only then check
-            // where the zero fill starts. If the two ranges overlap, take `zero_fill_lock`, which
-            // waits for the zero fill to finish (see "Zero fill" in the parent module).
+            // Another thread fills the file with zeros ahead of the log's end. This *zero fill*
+            // must not overwrite these records. So first announce where this write ends, and only
+            // then read where the zero fill starts (`u64::MAX` if none is running). If the two
+            // ranges overlap, wait for the zero fill to finish, by taking `zero_fill_lock`. See
+            // "Zero fill" in the parent module.
             self.ongoing_write_end_phy_offset
                 .store(end, Ordering::Relaxed);
             fence(Ordering::SeqCst);
@@ -174,10 +176,10 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Handles an error that occurred while records were dispatched to their queues. If a replica
-    /// could not load a queue for lack of file descriptors, the dispatch is postponed, and the
-    /// replica later reads the same records from its log again. After any other error, the store
-    /// fails permanently.
+    /// Handles an error that occurred while records were dispatched to their queues. One error is
+    /// temporary: a replica could not load a queue because the process is out of file descriptors.
+    /// The dispatch is then postponed, and the replica later reads the same records from its log
+    /// again. After any other error, the store fails permanently.
     #[cold]
     fn dispatch_failed(&self, writer: &mut CommitLogWriterState, error: &StoreError) {
         if error.is_descriptor_shortage() && self.is_dispatching_from_log() {
@@ -204,7 +206,7 @@ impl MessageStore {
         }
     }
 
-    fn is_dispatching_from_log(&self) -> bool {
+    pub(super) fn is_dispatching_from_log(&self) -> bool {
         self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
@@ -236,54 +238,47 @@ impl MessageStore {
     }
 
     /// Makes written records visible to consumers: adds them to their queues and to the index,
-    /// raises the confirm offset past them, and calls the arrival listeners.
+    /// raises the confirm offset (the end of the visible log) past them, and calls the arrival
+    /// listeners.
+    ///
+    /// The records to dispatch are collected in `writer.dispatch_batch`. On a master, they come
+    /// from `append`, and are in that batch already. A replica receives only raw bytes from its
+    /// master, so it must *read back* the records from its own log.
     pub(super) fn dispatch(&self, writer: &mut CommitLogWriterState) -> Result<(), StoreError> {
-        // Compute `limit`, the log position up to which records may become visible. The records
-        // must be written. If replication sets the confirm offset, it must also have confirmed
-        // them. `limit` is never below the current confirm offset.
-        let written_end = self.written_offset.load(Ordering::Acquire);
-        let is_confirmed_by_replication =
-            self.is_confirm_set_by_replication.load(Ordering::Acquire);
-        let requested_limit = if is_confirmed_by_replication {
-            self.requested_confirm_offset
-                .load(Ordering::Acquire)
-                .min(written_end)
-        } else {
-            written_end
-        };
-        let limit = requested_limit.max(self.confirm_offset.load(Ordering::Acquire));
+        // Records may become visible up to the log position `limit`.
+        let (limit, is_confirmed_by_replication) = self.visibility_limit();
 
-        // Make the batch hold exactly the records up to `limit`, and find the new confirm offset. A
-        // replica reads these records back from its log. On a master, `append` has already supplied
-        // the records, and those that are not confirmed yet are held back.
+        // Make the batch hold exactly the records that end at or below `limit`, and find the new
+        // confirm offset. On a master, the batch may also have records that replication has not
+        // confirmed yet. These are held back for a later call.
         let read_back_from = self.reput_from_offset.load(Ordering::Acquire);
-        // On a master, the position is `u64::MAX`, because nothing is read back.
-        let is_from_log = read_back_from != u64::MAX;
-        let new_confirm_offset = if is_from_log {
-            let end = self.arrivals_from_log(read_back_from, limit, &mut writer.dispatch_batch)?;
+        // On a master, nothing is read back, and `read_back_from` is `u64::MAX`.
+        let is_read_back = read_back_from != u64::MAX;
+        let new_confirm_offset = if is_read_back {
+            let end = self.read_back_records(read_back_from, limit, &mut writer.dispatch_batch)?;
             self.reput_from_offset.store(end, Ordering::Release);
             end
         } else if is_confirmed_by_replication || !writer.messages_awaiting_confirm.is_empty() {
-            self.select_confirmed(writer, limit)
+            self.hold_back_unconfirmed(writer, limit)
         } else {
             limit
         };
 
-        // In a log without Raft frames, `limit` may lie inside a record, and the confirm offset
-        // then stays below `limit`. Remember `limit`, so that `has_work` does not mistake this gap
-        // for unfinished work.
+        // Except in a Raft log, `limit` may lie inside a record. The confirm offset then stays
+        // below `limit`. Remember `limit`, so that `has_work` does not mistake the gap between the
+        // two for unfinished work.
         if self.raft_frame_index.is_none() {
             self.last_dispatch_limit_phy_offset
                 .store(limit, Ordering::Release);
         }
 
         let has_hidden_records =
-            self.push_to_queues(&writer.dispatch_batch, new_confirm_offset, is_from_log)?;
+            self.push_to_queues(&writer.dispatch_batch, new_confirm_offset, is_read_back)?;
         if let Some(last) = writer.dispatch_batch.last() {
             // Replicated records did not pass through `append`, which normally updates
             // `last_store_timestamp`. Update it here, so that store timestamps do not decrease if
             // this broker becomes master.
-            if is_from_log {
+            if is_read_back {
                 let mut state = self.append_state.lock();
                 state.last_store_timestamp = state.last_store_timestamp.max(last.store_timestamp);
             }
@@ -292,8 +287,8 @@ impl MessageStore {
         }
         self.submit_to_index(&writer.dispatch_batch);
 
-        // Make the records visible before calling the listeners. The listeners do not get the
-        // hidden records, which are in no queue.
+        // Make the records visible before calling the listeners. *Hidden* records, such as half
+        // messages, are in no queue, so the listeners do not get them.
         self.confirm_offset
             .store(new_confirm_offset, Ordering::Release);
         if has_hidden_records {
@@ -310,10 +305,32 @@ impl MessageStore {
         Ok(())
     }
 
+    /// Returns the log position up to which records may become visible. This position is never
+    /// below the current confirm offset. The returned flag says whether the confirm offset is set
+    /// by replication.
+    ///
+    /// A record may become visible only after it has been written. If the confirm offset is set by
+    /// replication, the record must also have been confirmed by replication.
+    #[inline]
+    fn visibility_limit(&self) -> (u64, bool) {
+        let written_end = self.written_offset.load(Ordering::Acquire);
+        let is_confirmed_by_replication =
+            self.is_confirm_set_by_replication.load(Ordering::Acquire);
+        let requested_limit = if is_confirmed_by_replication {
+            self.requested_confirm_offset
+                .load(Ordering::Acquire)
+                .min(written_end)
+        } else {
+            written_end
+        };
+        let limit = requested_limit.max(self.confirm_offset.load(Ordering::Acquire));
+        (limit, is_confirmed_by_replication)
+    }
+
     /// Fills the writer's dispatch batch with the records that end at or below `limit`. The other
     /// records keep waiting for their confirmation. Returns the new confirm offset.
     #[inline]
-    fn select_confirmed(&self, writer: &mut CommitLogWriterState, limit: u64) -> u64 {
+    fn hold_back_unconfirmed(&self, writer: &mut CommitLogWriterState, limit: u64) -> u64 {
         let end_of = |message: &DispatchedMessage| message.phy_offset + u64::from(message.size);
         let waiting = &mut writer.messages_awaiting_confirm;
         let batch = &mut writer.dispatch_batch;
@@ -340,8 +357,9 @@ impl MessageStore {
         }
     }
 
-    /// Adds the records of a batch to their queues. Returns whether the batch has hidden records,
-    /// which consumers and listeners must not see.
+    /// Adds the records of a batch to their queues. Returns whether the batch has *hidden* records.
+    /// These are records that consumers and listeners must not see, such as half messages. They
+    /// have `in_consume_queue` unset.
     ///
     /// All records must lie below `confirm_offset`. `is_from_log` is true if the records were
     /// replicated and read back from the log, and false if this broker appended them.
@@ -353,24 +371,24 @@ impl MessageStore {
         is_from_log: bool,
     ) -> Result<bool, StoreError> {
         let mut has_hidden_records = false;
-        for arrival in batch {
+        for record in batch {
             debug_assert!(
-                arrival.phy_offset < confirm_offset,
+                record.phy_offset < confirm_offset,
                 "queues get only confirmed records"
             );
-            has_hidden_records |= !arrival.in_consume_queue;
+            has_hidden_records |= !record.in_consume_queue;
 
-            let queue = &arrival.queue;
-            let offset = arrival.queue_offset;
-            let queue_entry = recovery::queue_unit(arrival);
+            let queue = &record.queue;
+            let offset = record.queue_offset;
+            let queue_entry = recovery::queue_unit(record);
 
-            // Hidden records, such as half messages, enter no queue. The exception is a record that
-            // removes a light queue, which has the offset `REMOVED`: the index of the light queues
-            // needs that record.
-            if queue.is_light_queue && (arrival.in_consume_queue || offset == REMOVED) {
+            // A hidden record enters no queue, with one exception. The hidden record that removes a
+            // light queue has the offset `REMOVED`. It goes to `push_light`, because the index of
+            // the light queues must learn of the removal.
+            if queue.is_light_queue && (record.in_consume_queue || offset == REMOVED) {
                 self.queues
-                    .push_light(queue, offset, queue_entry, arrival.store_timestamp);
-            } else if arrival.in_consume_queue {
+                    .push_light(queue, offset, queue_entry, record.store_timestamp);
+            } else if record.in_consume_queue {
                 self.queues.push(queue, offset, queue_entry)?;
             } else {
                 continue;
@@ -380,7 +398,7 @@ impl MessageStore {
             // for the next offset has not advanced. Advance the counter now, in case this broker
             // becomes master.
             if is_from_log {
-                self.queues.sync_next_offset(queue);
+                self.queues.reset_next_append_offset(queue);
             }
         }
         Ok(has_hidden_records)
@@ -407,7 +425,7 @@ impl MessageStore {
     /// call must continue.
     ///
     /// In a Raft log, a call may stop early, after about [`MAX_ARRIVALS_PER_ROUND`] records.
-    pub(super) fn arrivals_from_log(
+    pub(super) fn read_back_records(
         &self,
         from: u64,
         limit: u64,
@@ -427,13 +445,7 @@ impl MessageStore {
             // A Raft log wraps its records in frames. If a frame contains records, skip only its
             // header, so that the next iterations read the records. Skip any other frame entirely.
             if begins_frame(&bytes) && position + FRAME_HEADER as u64 <= limit {
-                bytes.clear();
-                self.read_log(position, FRAME_HEADER, &mut bytes)?;
-                let frame = RaftFrameHeader::parse(&bytes)
-                    .filter(|f| {
-                        f.phy_offset == position && u64::from(f.frame_len) <= bytes_left_in_segment
-                    })
-                    .ok_or_else(|| StoreError::Damaged(format!("no entry starts at {position}")))?;
+                let frame = self.read_frame_header(position, bytes_left_in_segment, &mut bytes)?;
                 if frame.end() > limit || out.len() >= MAX_ARRIVALS_PER_ROUND {
                     break;
                 }
@@ -459,7 +471,7 @@ impl MessageStore {
                     }
                     bytes.clear();
                     self.read_log(position, size, &mut bytes)?;
-                    self.add_arrivals(&bytes, position, out)?;
+                    self.add_dispatch_entries(&bytes, position, out)?;
                     position += size as u64;
                 }
                 _ => return Err(invalid_record_error(position)),
@@ -468,10 +480,28 @@ impl MessageStore {
         Ok(position)
     }
 
-    /// Parses the record that was read at `position`, and adds to `out` the entries that the record
-    /// needs in the queues and the index.
+    /// Reads the header of the Raft frame at `position`, using `buffer` as scratch space. Fails
+    /// unless the header names that position, and the frame fits into its segment.
     #[inline]
-    fn add_arrivals(
+    fn read_frame_header(
+        &self,
+        position: u64,
+        bytes_left_in_segment: u64,
+        buffer: &mut Vec<u8>,
+    ) -> Result<RaftFrameHeader, StoreError> {
+        buffer.clear();
+        self.read_log(position, FRAME_HEADER, buffer)?;
+        RaftFrameHeader::parse(buffer)
+            .filter(|frame| {
+                frame.phy_offset == position && u64::from(frame.frame_len) <= bytes_left_in_segment
+            })
+            .ok_or_else(|| StoreError::Damaged(format!("no entry starts at {position}")))
+    }
+
+    /// Parses the record that was read at `position`. Appends to `out` the entries that must be
+    /// added to the queues and the index for this record.
+    #[inline]
+    fn add_dispatch_entries(
         &self,
         bytes: &[u8],
         position: u64,

@@ -12,18 +12,22 @@ impl<T> CombiningLock<T> {
         Self(Mutex::new(state))
     }
 
-    /// Takes the lock, which stops other threads from doing the pending work. Those threads do not
-    /// wait for the lock, but leave their work undone. So call [`CombiningLock::drive`] after
-    /// releasing the lock.
+    /// Takes the lock, which stops other threads from doing the pending work. A thread that finds
+    /// the lock taken does not wait, and leaves its work undone. So call [`CombiningLock::drive`]
+    /// after releasing the lock, to do that work.
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock()
     }
 
-    /// Calls `round` until no work is left, another thread holds the lock, or `rounds` calls have
-    /// done work. `round` does a part of the work, and returns false if there was none.
+    /// Does the pending work of all threads, unless another thread holds the lock and is therefore
+    /// doing that work.
     ///
-    /// Returns false if the limit of `rounds` was reached while work remains that no other thread
-    /// is doing.
+    /// The work is done by calling `round` repeatedly under the lock. Each call does a part of the
+    /// work, or returns false if there is none. At most `rounds` calls do work. `has_work` tells,
+    /// without the lock, whether any work is pending.
+    ///
+    /// Returns true if no work is left, or if another thread holds the lock. Returns false if work
+    /// remains after the last allowed round.
     pub(crate) fn drive(
         &self,
         mut rounds: usize,
@@ -31,8 +35,9 @@ impl<T> CombiningLock<T> {
         mut round: impl FnMut(&mut T) -> bool,
     ) -> bool {
         loop {
-            // This fence and the one below ensure that our caller's work is not left undone: either
-            // we get the lock, or its holder sees the work when it checks after unlocking.
+            // This fence and the one below ensure that our caller's work is not left undone. Either
+            // we get the lock, or the thread that holds the lock sees the work when it checks again
+            // after unlocking.
             fence(Ordering::SeqCst);
             let Some(mut state) = self.0.try_lock() else {
                 return true;

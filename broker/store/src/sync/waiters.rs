@@ -1,8 +1,9 @@
 //! Items that wait until the log has reached a position.
 //!
-//! A thread raises the watermark first, and then calls [`CommitLogOffsetWaiters::release`], which
-//! takes the lock. [`CommitLogOffsetWaiters::wait`] reads the watermark under the same lock. So
-//! either `wait` sees the new watermark or `release` sees the item, and no item is left waiting.
+//! A thread that advances the log first raises the watermark, and then calls
+//! [`CommitLogOffsetWaiters::release`], which takes the lock. [`CommitLogOffsetWaiters::wait`]
+//! reads the watermark and adds its item under the same lock. So either `wait` sees the new
+//! watermark or `release` sees the item, and no item is left waiting.
 
 use std::collections::VecDeque;
 
@@ -18,8 +19,8 @@ impl<T> Default for CommitLogOffsetWaiters<T> {
 }
 
 impl<T> CommitLogOffsetWaiters<T> {
-    /// Keeps `item` until the watermark reaches `end`. If `read_watermark` shows that it already
-    /// has, the item is returned immediately instead.
+    /// Queues `item` until the watermark reaches `end`. If `read_watermark` shows that the
+    /// watermark has already reached `end`, the item is returned immediately instead.
     pub fn wait(&self, end: u64, item: T, read_watermark: impl Fn() -> u64) -> Option<T> {
         let mut queue = self.0.lock();
         if read_watermark() >= end {
@@ -42,8 +43,8 @@ impl<T> CommitLogOffsetWaiters<T> {
         queue.drain(..count).map(|(_, item)| item).collect()
     }
 
-    /// Removes and returns the items for which `predicate`, given the position and the item,
-    /// returns true.
+    /// Removes and returns the items that match `predicate`. The predicate gets each item's log
+    /// position and the item itself.
     pub fn take(&self, predicate: impl Fn(u64, &T) -> bool) -> Vec<T> {
         let mut queue = self.0.lock();
         let mut removed_items = Vec::new();

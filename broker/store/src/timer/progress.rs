@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::checkpoint::TimerCheckpoint;
 use crate::fs::slot_file::DoubleBufferedFile;
 
-/// The maximum number of clock rollbacks that are remembered. A rollback is needed until delivery
-/// has again passed the time that it had reached before the rollback.
+/// The maximum number of clock rollbacks that are remembered. A rollback must be remembered until
+/// delivery has caught up with the time that it had reached before the clock was set back.
 const MAX_ROLLBACKS: usize = 4;
 
 /// How far the delivery of timer messages has progressed. The fields form one consistent state: a
@@ -20,9 +20,9 @@ const MAX_ROLLBACKS: usize = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TimerDeliveryProgress {
-    /// The time up to which timer messages have been delivered. It applies to the timer topic's
-    /// records below `queue_offset`. Such a record has been delivered if it is due before this
-    /// time, and is in the index otherwise.
+    /// The time up to which timer messages have been delivered. This time applies only to the timer
+    /// topic's records below `queue_offset`. If such a record is due before this time, it has been
+    /// delivered. Otherwise it waits in the timer index.
     pub read_time_ms: i64,
     /// A record that is due exactly at `read_time_ms` has been delivered if it lies below this
     /// position in the log.
@@ -46,7 +46,8 @@ pub struct TimerClockRollbackHistory {
 }
 
 impl TimerClockRollbackHistory {
-    /// Whether a record with this time and position was delivered before one of the rollbacks.
+    /// Whether a timer record was delivered before one of the rollbacks. The record is due at
+    /// `due_ms`, and lies at the log position `phy_offset`.
     pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
         self.latest.iter().any(|former| {
             phy_offset < former.log_end && (due_ms, phy_offset) < former.delivered_until
@@ -58,8 +59,8 @@ impl TimerClockRollbackHistory {
     }
 }
 
-/// The delivery progress just before the clock was set back. This progress remains valid for the
-/// records below `log_end`.
+/// The progress that timer delivery had reached just before the clock was set back. After the
+/// rollback, this progress still tells which of the records below `log_end` have been delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ClockRollback {
@@ -105,7 +106,8 @@ impl TimerDeliveryProgress {
         })
     }
 
-    /// Whether a record with this time and position is delivered.
+    /// Whether a timer record has been delivered. The record is due at `due_ms`, and lies at the
+    /// log position `phy_offset`.
     pub fn is_delivered(&self, due_ms: i64, phy_offset: u64) -> bool {
         (due_ms, phy_offset) < self.delivered_until()
             || self.rollbacks.is_delivered(due_ms, phy_offset)
@@ -118,9 +120,9 @@ impl TimerDeliveryProgress {
     /// Whether this progress is ahead of `other`. Both must describe the delivery of the same timer
     /// messages.
     ///
-    /// The comparison starts with the furthest time that each progress has ever reached, including
-    /// times before a clock rollback. So a peer that has passed our furthest time counts as ahead,
-    /// even if the peer does not know of our rollbacks.
+    /// Each progress is first ranked by the latest time that it has ever reached, even if the clock
+    /// was set back afterwards. So a peer that has delivered beyond this broker's latest time
+    /// counts as ahead, even if the peer does not know of this broker's clock rollbacks.
     pub fn is_after(&self, other: &Self) -> bool {
         let key = |progress: &Self| {
             let current = progress.delivered_until();
@@ -143,8 +145,8 @@ impl TimerDeliveryProgress {
             log_end,
         };
 
-        // Keep an older rollback only if delivery has not yet caught up with the progress that the
-        // rollback records.
+        // Each older rollback records how far delivery had come at that time. Keep the rollback
+        // only if delivery has not reached that point again.
         let older_rollbacks = self
             .rollbacks
             .latest
@@ -175,9 +177,9 @@ impl TimerDeliveryProgress {
 /// has used the store since the progress was saved.
 const NEWEST_LEN: usize = TimerDeliveryProgress::LEN + TimerCheckpoint::LEN;
 
-/// Reads the progress from the file `synced`, or returns `None` if there is none. A copy of the
-/// store uses the result as the content of its file `newest`. The synced progress is safe for a
-/// copy, because all messages that it reports as delivered are on disk.
+/// Reads the timer progress from the file `synced`, or returns `None` if there is no progress. A
+/// backup stores the result in place of the file `newest`. The synced progress is safe to back up,
+/// because all messages that it reports as delivered are on disk.
 ///
 /// # Errors
 ///
@@ -195,10 +197,12 @@ pub struct TimerProgressFiles {
 }
 
 impl TimerProgressFiles {
-    /// Opens the two progress files in `dir`, and returns them with the stored progress. The
-    /// progress is `None` if it is missing or damaged, or if Apache's broker has used the store
-    /// since the progress was saved.
+    /// Opens the two files in `dir` that record how far timer messages have been delivered:
+    /// `newest` and `synced`. Returns the files and the recorded progress. The progress is `None`
+    /// if it is missing or damaged, or if Apache's broker has used the store since the progress was
+    /// saved.
     ///
+    /// `power_lost` says that writes that were not synced may have been lost since the last run.
     /// `checkpoint` is the current content of `config/timercheck`, the timer checkpoint of Apache's
     /// broker.
     ///

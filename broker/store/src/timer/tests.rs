@@ -36,8 +36,8 @@ enum TimerOp {
     Replace(prop::sample::Index),
     /// Time advances by this many minutes.
     Pass(i64),
-    /// The process is killed. After the restart, this many of the latest queue units are indexed
-    /// again.
+    /// The process is killed. After the restart, the newest units of the queue are indexed again.
+    /// The field is the number of these units.
     Kill(usize),
 }
 
@@ -54,9 +54,9 @@ fn steps() -> impl Strategy<Value = Vec<TimerOp>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Checks the timer index against a simple set as a model. After any sequence of additions,
-    /// copies, deliveries and kills, each message must be delivered once and in order. While a
-    /// message is pending, it must be counted once.
+    /// Checks the timer index against a model, which is a simple set. After any sequence of
+    /// additions, copies, deliveries and kills, each message must be delivered once and in order.
+    /// The index must count each pending message exactly once.
     #[test]
     fn each_timer_message_is_delivered_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
@@ -112,14 +112,14 @@ proptest! {
             prop_assert_eq!(index.waiting().values().sum::<i64>(), model.len() as i64);
             let first = model.first().map(|(due, _)| *due);
             prop_assert!(first.is_none_or(|due| index.next().is_some_and(|next| next <= due)));
-            let found: Vec<_> = index.only_in(now, 0..u64::MAX).unwrap();
+            let found: Vec<_> = index.entries_stored_only_in(now, 0..u64::MAX).unwrap();
             let found: Vec<_> = found.iter().map(|unit| (unit.due_ms, unit.phy_offset)).collect();
             prop_assert_eq!(found, model.iter().copied().collect::<Vec<_>>());
         }
     }
 
-    /// Messages exported to upstream's timer wheel are all read back. A message that is due beyond
-    /// the wheel's window is stored in an earlier slot.
+    /// Exports messages to upstream's timer wheel, and checks that all of them can be read back. A
+    /// message whose due time lies beyond the wheel's window is stored in an earlier slot.
     #[test]
     fn pending_messages_round_trip_through_upstream_timer_files(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
         let dir = tempfile::tempdir().unwrap();
@@ -241,8 +241,9 @@ fn timer_units_lost_in_a_power_cut_are_skipped() {
         .write(true)
         .open(path.join(file_name(0)))
         .unwrap();
-    file.write_all_at(&[0; UNIT], UNIT as u64).unwrap();
-    file.set_len(3 * UNIT as u64 - 5).unwrap();
+    file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
+        .unwrap();
+    file.set_len(3 * ENTRY_BYTES as u64 - 5).unwrap();
     let mut index = TimerIndex::open(path, 0).unwrap();
     index.add(&[message(5, 2), message(5, 3)]).unwrap();
     let (_, units) = index.take_due(5).unwrap().unwrap();
@@ -256,7 +257,8 @@ fn a_unit_that_a_power_cut_has_damaged_is_added_again() {
     let mut index = TimerIndex::open(dir.path().to_owned(), 0).unwrap();
     index.add(&units).unwrap();
     let file = OpenOptions::new().write(true).open(index.path(0)).unwrap();
-    file.write_all_at(&[0; UNIT], UNIT as u64).unwrap();
+    file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
+        .unwrap();
 
     let mut index = TimerIndex::open(dir.path().to_owned(), 0).unwrap();
     index.add(&units).unwrap();

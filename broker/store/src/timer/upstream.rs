@@ -33,7 +33,8 @@ const MAGIC: i32 = 1;
 const MAGIC_ROLL: i32 = 2;
 const MAGIC_DELETE: i32 = 4;
 /// The values that upstream allows for `timerPrecisionMs`. The wheel stores a slot's time divided
-/// by the precision (`TimerWheel.putSlot`), and no file records which precision was used.
+/// by the precision (`TimerWheel.putSlot`). No file records which precision was used, so it must be
+/// inferred from these candidates.
 const PRECISIONS_MS: [i64; 4] = [100, 200, 500, 1000];
 /// Length of the file `config/timercheck`.
 const CHECKPOINT_FILE: usize = 4096;
@@ -46,8 +47,9 @@ pub struct TimerWheelExportParams {
     pub now_ms: i64,
     /// `timerPrecisionMs`.
     pub precision_ms: i64,
-    /// `timerRollWindowSlot`. A message that is due after this window is put into an earlier slot,
-    /// from where Apache's broker rolls it forward.
+    /// `timerRollWindowSlot`: the length of the roll window, in slots. A message that is due after
+    /// the end of this window is put into an earlier slot. When that slot is due, Apache's broker
+    /// rolls the message forward.
     pub roll_window_slots: i64,
     /// `mappedFileSizeTimerLog`. Only used if the store has no timer log yet.
     pub timer_log_file_size: u64,
@@ -98,12 +100,17 @@ impl ApacheTimerWheelFiles {
         }
     }
 
-    /// Returns the messages that Apache's broker has not delivered, and the time before which all
-    /// messages are delivered. The returned time is `read_time_ms`, from Apache's checkpoint,
-    /// rounded down to the start of its slot.
+    /// Reads the timer files that Apache's broker has left:
     ///
-    /// `read_record` reads the timer topic's record with a given log position and size, and returns
-    /// the index entry for that record. It returns `None` if the commit log lacks the record.
+    /// - The *timer log* has one *unit* for each timer message.
+    /// - The *wheel* groups the units into *slots* by due time.
+    ///
+    /// `read_time_ms` comes from Apache's checkpoint, and says how far delivery has come. The
+    /// messages of all slots before the slot of that time are delivered. Returns the undelivered
+    /// messages, and the start time of that slot.
+    ///
+    /// `read_record` takes the log position and the size of a record of the timer topic. It reads
+    /// that record and returns an index entry for it, or `None` if the commit log lacks the record.
     ///
     /// # Errors
     ///
@@ -114,23 +121,25 @@ impl ApacheTimerWheelFiles {
         read_record: &dyn Fn(u64, u32) -> Option<TimerIndexEntry>,
     ) -> io::Result<(Vec<TimerIndexEntry>, i64)> {
         // The wheel is needed only to infer the precision, which is the length of a slot.
-        let slot_numbers = self.slots()?;
+        let slot_numbers = self.used_slot_numbers()?;
         let precision = precision_of(&slot_numbers, read_time_ms);
-        let read_time_ms = read_time_ms.div_euclid(precision).saturating_mul(precision);
-        let is_pending = |slot_number: i64| slot_number.saturating_mul(precision) >= read_time_ms;
+        let delivered_before_ms = read_time_ms.div_euclid(precision).saturating_mul(precision);
 
         let mut pending_entries = Vec::new();
         let mut missing_count = 0;
         // Take the messages from the timer log, because the wheel may be incomplete:
         // `TimerMessageStore.shutdown` does not flush it.
         self.for_each_unit(|unit| {
-            if !is_pending(unit.due_ms.div_euclid(precision)) {
+            let slot_start_ms = unit.slot_ms.div_euclid(precision).saturating_mul(precision);
+            let is_delivered = slot_start_ms < delivered_before_ms;
+            if is_delivered {
                 return;
             }
 
-            // A message that is due too far ahead for the wheel waits in an earlier slot, from
-            // where it is rolled forward. Its unit has the time of that slot, so the real due time
-            // must be read from its record.
+            // The wheel covers a limited time. A message that is due later than that is *rolled*:
+            // it waits in an earlier slot, and is moved forward from there. The unit of a rolled
+            // message has the time of the earlier slot, so the real due time must be read from the
+            // message's record.
             if unit.is_rolled {
                 match read_record(unit.phy_offset, unit.size) {
                     Some(entry) => pending_entries.push(entry),
@@ -140,7 +149,7 @@ impl ApacheTimerWheelFiles {
             }
 
             pending_entries.push(TimerIndexEntry {
-                due_ms: unit.due_ms,
+                due_ms: unit.slot_ms,
                 phy_offset: unit.phy_offset,
                 size: unit.size,
                 topic_hash: unit.topic_hash,
@@ -158,12 +167,14 @@ impl ApacheTimerWheelFiles {
                 "messages that wait in the timer wheel are gone from the log"
             );
         }
-        Ok((pending_entries, read_time_ms))
+        Ok((pending_entries, delivered_before_ms))
     }
 
-    /// Returns the slot number of each slot of the wheel that is in use. A slot number is the
-    /// slot's time divided by the precision. Returns an empty list if there is no wheel file.
-    fn slots(&self) -> io::Result<Vec<i64>> {
+    /// Returns the slot numbers of the used slots in the timer wheel of Apache's broker. Each
+    /// *slot* holds the messages that are due in one short time span, whose length is the
+    /// *precision*. A slot number is the slot's time divided by the precision. Returns an empty
+    /// list if there is no wheel file.
+    fn used_slot_numbers(&self) -> io::Result<Vec<i64>> {
         let file = match File::open(self.wheel_path()) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -224,8 +235,14 @@ impl ApacheTimerWheelFiles {
         Ok(())
     }
 
-    /// Replaces the timer log, the wheel and the checkpoint of Apache's broker with new files. The
-    /// new files hold the messages that are waiting in `index`. Returns the new checkpoint.
+    /// Exports the timer messages that wait in `index`, so that Apache's broker can take over this
+    /// store. Returns the new checkpoint. The export replaces three kinds of files of Apache's
+    /// broker:
+    ///
+    /// - The *timer log* has one *unit* for each message.
+    /// - The *wheel* has one *slot* for each short time span. A slot links to the units that
+    ///   Apache's broker must deliver or roll forward at that time.
+    /// - The *checkpoint* says where delivery resumes.
     ///
     /// # Errors
     ///
@@ -243,16 +260,17 @@ impl ApacheTimerWheelFiles {
         let slots = timer_log.push_waiting_messages(index, progress, params, current_slot_ms)?;
 
         if let Some((phy_offset, size)) = params.last_record_location {
-            // To find how far it has read the timer topic, Apache's broker looks at the record that
-            // the timer log's last unit points to. So add a unit for the last indexed record. This
-            // unit is never delivered, because its time is in the past and no slot links to it.
-            let due_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
+            // Apache's broker finds out how far it has read the timer topic from the timer log's
+            // last unit: it looks at the record that this unit points to. So end the timer log with
+            // a unit for the last record in `index`. The extra unit is never delivered, because its
+            // time is in the past and no slot links to it.
+            let past_slot_ms = progress.read_time_ms.div_euclid(precision) * precision - precision;
             timer_log.push(&TimerLogUnit {
                 previous_unit_position: -1, // No previous unit.
                 is_rolled: false,
                 is_delete: false,
-                written_at_ms: due_ms,
-                due_ms,
+                written_at_ms: past_slot_ms,
+                slot_ms: past_slot_ms,
                 phy_offset,
                 size,
                 topic_hash: 0,
@@ -262,12 +280,12 @@ impl ApacheTimerWheelFiles {
         let timer_log_end = timer_log.finish()?;
         self.write_wheel(&slots)?;
 
-        // Apache's broker resumes delivery at the checkpoint's read time. No message waits before
-        // the first used slot, so the read time can advance to that slot, but not past the present.
+        // The *read time* is the due time at which delivery resumes. No message waits before the
+        // first used slot, so the read time can advance to that slot, but not past the present.
         let first_slot_ms = slots
             .keys()
             .next()
-            .map_or(current_slot_ms, |time| time * precision);
+            .map_or(current_slot_ms, |slot_number| slot_number * precision);
         let previous_checkpoint = self.checkpoint()?.unwrap_or_default();
         let checkpoint = TimerCheckpoint {
             last_read_time_ms: progress
@@ -338,8 +356,9 @@ impl TimerWheelExportParams {
         if time_past_window < 0 {
             (due_ms, false)
         } else if time_past_window < self.roll_window_slots / 3 * self.precision_ms {
-            // The message is due shortly after the window ends. Roll it after half the window, so
-            // that the rolled copy is not due immediately.
+            // The message is due shortly after the window ends. If it were rolled at the end of the
+            // window, the rolled copy would be due almost immediately. So roll it after half the
+            // window.
             let half_window = self.roll_window_slots / 2 * self.precision_ms;
             (now + half_window, true)
         } else {
@@ -377,7 +396,7 @@ struct TimerLogUnit {
     is_delete: bool,
     written_at_ms: i64,
     /// The time of the slot.
-    due_ms: i64,
+    slot_ms: i64,
     phy_offset: u64,
     size: u32,
     topic_hash: i32,
@@ -393,7 +412,7 @@ impl TimerLogUnit {
         if self.is_delete {
             magic |= MAGIC_DELETE;
         }
-        let delay = (self.due_ms - self.written_at_ms) as i32;
+        let delay = (self.slot_ms - self.written_at_ms) as i32;
 
         bytes[..4].copy_from_slice(&(UNIT as i32).to_be_bytes());
         bytes[4..12].copy_from_slice(&self.previous_unit_position.to_be_bytes());
@@ -419,7 +438,7 @@ impl TimerLogUnit {
             is_rolled: magic & MAGIC_ROLL != 0,
             is_delete: magic & MAGIC_DELETE != 0,
             written_at_ms: write_ms,
-            due_ms: write_ms.saturating_add(i32_at(bytes, 24)?.into()),
+            slot_ms: write_ms.saturating_add(i32_at(bytes, 24)?.into()),
             phy_offset: i64_at(bytes, 28)? as u64,
             size: i32_at(bytes, 36)? as u32,
             topic_hash: i32_at(bytes, 40)?,
@@ -444,17 +463,18 @@ impl TimerLogWriter {
         }
     }
 
-    /// Writes a timer log unit for each message in `index` that is not delivered yet. Returns the
-    /// wheel slots of these units by slot number, which is the slot's time divided by the
-    /// precision.
+    /// Exports the undelivered messages in `index` to the format of Apache's broker. Each message
+    /// becomes one *unit* in the timer log. The units with the same due time belong to one *slot*
+    /// of the timer wheel.
     ///
-    /// `now` is the start of the current slot.
+    /// Returns these slots by slot number. A slot number is the slot's time divided by the
+    /// *precision*, which is the time span of one slot.
     fn push_waiting_messages(
         &mut self,
         index: &TimerIndex,
         progress: &TimerDeliveryProgress,
         params: &TimerWheelExportParams,
-        now: i64,
+        current_slot_ms: i64,
     ) -> io::Result<BTreeMap<i64, WheelSlot>> {
         let precision = params.precision_ms.max(1);
         let mut slots: BTreeMap<i64, WheelSlot> = BTreeMap::new();
@@ -467,7 +487,9 @@ impl TimerLogWriter {
                 return Ok(());
             }
 
-            let (slot_ms, is_rolled) = params.slot(entry.due_ms, now);
+            // The wheel covers a limited time. A message that is due later than that is *rolled*:
+            // it waits in an earlier slot, and Apache's broker moves it forward from there.
+            let (slot_ms, is_rolled) = params.slot(entry.due_ms, current_slot_ms);
 
             // In a new slot, the position -1 means that there is no unit yet.
             let slot = slots
@@ -485,8 +507,8 @@ impl TimerLogWriter {
                 previous_unit_position: slot.last_unit_position,
                 is_rolled,
                 is_delete,
-                written_at_ms: now,
-                due_ms: slot_ms,
+                written_at_ms: current_slot_ms,
+                slot_ms,
                 phy_offset: entry.phy_offset,
                 size: entry.size,
                 topic_hash: entry.topic_hash,

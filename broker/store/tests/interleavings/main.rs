@@ -133,8 +133,9 @@ fn a_writer_that_runs_out_of_rounds_reports_unfinished_work() {
     });
 }
 
-/// Models the store functions that take the writer lock for a purpose other than writing the log,
-/// for example to save offsets.
+/// Some store functions take the writer lock without writing the log, for example to save offsets.
+/// A message that is appended while such a function holds the lock must still be written
+/// afterwards.
 #[test]
 fn appends_blocked_by_the_writer_lock_are_written_after_unlock() {
     every_order(|| {
@@ -167,7 +168,7 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
             let ring = ring.clone();
             thread::spawn(move || {
                 let mut cursor = ring.cursor();
-                // The cursor keeps holding a chunk after the first read. By the time of the second
+                // After the first read, the cursor still holds a chunk. By the time of the second
                 // read, the ring may have reused that chunk's memory.
                 for (from, to) in [(1, 4), (2, 3)] {
                     let mut at = from;
@@ -230,7 +231,8 @@ fn the_writer_reads_concurrent_appends_from_the_tail_cache() {
     });
 }
 
-/// The flusher waits without a time limit, so loom reports a lost request as a deadlock.
+/// A request for a flush must always wake the flusher. The flusher waits without a time limit, so
+/// loom reports a lost request as a deadlock.
 #[test]
 fn no_request_for_a_flush_is_lost() {
     every_order(|| {
@@ -287,8 +289,8 @@ fn a_wakeup_before_the_sleep_is_not_lost() {
     });
 }
 
-/// Each response waits for the end position of its message. The writer raises the watermark and
-/// then releases the responses.
+/// Each response waits until the log is written up to the end of the response's message. The writer
+/// first raises the watermark, and then releases the waiting responses.
 #[test]
 fn every_waiting_response_is_released_exactly_once() {
     every_order(|| {

@@ -83,7 +83,8 @@ pub(crate) struct UnsafeSharedBuffer {
     seen: Box<[loom::cell::UnsafeCell<()>]>,
 }
 
-// SAFETY: see the crate's module `sync`. Here loom checks the condition.
+// SAFETY: as in the store's `sync` module, users of the buffer must ensure that no byte is read and
+// written at the same time. In this version of the type, loom checks that condition.
 unsafe impl Sync for UnsafeSharedBuffer {}
 
 impl UnsafeSharedBuffer {

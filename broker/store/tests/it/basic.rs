@@ -285,7 +285,7 @@ fn confirm_offset_inside_a_record_or_padding_rounds_down_to_a_record_boundary() 
     let copy_dir = tempfile::tempdir().unwrap();
     let master = open(small(dir.path()));
     let slave = open(small(copy_dir.path()));
-    master.require_gate();
+    master.require_leadership_for_appends();
     master.open_gate(1).unwrap();
     let body = vec![7; master.segment_size() as usize / 5];
     let records: Vec<_> = (0..6).map(|_| put(&master, "t", 0, &body)).collect();
@@ -294,8 +294,8 @@ fn confirm_offset_inside_a_record_or_padding_rounds_down_to_a_record_boundary() 
         "no padding"
     );
 
-    slave.require_gate();
-    slave.follow_log().unwrap();
+    slave.require_leadership_for_appends();
+    slave.start_dispatching_from_log().unwrap();
     slave.advance_confirm(u64::MAX);
     slave.drive_blocking();
     for (limit, border) in [
@@ -316,13 +316,14 @@ fn confirm_offset_inside_a_record_or_padding_rounds_down_to_a_record_boundary() 
         }
         slave.drive_blocking();
         wait(|| slave.written_offset() == limit && slave.confirm_offset() == border);
-        // This call waits for the writer, which must not keep spinning on the partial record.
-        slave.follow_log().unwrap();
+        // The slave's log ends with a partial record. The next call waits for the writer, so it
+        // would hang if the writer kept spinning on that record.
+        slave.start_dispatching_from_log().unwrap();
         assert_eq!(slave.last_record_end().unwrap(), border);
     }
 
     master.close_gate();
-    master.follow_log().unwrap();
+    master.start_dispatching_from_log().unwrap();
     assert_eq!(master.last_record_end().unwrap(), records[5].end_phy_offset);
     master.advance_confirm(u64::MAX);
     master.drive_blocking();
@@ -427,7 +428,7 @@ fn records_are_found_by_key_and_by_time() {
 }
 
 /// After a kill, upstream deletes any index file whose end time is later than the index time in the
-/// checkpoint.
+/// checkpoint. So the checkpoint must also cover an index file that is not full yet.
 #[test]
 fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
     let dir = tempfile::tempdir().unwrap();
@@ -463,12 +464,13 @@ fn lookup_by_position_finds_only_records_listed_in_their_queue() {
     store.delete_topic("deleted").unwrap();
     for _ in 0..2 {
         assert!(store.record_at(kept).unwrap().is_some() && store.record_in_memory(kept).is_some());
-        assert!(store.record_at_known(unlisted).unwrap().is_some());
+        assert!(store.record_at_known_position(unlisted).unwrap().is_some());
         assert!(
             store.record_at(unlisted).unwrap().is_none()
                 && store.record_in_memory(unlisted).is_none()
         );
-        // In the second round, the same queue offset belongs to another record.
+        // Recreate the topic for the second round. The queue offset of the `unlisted` record then
+        // belongs to the new record.
         put(&store, "deleted", 0, b"b");
     }
 }

@@ -25,7 +25,8 @@ impl Clock for TestClock {
     fn now_ms(&self) -> i64 {
         self.0.load(Ordering::SeqCst)
     }
-    /// Time passes only when the test sets the wall clock.
+    /// The monotonic clock follows the wall clock, so it advances only when the test sets the wall
+    /// clock.
     fn monotonic(&self) -> Duration {
         Duration::from_millis(self.now_ms().unsigned_abs())
     }

@@ -111,8 +111,8 @@ fn a_store_with_randomly_damaged_files_opens_or_reports_an_error() {
         let dir = tempfile::tempdir().unwrap();
         copy(made.path(), dir.path());
         if round % 2 == 1 {
-            // Simulate a kill. Recovery then reads more of the log, and relies less on the other
-            // files.
+            // Create the `abort` file, to simulate that the broker was killed. Recovery then reads
+            // more of the log, and relies less on the store's other files.
             fs::write(dir.path().join("abort"), b"1").unwrap();
         }
         let mut done = Vec::new();

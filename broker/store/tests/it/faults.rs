@@ -167,7 +167,7 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
     put(&store, "t", 0, b"after");
 
     // Wait for the last message to appear. The thread that retried the failed write may still be
-    // the writer, and may not have written that message yet.
+    // writing the log, and may not have reached that message yet.
     wait(|| store.max_offset("t", 0) == 3);
     let wanted: [&[u8]; 3] = [b"before", b"during", b"after"];
     assert_eq!(bodies(&store, "t", 0, 0), wanted);
@@ -226,9 +226,9 @@ fn appends_are_rejected_as_busy_above_the_unflushed_limit() {
     wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
 }
 
-/// A dledger member whose disk is full must reject the leader's entries that contain messages. It
-/// must still accept control entries, and it must be able to truncate entries that it could not
-/// write.
+/// A dledger member whose disk is full must reject entries from the leader if they contain
+/// messages. The member must still accept control entries, and must be able to truncate entries
+/// that it could not write.
 #[test]
 fn a_raft_log_on_a_full_disk_accepts_only_control_entries_and_can_be_truncated() {
     let dir = tempfile::tempdir().unwrap();
@@ -254,7 +254,7 @@ fn a_raft_log_on_a_full_disk_accepts_only_control_entries_and_can_be_truncated()
     assert!(!store.has_capacity(1));
     assert_eq!(store.written_offset(), kept.end_phy_offset);
     store.close_gate();
-    store.follow_log().unwrap();
+    store.start_dispatching_from_log().unwrap();
     for _ in 0..1_000 {
         let own = store.append_entry(2, 1, b"").unwrap();
         assert_eq!(own.term, 2);

@@ -253,7 +253,7 @@ fn queues_and_index_are_rebuilt_from_the_log_alone() {
     }
 }
 
-/// The broker that wrote the fixture had delivered 5 timer messages, and 21 were pending.
+/// The broker that wrote the fixture had delivered 5 timer messages. Another 21 were still pending.
 #[test]
 fn the_pending_timer_messages_of_5_3_3_are_found_in_its_wheel() {
     let dir = tempfile::tempdir().unwrap();

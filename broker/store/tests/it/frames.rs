@@ -197,7 +197,7 @@ fn a_follower_has_an_identical_log_and_can_continue_as_leader() {
 
     let next = put(&follower, "t", 0, b"of the new leader");
     assert_eq!(next.queue_offset, 34);
-    leader.follow_log().unwrap();
+    leader.start_dispatching_from_log().unwrap();
     copy(&follower, &leader);
     commit_all(&leader);
     assert_eq!(bodies(&leader, "t", 0, 34), [b"of the new leader"]);
@@ -245,8 +245,9 @@ fn uncommitted_entries_of_a_deposed_leader_are_rolled_back_with_their_queue_offs
     assert!(old.truncate_from(old.last_entry().index + 1).is_ok());
 }
 
-/// The position of the next entry must depend only on the last remaining entry. This must hold even
-/// if the entry that was removed or damaged was the first one in a new file.
+/// A truncation must also remove the padding before an entry that was the first one in a new file.
+/// The position of the next entry must depend only on the last remaining entry, and not on the
+/// entry that was removed or damaged.
 #[test]
 fn padding_is_truncated_with_the_entry_that_caused_it() {
     for torn in [false, true] {
@@ -364,12 +365,12 @@ fn the_table_of_entries_is_built_from_the_log_when_its_files_are_missing_or_wron
 
 fn lead_again(store: &MessageStore, term: u64) {
     store.close_gate();
-    store.follow_log().unwrap();
+    store.start_dispatching_from_log().unwrap();
     lead(store, term);
 }
 
-/// A clock whose time is much later than the modification times of the files. It also counts the
-/// retention runs, which it can do because each run asks it for the hour.
+/// A clock whose time is much later than the modification times of the files. The clock also counts
+/// the retention runs: each run asks the clock for the current hour.
 #[derive(Default)]
 struct RetentionCountingClock(AtomicU64);
 
@@ -403,8 +404,8 @@ fn retention_keeps_index_and_term_of_the_last_deleted_entry() {
     let store = MessageStore::open(config.clone(), rounds.clone()).unwrap();
     commit_all(&store);
 
-    // Even a committed entry may still be needed, so expired entries are deleted only as far as
-    // `allow_deletion_before` permits.
+    // Even a committed entry may still be needed. So retention deletes expired entries only up to
+    // the limit that `allow_deletion_before` has set.
     let applied = before
         .iter()
         .find(|f| f.phy_offset == store.segment_size())
@@ -509,7 +510,8 @@ fn a_discarded_log_restarts_at_the_first_entry_of_the_leader() {
     let is_reading = AtomicBool::new(false);
 
     std::thread::scope(|scope| {
-        // A concurrent reader can always distinguish a discarded entry from a missing one.
+        // `start_after` discards entries while another thread reads them. As soon as the reader
+        // finds an entry gone, `compacted_entry` must show that the entry was discarded.
         scope.spawn(|| {
             wait(|| {
                 is_reading.store(true, Ordering::SeqCst);

@@ -174,7 +174,7 @@ impl ModelMember {
 
     fn follow(&mut self) {
         self.store().close_gate();
-        self.store().follow_log().unwrap();
+        self.store().start_dispatching_from_log().unwrap();
         self.leads = false;
     }
 
@@ -309,7 +309,8 @@ impl ModelMember {
             ..self.config.clone()
         });
 
-        // The file that contains the end of the last committed entry must stay.
+        // Wait until retention has deleted all files before the one that contains the end of the
+        // last committed entry. That file must stay.
         let size = self.store().segment_size();
         wait(|| self.store().min_phy_offset() >= end.saturating_sub(1) / size * size);
         self.store().reconfigure(&self.config);

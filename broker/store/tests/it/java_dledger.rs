@@ -227,7 +227,8 @@ fn an_incomplete_last_entry_is_left_out() {
     let whole = member.converted();
     let last = whole.frame(whole.last_entry().index).unwrap().unwrap();
     let messages = whole.max_offset("Orders", 1);
-    // The first byte of the message's body, and the last one of its properties.
+    // Damage the last message in two ways: at the first byte of its body, and at the last byte of
+    // its properties.
     for (position, byte) in [(last.phy_offset + 48 + 88, b'!'), (last.end() - 1, 0)] {
         let member = JavaMember::of("4.9.7-dledger");
         member.overwrite(position, byte);
@@ -270,7 +271,8 @@ fn damage_in_a_java_log_is_reported() {
     assert!(refused.contains("damaged at position 0"), "{refused}");
 }
 
-/// The broker had ten messages and a batch of five before `enableDLegerCommitLog` was set.
+/// In this fixture, the broker had stored ten messages and a batch of five in a plain commit log
+/// before `enableDLegerCommitLog` was set.
 #[test]
 fn an_older_plain_log_is_reported_and_left_out() {
     let member = JavaMember::of("4.9.7-dledger-plain");

@@ -140,9 +140,9 @@ fn check(store: &MessageStore, log: &[LoggedRecord], rng: &mut Rng) {
     assert_eq!(store.light_queue_pages("t").flatten().count(), of_t);
 }
 
-/// Runs one random history of operations. After retention has deleted records, the ends of some
-/// queues are known only to the index. So a history either runs retention or damages the index, but
-/// never both.
+/// Runs one random history of operations. A history either runs retention or damages the index, but
+/// never both. The reason is that after retention has deleted records, only the index knows where
+/// some of the queues end.
 fn run_history(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let rng = &mut Rng::with_seed(seed);
@@ -313,7 +313,8 @@ fn offsets_restart_at_zero_only_after_a_removal_is_finished() {
     let queue = QUEUES[2];
     send(&store, &[queue]);
     // The master begins to remove the queue, but steps down before it has removed the consumer
-    // offsets. So the removal is abandoned, and the queue's offsets must continue.
+    // offsets. The removal is therefore abandoned, and the queue must continue at its next offset
+    // instead of starting again at 0.
     drop(remove(&store, queue, 1).unwrap());
     for n in 0..3000 {
         store.queue(&format!("%LMQ%{n}"), 0).unwrap();

@@ -27,8 +27,9 @@ type RecordRanges = Vec<(u64, u64)>;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Shutdown {
     Clean,
-    /// The store is killed. The list holds the last background tasks that the store runs before the
-    /// kill. Each task is paired with the number of messages that are stored before that task runs.
+    /// The store is killed. Before the kill, the store runs the listed background tasks and no
+    /// later ones. The number next to each task says how many messages have been stored when that
+    /// task runs.
     Killed(&'static [(usize, StoreBackgroundTaskKind)]),
 }
 
@@ -248,8 +249,8 @@ fn a_log_without_its_last_files_continues_after_the_remaining_ones() {
             .filter(|(begin, _)| *begin < 5 * SEGMENT)
             .count();
         let store = reopen(dir.path());
-        // Only a cleanly stopped store is sure to detect the loss. A store that was killed
-        // immediately had not saved the log's end yet.
+        // The store is certain to detect the loss only if it was stopped cleanly. If it was killed
+        // right away, it had not yet saved the position at which its log ended.
         assert!(
             shutdown != Shutdown::Clean || store.last_shutdown() == store::LastShutdown::PowerLost
         );
@@ -391,8 +392,8 @@ fn keys_that_were_only_in_memory_are_indexed_again_after_a_kill() {
     let mut config = small(dir.path());
     config.spawns_background_threads = false;
 
-    // With these sizes, the hash slots span several runs of pages, and the last page is only partly
-    // used.
+    // With these sizes, the index file's slot table is so large that its changed pages form several
+    // separate runs. The table's last page is only partly used.
     (config.max_hash_slot_num, config.max_index_num) = (100_000, 10_000);
     let store = open_at(config.clone(), TestClock::at(START_MS));
     let index_file = || {

@@ -31,8 +31,8 @@ enum StoreOp {
         hole: Option<u16>,
         seed: u64,
     },
-    /// Deletes the files of all queues. The next two variants delete the whole index, or a single
-    /// queue or index file.
+    /// Deletes the files of all queues. Similarly, `LoseIndex` deletes the whole index, and
+    /// `LoseFile` deletes a single queue file or index file.
     LoseQueues,
     LoseIndex,
     LoseFile {
@@ -82,8 +82,9 @@ fn marked(root: &Path) -> u64 {
     fs::read(root.join("flushed")).map_or(0, |bytes| i64_at(&bytes, FLUSHED_AT) as u64)
 }
 
-/// Compares the store with the model. A queue must not reuse the offsets of expired messages, even
-/// if it is empty. `floors` holds the lowest offset at which each queue may continue.
+/// Compares the store with the model. `floors` holds, for each queue, the lowest offset that a new
+/// message may get. It is needed because a queue must not reuse the offsets of expired messages,
+/// even if the queue is empty.
 fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     store.check_invariants();
     assert_eq!(store.written_offset(), store.appended_offset());
@@ -141,8 +142,9 @@ fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
     }
 }
 
-/// Returns the next random number. This is not a library's generator, because the seeds of the
-/// regression tests in this file depend on this exact sequence.
+/// Returns the next random number. The generator is written out here instead of taken from a
+/// library, because the regression tests in this file depend on the exact sequence that their seeds
+/// produce.
 fn xorshift(seed: &mut u64) -> u64 {
     *seed ^= *seed << 13;
     *seed ^= *seed >> 7;
@@ -176,8 +178,8 @@ fn lose(
     let offsets = root.join("offsets");
     let mut bytes = fs::read(&offsets).unwrap_or_default();
     if !bytes.is_empty() {
-        // Keep the maximum. After a restart the file can hold a lower synced position than before,
-        // but the data that was synced earlier is still on disk.
+        // After a restart, the file can report a lower synced position than before. The data that
+        // was synced earlier is still on disk, so keep the highest position seen.
         *queues_synced = (*queues_synced).max(i64_at(&bytes, 72) as u64);
         // Simulate a restart of the machine by changing the boot id.
         bytes[48..56].copy_from_slice(&seed.to_be_bytes());
@@ -206,8 +208,8 @@ fn lose(
         return u64::MAX;
     };
 
-    // The damage starts inside the record, but before the record's properties. The properties have
-    // no checksum, so recovery could not detect zeros in them.
+    // The damage starts inside the record, but before the record's properties. It must not start in
+    // the properties: they have no checksum, so recovery could not detect that they were zeroed.
     const PROPERTIES: u64 = 16;
     let mut at = first.phy_offset + u64::from(point) % (first.end - first.phy_offset - PROPERTIES);
     let damaged = at;
@@ -310,12 +312,12 @@ fn run(ops: Vec<StoreOp>) {
                 store = open_at(small(root), clock.clone());
             }
             StoreOp::PowerCut { point, hole, seed } => {
-                // Keep the maximum. After a kill the store can restart with a lower flushed offset,
-                // but the data that was synced earlier is still on disk.
+                // After a kill, the store can restart with a lower flushed offset than before. The
+                // data that was synced earlier is still on disk, so keep the highest offset seen.
                 durable = durable.max(store.flushed_offset());
                 crash(store);
-                // A sync may have finished while the store stopped. Its data survives the power
-                // cut.
+                // A sync may have finished while the store was stopping. The data of that sync
+                // survives the power cut too.
                 durable = durable.max(marked(root));
                 let flushed = durable;
                 let damaged = lose(root, flushed, &mut queues_synced, &model, point, hole, seed);
@@ -357,7 +359,8 @@ fn run(ops: Vec<StoreOp>) {
                     file_reserved_hours: 0,
                     ..config.clone()
                 });
-                // The newest file with messages must stay, even if the next file exists already.
+                // Retention must keep the newest log file that contains messages, even if the next
+                // file has already been created.
                 wait(|| store.min_phy_offset() == end - end % SEGMENT);
                 // Wait for the minimum offsets of the queues too, which are updated shortly after
                 // the segments are deleted.
@@ -373,7 +376,8 @@ fn run(ops: Vec<StoreOp>) {
                     floors[known.queue_id as usize] = known.queue_offset + 1;
                 }
                 model.retain(|k| !gone(k));
-                // Queues are synced before their records are deleted.
+                // Before retention deletes log records, the store syncs the queue entries that
+                // point to them. So the queues are now synced at least up to the start of the log.
                 queues_synced = queues_synced.max(store.min_phy_offset());
                 store.reconfigure(&config);
             }
@@ -439,8 +443,8 @@ fn recovers_from_a_power_cut_after_retention_emptied_a_queue() {
     ]);
 }
 
-/// A queue that was rebuilt at its first access must be synced before retention deletes the records
-/// that it was rebuilt from.
+/// A lost queue is rebuilt from the log when it is first accessed. The rebuilt queue must be synced
+/// before retention deletes the records that it was rebuilt from.
 #[test]
 fn recovers_from_a_power_cut_after_a_lost_queue_was_rebuilt_and_expired() {
     for nth in 0..3 {

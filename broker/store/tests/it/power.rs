@@ -16,8 +16,8 @@ use crate::common::*;
 
 const PAGE: u64 = 4096;
 
-/// Simulates a disk whose writes fail. For each page whose content in the page cache differs from
-/// its content on disk, the simulation remembers the content on disk.
+/// Simulates a disk whose writes fail. When a page in the page cache differs from the same page on
+/// disk, the simulation remembers the content that is on disk.
 ///
 /// As in Linux, a page counts as clean after its write has failed. As in ext4, later writes to such
 /// a page never reach the disk, unless the page is first removed from the page cache.
@@ -188,7 +188,7 @@ fn data_left_in_the_page_cache_by_a_failed_sync_is_not_flushed_after_a_restart()
     assert_eq!(bodies(&store, "t", 0, 0), [&b"good"[..], &[7; 6000]]);
 }
 
-/// The process dies before it learns that a write failed.
+/// In this test, the process dies before it learns that a write has failed.
 #[test]
 fn unsynced_data_of_a_killed_process_is_rewritten_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -288,9 +288,9 @@ fn the_abort_file_is_synced_before_messages_are_accepted() {
     }
 }
 
-/// A power cut can lose one page of a queue file and keep later pages. The stale units on those
-/// later pages must not become visible when the queue grows again, even after retention has deleted
-/// the records that they point to.
+/// A power cut can lose one page of a queue file and keep later pages. The units on those later
+/// pages are stale, and must not become visible when the queue grows again. That must hold even
+/// after retention has deleted the records to which the stale units point.
 #[test]
 fn stale_queue_units_after_a_gap_never_become_visible() {
     let dir = tempfile::tempdir().unwrap();

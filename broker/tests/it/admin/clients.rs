@@ -99,8 +99,9 @@ async fn broadcasting_consumers_are_not_notified_of_membership_changes() {
     heartbeat.client_id = "c2".to_owned();
     second.heartbeat(&heartbeat).await;
 
-    // Trigger a notification for the clustering group `G`. A notification for the broadcasting
-    // group would arrive earlier, so the first notification must be the one for `G`.
+    // The broadcasting group must get no notification. To check that, trigger a notification for
+    // the clustering group `G`. A notification for the broadcasting group would arrive earlier, so
+    // the first notification must be the one for `G`.
     first.heartbeat(&consumer("c1", "G", &["T"])).await;
     first
         .until_asked(code::NOTIFY_CONSUMER_IDS_CHANGED, 1)

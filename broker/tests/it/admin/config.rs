@@ -14,8 +14,8 @@ async fn runtime_info_has_every_key_that_tools_read() {
     let info = rig.admin.ok_json(code::GET_BROKER_RUNTIME_INFO, &[]).await;
     let (number, body) = recorded!(28);
 
-    // Two keys of the recorded response have a variable suffix: a path, and a delay level. Replace
-    // them with keys that this broker always reports.
+    // Two keys of the recorded response end in a variable part: one in a path, the other in a delay
+    // level. Replace both keys with keys that this broker always reports.
     let body = body
         .replace(
             "commitLogDiskRatio_/data/rocketmq/store/commitlog",
@@ -186,7 +186,8 @@ async fn all_statistics_count_the_same_messages() {
     }
     let bytes = admin.until_pulled("G", "T", 0, 0).await.len() as u64;
     let node = &rig.broker.state.node;
-    // The second sample is late enough for all three statistics windows to have their first value.
+    // Take two samples of the statistics. The second sample is so late that each of the three
+    // statistics windows gets its first value.
     let later = |seconds| node.clock.monotonic() + std::time::Duration::from_secs(seconds);
     node.stats.tick(later(20), 1);
     node.stats.tick(later(4_000), 1);

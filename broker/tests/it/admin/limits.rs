@@ -1,5 +1,5 @@
-//! A broker at its limits: disks that fail, fill up or hang, too many requests in flight, readers
-//! far behind.
+//! Tests a broker at its limits: with a disk that fails, fills up or hangs, with too many requests
+//! in flight, and with readers that are far behind.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -34,8 +34,8 @@ const STALL: i32 = -1;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-/// Stalls a disk operation until this guard is dropped. A failing test drops the guard too, so it
-/// can still stop its broker.
+/// Stalls a disk operation until this guard is dropped. The guard is also dropped when a test
+/// fails, so that the test can still stop its broker.
 struct StallGuard<'a>(&'a AtomicI32);
 
 impl<'a> StallGuard<'a> {
@@ -200,8 +200,8 @@ async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
         let metrics = probe(port, "/metrics").await;
         assert_eq!(metric(&metrics, "rocketmq_store_poisoned", &[]), Some(0.0));
 
-        // These sends are waiting for their acknowledgement when the disk fails. The sync hangs
-        // until all of them are written, and only then does the failure happen.
+        // The following sends must be waiting for their acknowledgement when the disk fails. So let
+        // the sync hang until all of their messages are written, and only then make it fail.
         const WAITING: usize = 8;
         disk.sync.store(STALL, Ordering::SeqCst);
         let mut waiting = tokio::task::JoinSet::new();
@@ -650,7 +650,7 @@ async fn a_retry_is_synced_although_another_thread_writes_it() {
         assert!(rig.admin.send(pop).await.is_success());
     }
     let offset = || state.metadata.offsets.query("G", "T", 0);
-    // The first retry creates the retry topic, so let it happen while the disk still works.
+    // The first retry creates the retry topic, so trigger that retry while the disk still works.
     clock.set_forward(2 * HOUR);
     eventually("the first retry", async || offset() == Some(1)).await;
     assert!(
@@ -659,7 +659,8 @@ async fn a_retry_is_synced_although_another_thread_writes_it() {
             .wait_flushed(harness::settled_log_end(&rig.broker), TIMEOUT)
     );
 
-    // The second lease ends while the thread of a connection writes another message.
+    // Let the second lease expire while a connection's thread is in the middle of writing another
+    // message.
     let stall = StallGuard::new(&disk.write);
     let client = rig.client();
     let sent = tokio::spawn(async move { send(&client, "other").await });

@@ -466,8 +466,8 @@ async fn offsets_are_found_by_time_and_at_the_ends_of_a_queue() {
     rig.stop().await;
 }
 
-/// The response with which the broker lets the client choose the start offset, according to the
-/// client's `ConsumeFromWhere`.
+/// The response code `QUERY_NOT_FOUND`. It tells the client to choose the start offset itself,
+/// according to its `ConsumeFromWhere`.
 const ITS_CHOICE: Result<i64, i32> = Err(response_code::QUERY_NOT_FOUND);
 
 /// Queries the offset at which `group` starts in a queue of topic `T`. Returns the response code if
@@ -566,8 +566,8 @@ async fn a_new_group_skips_no_queue_that_was_empty_when_it_subscribed() {
     let late = a_second_later().await;
     for (group, versions, expected) in [
         ("connected", [2, 2], Ok(0)),
-        // Unlike the group above, the following consumer groups connect to the broker for the first
-        // time in this loop.
+        // Unlike the group "connected", the following consumer groups connect to the broker for the
+        // first time in this loop.
         ("lite-pull", [early, 0], Ok(0)),
         ("java-5", [late, early], Ok(0)),
         ("go", [early * 1_000_000; 2], Ok(0)),

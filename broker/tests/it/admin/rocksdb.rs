@@ -1,5 +1,5 @@
-//! Stores of an Apache 5.5 broker that has kept transactions or timers in RocksDB. The records are
-//! written as that broker writes them.
+//! Tests stores that come from an Apache 5.5 broker that kept its transactions or timers in
+//! RocksDB. The tests write the log records in the same way as that broker does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,8 @@ async fn open_transactions_from_rocksdb_are_checked_with_their_producers() {
     rig.admin.create_topic("T", 1).await;
     let forged = send_request(ROCKSDB_TRANS_HALF_TOPIC, 0, 1, "", b"x");
     assert_ne!(rig.admin.send(forged).await.code, 0);
-    // Once the half messages are loaded, this broker no longer looks for RocksDB records.
+    // Wait until the half messages are loaded. After that, this broker no longer looks for RocksDB
+    // records, so it does not migrate the records that are appended below.
     let state = &rig.broker.state;
     eventually("the half messages", async || {
         state.half_messages.is_loaded()
@@ -139,8 +140,9 @@ async fn each_timer_message_is_delivered_once_unless_it_is_recalled() {
     }
     append(&rig, "T", "delivered", &[("TIMER_OUT_MS", &past)]);
     let directory = rig.stop().await;
-    // When Apache's broker is switched back to the timer wheel, it resumes at the queue offset
-    // after the messages that are in RocksDB.
+    // When Apache's broker is switched from RocksDB back to the timer wheel, it resumes reading the
+    // timer queue after the messages that are already in RocksDB. Write a checkpoint with that
+    // queue offset.
     let checkpoint = TimerCheckpoint {
         last_read_time_ms: now,
         timer_queue_offset: 6,

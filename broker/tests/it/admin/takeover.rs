@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use super::support::property;
 
-/// The delay level of the overdue message in the fixtures. That message is the only one in its
-/// level, and was due two hours after it was sent.
+/// The delay level of the overdue message in the fixtures. The message is the only one with this
+/// delay level, and became due two hours after it was sent.
 const OVERDUE_LEVEL: i32 = 18;
 /// How far the broker's clock is set forward, so that the delayed message in the fixtures is always
 /// overdue.

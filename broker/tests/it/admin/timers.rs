@@ -366,8 +366,9 @@ async fn a_log_file_is_deleted_once_its_pending_timer_messages_are_copied() {
     rig.stop().await;
 }
 
-/// In the fixture, a 5.3.3 broker delivered 5 messages and left 21 pending. One pending message is
-/// due beyond the window of the timer wheel, so that broker stored it in an earlier slot.
+/// The fixture is the store of a 5.3.3 broker that has delivered 5 timer messages and left 21
+/// pending. One pending message is due beyond the window of the timer wheel, so the 5.3.3 broker
+/// stored it in a slot before its due time.
 #[tokio::test]
 async fn pending_timers_of_a_5_3_3_store_are_delivered_once_and_the_rest_exported() {
     let (directory, _) = super::takeover::unpack("5.3.3-timers");
@@ -447,8 +448,8 @@ async fn a_recall_takes_effect_however_many_records_are_indexed_before_it() {
     rig.admin.ok(code::RECALL_MESSAGE, &fields).await;
     rig.admin.produce("T", 0, "wanted", &seconds(3_700)).await;
 
-    // Delete the timer index, so that the broker rebuilds it from the log, as after a restore. By
-    // then, both the recalled message and the wanted message are due.
+    // Delete the timer index, so that the broker rebuilds it from the log, as after a restore. When
+    // the broker restarts, both the recalled message and the wanted message are due.
     let directory = rig.stop().await;
     for name in ["timers", "timerlog"] {
         std::fs::remove_dir_all(directory.path().join("store").join(name)).unwrap();

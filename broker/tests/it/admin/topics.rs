@@ -3,8 +3,8 @@ use protocol::{request_code as code, response_code};
 
 use super::support::{assert_recorded_shape, consumer, recorded};
 
-/// Clients that set a namespace make it a part of topic and group names. Newer clients instead send
-/// the namespace in separate fields, and leave the names unchanged.
+/// Older clients that use a namespace include it in the names of topics and groups. Newer clients
+/// instead send the namespace in separate fields, and leave the names unchanged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_with_a_namespace_are_treated_as_ordinary_names() {
     let rig = TestBroker::start().await;

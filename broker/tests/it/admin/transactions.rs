@@ -178,7 +178,8 @@ async fn a_half_message_is_seen_when_it_is_committed_and_never_after_a_rollback(
     let units = admin.ok_json(code::QUERY_CONSUME_QUEUE, &fields).await;
     assert_eq!(units["queueData"][0]["tagsCode"], 2_598_919);
 
-    // Each op message has a single offset, because a 4.9 broker reads only one.
+    // Each op message lists the offset of only one half message, because a 4.9 broker reads only
+    // one offset from an op message.
     for (offset, finished) in [(0, "1"), (1, "0")] {
         let body = body_at(admin, "RMQ_SYS_TRANS_OP_HALF_TOPIC", offset).await;
         assert_eq!(body, finished);
@@ -275,7 +276,7 @@ async fn a_transaction_is_checked_until_it_is_decided_and_duplicate_decisions_ar
     let state = &rig.broker.state;
     let end = || state.store.max_offset("RMQ_SYS_TRANS_HALF_TOPIC", 0);
     eventually("no copy is open", async || {
-        state.half_messages.open(0, end(), 1).is_empty()
+        state.half_messages.open_offsets(0, end(), 1).is_empty()
     })
     .await;
 
@@ -360,7 +361,8 @@ async fn a_transaction_abandoned_after_too_many_checks_can_be_resumed() {
     })
     .await;
     let admin = &rig.admin;
-    // As in upstream, checks are also counted while no producer is connected.
+    // As in upstream, transaction checks count towards `transactionCheckMax` even while no producer
+    // is connected.
     let first = prepare(admin, "x", "").await;
     let bytes = admin
         .until_pulled("G", "TRANS_CHECK_MAX_TIME_TOPIC", 0, 0)
@@ -674,8 +676,9 @@ async fn a_decision_is_remembered_for_as_long_as_its_half_message_is_in_the_log(
     rig.stop().await;
 }
 
-/// When Apache's broker copies a half message for a check, it advances its offset in the half queue
-/// past the original message. It writes no op message for the original.
+/// When Apache's broker checks a transaction, it copies the half message, and moves its offset in
+/// the half queue past the original. It writes no op message for the original. Our broker must
+/// refuse to commit such an original.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_message_that_was_passed_without_an_op_message_is_not_committed() {
     let rig = rig(|_| {}).await;

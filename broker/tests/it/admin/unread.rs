@@ -54,7 +54,7 @@ async fn unread_messages_are_reported_with_their_groups() {
     assert_eq!((&told["delayed"], &told["half"]), (&json!(1), &json!(0)));
     assert!(told["quietMs"].is_i64());
 
-    // The group goes offline after it has read the first queue.
+    // The consumer group commits its offset for the first queue, and then goes offline.
     let committed = [
         ("consumerGroup", "G"),
         ("topic", "T"),
@@ -66,7 +66,8 @@ async fn unread_messages_are_reported_with_their_groups() {
     member.ok(code::UNREGISTER_CLIENT, &gone).await;
     assert_eq!(unread(&rig.admin).await["groups"], one("G", 1, false));
 
-    // Messages in hidden queues still count as unread.
+    // Reducing a topic's queue count hides its other queues. Messages in those hidden queues still
+    // count as unread.
     rig.admin.create_topic("nobody", 2).await;
     rig.admin.produce("nobody", 1, "x", "").await;
     for topic in ["T", "nobody"] {
@@ -141,8 +142,8 @@ async fn lags(rig: &TestBroker, group: &str) -> [i64; 4] {
     ]
 }
 
-/// Returns whether the group is listed among the readers of `T`, and whether `T` is listed among
-/// the topics of the group.
+/// Returns two answers: whether the group is listed among the readers of `T`, and whether `T` is
+/// listed among the topics of the group.
 async fn is_listed_as_reader(rig: &TestBroker, group: &str) -> [bool; 2] {
     let admin = &rig.admin;
     let fields = [("topic", "T"), ("group", group)];
@@ -157,9 +158,10 @@ async fn is_listed_as_reader(rig: &TestBroker, group: &str) -> [bool; 2] {
 #[tokio::test]
 async fn statistics_metrics_and_the_operator_agree_on_what_a_group_reads() {
     enum Step {
-        /// The heartbeat of a member with these subscriptions.
+        /// The member with this index sends a heartbeat with these subscriptions.
         Heartbeat(usize, &'static [&'static str]),
-        /// The heartbeat of a member that reads `T` in broadcasting mode.
+        /// The member with this index sends a heartbeat that subscribes to `T` in broadcasting
+        /// mode.
         Broadcast(usize),
         Leave(usize),
         Commit,
@@ -392,8 +394,9 @@ async fn messages_with_other_tags_are_no_lag_but_a_scale_in_waits_for_them() {
     for (tag, count) in [("paid", 2), ("viewed", 5), ("sent", 1)] {
         produce(tag, count).await;
     }
-    // Stock tools compute the lag by subtracting offsets. Their lag therefore also includes the
-    // five messages with other tags that lie between the matching messages.
+    // Three messages match the group's tags. Apache's tools compute the lag by subtracting offsets,
+    // so they report eight: they also count the five other messages that lie between the matching
+    // ones.
     assert_eq!(lags(&rig, "G").await, [8, 8, 3, 48]);
     let address = rig.broker.state.node.listen_address().to_string();
     let stats = harness::admin_client("")
@@ -438,7 +441,8 @@ async fn a_long_run_of_other_tags_is_no_lag_and_hides_no_wanted_message() {
     let scrape = |name| metric(&rig.broker.metrics(), name, &["topic=\"T\""]).unwrap();
     let lag = || scrape("rocketmq_consumer_lag_messages");
 
-    // One metrics scrape reads at most 20,000 entries of a queue.
+    // One metrics scrape reads at most 20,000 entries of a queue. So matching messages behind a
+    // long run of other messages may be found only by a later scrape.
     fill("viewed", 70).await;
     assert_eq!(lag(), 0.0);
     assert_eq!(scrape("rocketmq_consumer_lag_latency_milliseconds"), 0.0);
@@ -475,7 +479,7 @@ async fn messages_in_light_queues_count_as_unread_until_they_are_consumed() {
     assert_eq!(told["groups"], one("inbox", 7, false));
     assert_eq!(told["topics"]["%LMQ%"], 10);
 
-    // A `%LMQ%` group exists without being created.
+    // A consumer group whose name starts with `%LMQ%` can be used without creating it first.
     commit(&rig.admin, "%LMQ%device", "%LMQ%b").await;
     let told = unread(&rig.admin).await;
     assert_eq!(told["groups"][0], one("%LMQ%device", 7, false)[0]);

@@ -57,8 +57,8 @@ async fn a_follower_forwards_both_protocols_with_the_permissions_of_the_client()
     );
     let refused = somebody.call(accounts::create("made")).await;
     assert_eq!(refused.code, response_code::NO_PERMISSION);
-    // Only super users may set quotas. The client is not a super user, and does not become one just
-    // because a super user signs the forwarded request.
+    // Only super users may set quotas. The forwarded request is signed by a super user, but that
+    // must not give the client a super user's rights.
     let acl = r#"{"subject":"User:somebody","policies":[{"entries":[{"resource":"Topic:made","actions":["Create"],"decision":"Allow"}]}]}"#;
     let grant = RemotingCommand::request(request_code::AUTH_UPDATE_ACL)
         .with_ext("subject", "User:somebody")

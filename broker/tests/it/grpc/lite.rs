@@ -16,8 +16,9 @@ fn lite_consumer(kind: i32) -> Settings {
     }
 }
 
-/// Repeats a call for as long as it is rejected without an effect. A follower rejects calls until
-/// it has reached its master, and until the master has written the topic's list of queues.
+/// Repeats a call for as long as it is rejected with `HA_NOT_AVAILABLE`, which means that the call
+/// had no effect. A follower rejects calls until it has reached its master and the master has
+/// written the topic's list of queues.
 async fn served(mut call: impl AsyncFnMut() -> Option<Status>) -> Status {
     eventually("a call that is served", async || {
         Some(call().await.unwrap()).filter(|status| status.code != code::HA_NOT_AVAILABLE)

@@ -365,7 +365,8 @@ async fn permissions_and_quotas_are_those_of_the_qualified_names() {
         assert_eq!(received.err().unwrap_or(code::OK), status);
     }
 
-    // Signed sends that wait for the quota keep their signatures and their order.
+    // When the quota delays signed sends, their signatures stay valid, and the messages are stored
+    // in the order in which they were sent.
     let start = tokio::time::Instant::now();
     let sends = (0..4).map(|_| app.call(within("test", send("limited"))));
     let responses = futures::future::join_all(sends).await;

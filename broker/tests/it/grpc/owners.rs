@@ -156,8 +156,8 @@ impl BrokerGroups {
     }
 
     /// Sends one message for each key to the broker `through`, and checks where each message is
-    /// stored. A rejected send is retried only if the reason is that the brokers have not reached
-    /// each other yet.
+    /// stored. A send may be rejected because the brokers have not reached each other yet. Only
+    /// such a send is retried.
     async fn assert_placed(&self, through: &str, expected: &[Result<QueuePlace, i32>]) {
         for (key, expected) in keys().zip(expected) {
             let found = eventually("the owner", async || {
@@ -240,8 +240,9 @@ async fn the_owner_stores_each_message_for_the_client_that_has_sent_it() {
     }
     assert_eq!(groups.lengths(), lengths);
 
-    // The broker that owns the queue must check the permissions of the client's user, not those of
-    // the broker that has signed the forwarded request.
+    // When a request is forwarded, the broker that owns the queue must check the permissions of the
+    // client's user. It must not use the permissions of the forwarding broker, which has signed the
+    // request.
     let account = r#"{"accessKey":"somebody","secretKey":"secret-1","topicPerms":["own=SUB"]}"#;
     let update = RemotingCommand::request(request_code::UPDATE_AND_CREATE_ACL_CONFIG);
     groups.command("b", update.with_body(account)).await;
@@ -311,8 +312,8 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
     groups.update_topic("a", 4, &copied).await;
     groups.assert_placed("a", &spread(&[("a", 4)])).await;
 
-    // Restart the broker on the same directory under a new name. This happens to a new container if
-    // `brokerName` is not set.
+    // Restart the broker on the same directory, but under a new name. In practice, this happens
+    // when a container is replaced and `brokerName` is not set.
     groups.stop_broker("a").await;
     let directory = groups.directory.path();
     std::fs::rename(directory.join("a"), directory.join("b")).unwrap();
@@ -324,8 +325,8 @@ async fn no_key_waits_for_a_group_of_another_cluster_or_for_a_former_name() {
 #[apply(simulated_test!)]
 async fn key_placement_follows_the_settings_of_the_broker_groups() {
     let groups = BrokerGroups::start(&["a", "b"]).await;
-    // A topic from an Apache broker's store has no `order.placement` attribute, which means the
-    // same as `broker`.
+    // A topic from an Apache broker's store has no `order.placement` attribute. A missing attribute
+    // has the same effect as `order.placement=broker`.
     for name in ["a", "b"] {
         let attributes = format!("{FIFO},+order.placement=broker");
         groups.update_topic(name, 2, &attributes).await;
@@ -444,8 +445,9 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
     .await;
     assert_eq!(Vec::from_iter(got.into_values()), [b"12"; 3]);
 
-    // A broker group may have missed a subscription to a lite topic that another group owns. So for
-    // such a lite topic, the broker trusts the complete subscription set that a client sends.
+    // Clients periodically send their complete set of subscriptions. If a lite topic in that set
+    // belongs to another broker group, this broker may have missed the subscription to it. So for
+    // such a lite topic, the broker trusts the client's set.
     let state = &groups.brokers["a"].0.state;
     let other = GrpcTestClient::connect(state.node.config().grpc_server_port, "other").await;
     let other = other.signed_as("somebody");
@@ -462,8 +464,8 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
 
     groups.stop_broker("b").await;
     let a = &groups.brokers["a"].1;
-    // A call that is forwarded before the broker notices the broken connection has an unknown
-    // outcome. Retry until the outcome is known.
+    // If a call is forwarded before the broker notices that its connection to `b` is broken, the
+    // outcome of the call is unknown. Retry until the outcome is known.
     let refusal = eventually("a known outcome", async || {
         Some(subscribe(a, "order-7").await).filter(|code| *code != code::INTERNAL_SERVER_ERROR)
     });
@@ -499,8 +501,9 @@ async fn beyond_the_limit_of_links_clients_share_one_link() {
         clients.push(client);
     }
 
-    // The forwarding broker uses four dedicated links and one shared link. One dedicated link was
-    // already open, so the owner sees four new connections.
+    // The forwarding broker dedicates a link to each of four clients, and the other clients share a
+    // fifth link. One of the dedicated links was already open before this loop. So the broker that
+    // owns the queue sees four new connections.
     assert_eq!(owner.node.open_connections(), before + 4);
     groups.stop().await;
 }

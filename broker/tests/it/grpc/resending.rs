@@ -1,5 +1,5 @@
-//! Tests that any message that a consumer receives, over remoting or gRPC, can be sent again with
-//! the properties that it arrived with.
+//! Tests that a consumer can send any received message again, with all the properties that the
+//! message arrived with. This must work over both remoting and gRPC.
 
 use std::collections::BTreeMap;
 
@@ -136,8 +136,9 @@ async fn start_message(admin: &RecordingClient, kind: &str, own: &str) -> String
     }
 }
 
-/// Sends a message to the topic `next`. `way` is `single`, `flagged`, `batch` or `gRPC`. If the
-/// broker refuses the message, the error is the reason.
+/// Sends a message to the topic `next`. `way` selects how it is sent: `single`, `flagged` (with the
+/// transaction flag), `batch` or `gRPC`. If the broker refuses the message, returns the broker's
+/// reason as the error.
 async fn send_on(
     (admin, client): (&RecordingClient, &GrpcTestClient),
     way: &str,
@@ -290,8 +291,8 @@ async fn every_received_message_can_be_resent_with_its_properties() {
     send_on((admin, &client), "flagged", &own).await.unwrap();
     assert_eq!(state.store.max_offset("next", 0), offset);
 
-    // A batch or a gRPC send would ignore a delay in these properties, so the broker refuses the
-    // send.
+    // A delay in one of these properties would have no effect in a batch or a gRPC send. So the
+    // broker refuses the send instead of ignoring the delay.
     for name in ["DELAY", "TIMER_DELAY_SEC"] {
         let delayed = Properties::from([(name.to_owned(), "9".to_owned())]);
         for way in ["batch", "gRPC"] {

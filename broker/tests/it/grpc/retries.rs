@@ -1,4 +1,5 @@
-//! The retry policies and the batches that the published clients get.
+//! Tests the retry policies and the message batches that the broker gives to the published gRPC
+//! clients.
 
 use harness::{apply, simulated_test};
 

@@ -318,7 +318,7 @@ async fn sends_that_wait_for_the_slave_are_limited_per_client() {
         assert_eq!(send(&client).await, code::TOO_MANY_REQUESTS);
         let timeout = async {
             waiting(3).await;
-            state.pending_send_acks.give_up_replicated();
+            state.pending_send_acks.time_out_waits_for_slaves();
         };
         tokio::join!(send(&other), timeout).0
     });
@@ -394,8 +394,8 @@ async fn the_messages_of_a_push_consumer_whose_connection_has_ended_go_to_anothe
     })
     .await;
 
-    // The broker must have noticed the disconnect itself, without waiting for the session's idle
-    // timeout of two minutes.
+    // The broker must have detected the closed connection directly, rather than through the
+    // session's idle timeout of two minutes.
     assert!(began.elapsed() < Duration::from_secs(110));
     let other = GrpcTestClient::connect(port, "other").await;
     assert_eq!(&*other.receive(poll("G", "T")).await.unwrap()[0].body, b"a");

@@ -35,8 +35,8 @@ async fn a_slave_copies_the_existing_log_and_later_messages() {
     master.shutdown().await;
 }
 
-/// The master's log is larger than the tail ring, so the master reads the older files from disk, no
-/// faster than the configured rate.
+/// The master's log does not fit into the in-memory tail ring. So the master has to read the older
+/// log files from disk, and it must not read them faster than the configured rate.
 #[apply(simulated_test!)]
 async fn new_and_returning_slaves_catch_up_from_disk() {
     let dir = tempfile::tempdir().unwrap();
@@ -147,7 +147,8 @@ async fn slaves_connect_under_load() {
     master.shutdown().await;
 }
 
-/// A slave must not leave its master because name servers restart.
+/// After a restart, the name servers may not list the master. A slave must keep replicating from
+/// its master anyway.
 #[apply(simulated_test!)]
 async fn replication_continues_while_the_name_servers_do_not_list_the_master() {
     let dir = tempfile::tempdir().unwrap();

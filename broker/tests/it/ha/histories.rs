@@ -50,8 +50,9 @@ async fn diverge(common: usize, by_master: usize, by_slave: usize, length: usize
         slave.shutdown().await;
         master.shutdown().await;
     }
-    // Run the slave as a master only if it needs messages of its own, because even an idle master
-    // appends a fork record.
+    // To give the slave messages of its own, run it as a master. Skip this if the slave needs no
+    // such messages, because even an idle master appends a fork record, which would change the
+    // slave's log.
     if by_slave > 0 {
         alone(&slave_config, bodies("only on the slave", by_slave, length)).await;
     }
@@ -99,8 +100,8 @@ async fn a_slave_tail_that_diverges_by_several_files_is_replaced() {
 
 #[apply(simulated_test!)]
 async fn a_slave_with_an_unrelated_log_keeps_it_and_reports_it() {
-    // The result must not depend on which log is longer. A master that lost its volume may since
-    // have accepted more messages than its slave has.
+    // The result must not depend on which log is longer. After a master has lost its volume, it may
+    // accept so many new messages that its log becomes longer than the slave's.
     for (by_master, by_slave) in [(30, 40), (40, 30), (1, 60)] {
         let dir = tempfile::tempdir().unwrap();
         let master_config = master(dir.path(), "ASYNC_MASTER");
@@ -177,8 +178,8 @@ async fn a_slave_is_not_emptied_for_an_empty_master() {
     master.shutdown().await;
 }
 
-/// The slave must fill the gap in its log. Otherwise it could be promoted to master while it has
-/// fewer messages than it reports.
+/// If log files of a slave are missing, the slave must copy them again. Otherwise it could be
+/// promoted to master while it has fewer messages than it reports.
 #[apply(simulated_test!)]
 async fn a_slave_copies_its_missing_log_files_again() {
     let dir = tempfile::tempdir().unwrap();

@@ -312,7 +312,8 @@ async fn metadata_tables_are_paged_only_on_request() {
         assert_eq!(response.ext("totalTopicNum"), Some(&*total.to_string()));
         let page: serde_json::Value = json::from_slice(&response.body).unwrap();
         let page = page["topicConfigTable"].as_object().unwrap();
-        // The last page may have one extra row, so that no page consists of a single row.
+        // A page has three rows. If only one row would be left for the last page, the previous page
+        // takes that row too.
         let is_last = names.len() + page.len() == total;
         assert!(
             page.len() == 3 || is_last && page.len() <= 4,

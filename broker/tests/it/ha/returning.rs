@@ -106,8 +106,8 @@ async fn messages_lost_in_a_power_cut_are_recovered_from_the_slave() {
     names.shutdown().await;
 }
 
-/// The position at which the master's log ended when the master began to serve again after losing
-/// data.
+/// Returns the master's fork position. After a data loss, this is the position at which the
+/// master's log ended when the master resumed serving.
 fn fork_position(master: &Broker) -> u64 {
     master.state.state_log.forks().newest().unwrap().position
 }
@@ -196,7 +196,8 @@ async fn a_master_without_a_slave_to_recover_from_stays_unregistered_and_reports
         master.state.node.role.current().role,
         ReplicaRole::Undecided
     );
-    // A restart in between must not make the log look complete.
+    // Restart the master while it is still waiting for a slave. The restart must not make its log
+    // look complete.
     master.shutdown().await;
     let master = spawn_broker(config.clone()).await;
     eventually("its patience ends again", async || gave_up(&master)).await;
@@ -238,8 +239,9 @@ async fn a_master_copies_nothing_from_another_group_at_the_address_of_its_slave(
     TestClient::of(&other).sent("x", SUCCESS).await;
     let config = with(&names, master(dir.path(), "SYNC_MASTER"));
 
-    // Register the address under another cluster name, so that this registration and the broker's
-    // own do not replace each other.
+    // Register the other group's broker as a slave of this group, as an outdated registration
+    // would. Use a different cluster name, so that this registration and that broker's real
+    // registration do not replace each other.
     let outdated = RemotingCommand::request(request_code::REGISTER_BROKER)
         .with_ext("clusterName", "outdated")
         .with_ext("brokerName", &config.broker_name)
@@ -363,8 +365,9 @@ async fn a_master_that_returns_knows_what_was_committed_to_its_slave() {
     names.shutdown().await;
 }
 
-/// A master does not ask its slaves for offsets if it was only unreachable, or if it is an Apache
-/// broker. So the slave sends the offsets on its own.
+/// Consumers may commit offsets to a slave while its master is away. The master does not ask for
+/// these offsets if it was only unreachable, or if it is an Apache broker. So the slave sends the
+/// offsets without being asked.
 #[apply(simulated_test!)]
 async fn a_slave_sends_its_master_the_offsets_committed_during_a_partition() {
     let dir = tempfile::tempdir().unwrap();
@@ -442,7 +445,8 @@ async fn an_offset_committed_to_a_slave_for_a_deleted_topic_does_not_reach_the_r
 }
 
 /// A slave catches up with the master's log before it hands offsets back to the master. But the
-/// master may delete a topic while the slave's request is still on its way.
+/// master may delete a topic while the slave's request is still on its way. The master must then
+/// reject the offset, because the offset refers to the deleted topic.
 #[apply(simulated_test!)]
 async fn a_master_refuses_an_offset_that_a_slave_has_handed_back_before_a_deletion() {
     let dir = tempfile::tempdir().unwrap();

@@ -156,8 +156,8 @@ async fn a_stock_slave_is_sent_what_a_5_3_3_master_sent() {
     a_master_sends_what_upstream_sent("5.3.3").await;
 }
 
-/// The positions that the slave reported in the recording, without the repeated reports that only
-/// keep the connection alive.
+/// Returns the positions that the slave reported in the recording. Repeated reports, which only
+/// keep the connection alive, are left out.
 fn reports(recording: &[RecordedRead]) -> Vec<u64> {
     let mut reports: Vec<u64> = recording
         .iter()
@@ -317,8 +317,8 @@ async fn a_connection_that_breaks_within_a_chunk_leaves_no_gap() {
     slave.shutdown().await;
 }
 
-/// The config of a master that stops without waiting for its slave, for tests whose slave never
-/// reports its position.
+/// Returns the config of a master that shuts down without waiting for its slave. Use it in tests in
+/// which the slave never reports its position.
 fn master_without_grace_period(dir: &std::path::Path) -> BrokerConfig {
     BrokerConfig {
         shutdown_grace_period_ms: 0,
@@ -422,8 +422,9 @@ async fn chunks_are_bounded_and_never_cross_a_file() {
     master.shutdown().await;
 }
 
-/// A slave can compare its log with a stock master's log only by offset. To detect a diverged log,
-/// the slave therefore checks the first bytes that it receives before it stores them.
+/// With a stock (Apache) master, a slave can compare the two logs only by their offsets. That does
+/// not reveal a diverged log, so the slave also checks the first bytes that it receives before it
+/// stores them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_master_with_a_diverged_log_is_rejected_with_an_explanation() {
     let log: Vec<u8> = chunks(&sent_by_master(&recording("5.3.3")))
@@ -558,9 +559,9 @@ async fn await_disconnect_reason(slave: &Broker, part: &str) {
     assert_eq!(slave.state.ha_client.status().connect_count, 0);
 }
 
-/// An empty slave asks its master where the log begins. If the master is too busy to say, the slave
-/// must ask again. It must not begin with the master's last file, because it would then never get
-/// the earlier files.
+/// An empty slave asks its master where the log begins. If the master is too busy to answer, the
+/// slave must ask again. The slave must not begin with the master's last file, because the slave
+/// would then never get the earlier files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     const REFUSED: u32 = 2;
@@ -583,8 +584,9 @@ async fn an_empty_slave_asks_a_busy_stock_master_again_where_its_log_begins() {
     master.slave.shutdown().await;
 }
 
-/// A returning stock master registers with the name server only after its slave has connected. The
-/// slave must therefore use the addresses that the master announces to it directly.
+/// When a stock (Apache) master restarts, it registers with the name server only after its slave
+/// has connected. The slave must therefore use the addresses that the master announces directly to
+/// the slave.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slave_finds_a_returning_stock_master_at_the_address_that_it_announces() {
     let dir = tempfile::tempdir().unwrap();

@@ -52,8 +52,8 @@ pub(crate) fn points_at(slave: &Broker, master: &Broker) {
     });
 }
 
-/// Whether `master` serves as master and has a slave that is in sync. Both are checked, because a
-/// synchronous master gets its slave a moment before it starts to serve.
+/// Whether `master` serves as master and has a slave that is in sync. Both conditions are checked,
+/// because the slave of a synchronous master is in sync a moment before the master starts to serve.
 pub(crate) fn has_slave(master: &Broker) -> bool {
     master.state.node.is_master()
         && master
@@ -68,7 +68,7 @@ pub(crate) fn level(a: &Broker, b: &Broker) -> bool {
     [a, b].map(|broker| broker.state.store.confirm_offset()) == [end; 2]
 }
 
-/// Checks that all bytes that both logs have are equal.
+/// Checks that the logs of `a` and `b` have the same bytes in the range that both logs cover.
 pub(crate) fn same_log(a: &Broker, b: &Broker) {
     assert_eq!(
         a.state.store.written_offset(),
@@ -82,7 +82,7 @@ pub(crate) fn same_log(a: &Broker, b: &Broker) {
     assert!(bytes(a, from) == bytes(b, from), "the logs differ");
 }
 
-/// Checks that all queues have the same entries.
+/// Checks that each queue has the same entries on both brokers.
 pub(crate) fn same_queues(a: &Broker, b: &Broker) {
     assert_eq!(a.state.store.queues(), b.state.store.queues());
     for (topic, queues) in a.state.store.queues() {

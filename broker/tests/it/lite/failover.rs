@@ -117,8 +117,8 @@ async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
             store.min_offset(queue, 0) == store.max_offset(queue, 0)
         })
     };
-    // For this lite topic, run only the first step of an expiry, so that its consumer offset is
-    // never removed.
+    // For this lite topic, run only the first step of an expiry, which removes the topic's queue.
+    // The later step that removes its consumer offset never runs.
     eventually("the first step of an expiry", async || {
         let state = &members[leader(&members).await].broker.state;
         let end = state.store.max_offset(QUEUES[1], 0);
@@ -130,8 +130,8 @@ async fn a_new_leader_delivers_only_the_new_messages_of_expired_lite_topics() {
     })
     .await;
     eventually("a whole expiry", async || {
-        // If an election happens meanwhile, the lite topic is kept for another hour. In that case,
-        // advance the clock again.
+        // An election during the wait makes the new leader keep the lite topic for another hour. In
+        // that case, advance the clock again.
         let store = &members[leader(&members).await].broker.state.store;
         let info = store.light_queue(QUEUES[0]);
         if info.is_some_and(|info| clock.now_ms() - info.last_store_timestamp <= 3_600_000) {

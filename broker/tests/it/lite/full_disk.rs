@@ -1,5 +1,5 @@
-//! Tests what happens on a full disk to lite topics, to the placement of their parent topic, and to
-//! static topics.
+//! Tests how a full disk affects lite topics, the placement of their parent topic, and static
+//! topics.
 
 use protocol::placement::ORDER_QUEUES;
 
@@ -73,8 +73,8 @@ async fn no_change_is_confirmed_before_the_log_has_room_for_it() {
         let mapping = static_topics::mapping("broker-a", 1, &[4]);
         static_topics::create(&rig.admin, "1", mapping)
     };
-    // The first round leaves each change in memory, but not in the log. The requests must still
-    // fail when the second round repeats them.
+    // In the first iteration, each request makes its change in memory, but cannot write the change
+    // to the log. The second iteration repeats the requests, and they must still fail.
     for _ in 0..2 {
         let refused = client.change("COMPLETE_ADD", &["a"], Value::Null).await;
         assert!(!refused.is_success());

@@ -54,8 +54,8 @@ fn keeps_subscriptions(config: &mut BrokerConfig) {
     config.lite_ttl_check_interval = 1;
 }
 
-/// Returns the number of queues that the parent's layout lists for this broker group, and the name
-/// of the group that wrote the layout.
+/// Reads the queue layout of the parent topic `chat`. Returns the number of queues that the layout
+/// lists for the broker group `group`, and the name of the broker group that wrote the layout.
 fn listed(rig: &TestBroker, group: &str) -> Option<(i32, String)> {
     let parent = rig.broker.state.metadata.topics.get("chat")?;
     let queues = parent.order_queue_layout.as_ref()?.queue_counts.as_ref()?;
@@ -75,8 +75,8 @@ fn settings(rig: &TestBroker) -> Value {
 async fn until_expiry_has_run(rig: &TestBroker) {
     let state = &rig.broker.state;
     state.pop_leases.wait_loaded().await;
-    // The expiry thread also writes offsets to the state log. So each offset that appears in the
-    // log shows that the thread has run.
+    // The thread that expires lite topics also writes consumer offsets to the state log. So commit
+    // an offset and wait until it appears in that log, which shows that the thread has run.
     for offset in [0, 1, 0] {
         let end = state.state_log.end_offset();
         state.metadata.offsets.commit("other", "chat", 0, offset);
@@ -191,9 +191,9 @@ async fn a_read_only_restore_next_to_its_original_takes_no_queue_from_it() {
 
     let copy = builder("broker-b", 4).directory(backups.restore(None).await);
     let copy = copy.start().await;
-    // The restored broker must write the list of queues under its own group name. If it used the
-    // original group's name, the original group would drop out of the list whenever that group
-    // restarts.
+    // The restored broker must write the topic's list of queues under its own group name,
+    // `broker-b`. If it wrote the list as `broker-a`, the original group `broker-a` would drop out
+    // of the list whenever it restarts.
     eventually("the copy has a list of its own", async || {
         listed(&copy, "broker-a") == Some((2, "broker-b".to_owned()))
     })

@@ -125,7 +125,7 @@ fn is_ok(response: &[u8]) -> bool {
     field(response, &[1, 1]).is_some_and(|mut code| decode_varint(&mut code) == Ok(OK))
 }
 
-/// The handles that the owner's gRPC client has received from the broker.
+/// The handles that the broker has issued to the gRPC client of the tenant who owns the messages.
 #[derive(Default)]
 struct OwnersHandles {
     receipt: String,
@@ -134,8 +134,9 @@ struct OwnersHandles {
 }
 
 /// Returns a request for each gRPC method, for this topic and group. Each entry has the method's
-/// name, a flag and the request. The flag is `false` for methods that are served for any topic or
-/// group, because they only look up a route or announce that the client leaves.
+/// name, a flag that says whether access must be checked, and the request. The flag is `false` for
+/// methods that only look up a route or announce that the client leaves. The broker serves these
+/// methods for any topic or group.
 fn calls(topic: &str, group: &str, handles: &OwnersHandles) -> Vec<(&'static str, bool, Vec<u8>)> {
     let both = [resource(1, group), resource(2, topic)].concat();
     let all = [integer(1, 1), text(2, "*")].concat();

@@ -292,8 +292,8 @@ fn an_administrator_must_choose_between_logs_of_different_origin() {
     let (mut world, master, slave) = settled(PREFERRED);
     world.kill(slave);
     world.run(SECOND);
-    // Simulate that the master has run with a fixed role in the meantime, and has acknowledged
-    // messages that belong to no epoch.
+    // Simulate a master that has run with a fixed role while the slave was down. The messages that
+    // it acknowledged during that time belong to no epoch.
     world.replace_volume(master, Volume::restored(&world.volumes[master].log));
     world.heal();
     world.run(5 * SECOND);
@@ -309,14 +309,14 @@ fn a_slave_extends_no_lease_while_its_report_of_a_lost_master_is_pending() {
     let epoch = world.state().epoch;
     let now = world.now + 3 * SECOND;
     let member = &mut world.processes[slave].as_mut().unwrap().member;
-    member.report(0..1, 2, true, now);
+    member.next_heartbeat(0..1, 2, true, now);
     assert!(!member.master_heard(epoch, now));
-    let report = member.report(0..1, 2, true, now);
+    let report = member.next_heartbeat(0..1, 2, true, now);
     assert!(!member.master_heard(epoch, now), "no response yet");
     let response = ReplicaHeartbeatResponse {
         id: member.id(),
         ..ReplicaHeartbeatResponse::default()
     };
-    member.accept(&report, response, now, now);
+    member.accept_response(&report, response, now, now);
     assert!(member.master_heard(epoch, now));
 }

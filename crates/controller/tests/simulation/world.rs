@@ -106,14 +106,15 @@ pub(crate) struct World {
     pub(crate) delays: u32,
     pub(crate) acknowledged: usize,
     table: BrokerGroupStateTable,
-    /// The last committed state. It is kept here even if the controller loses its table.
+    /// The last group state that the controller has committed. The simulation keeps this copy even
+    /// if the controller loses its table.
     latest: Option<BrokerGroupState>,
     controller: Option<Controller>,
-    /// A change whose outcome is unknown.
+    /// A change of the group's state that the controller has proposed, but not committed yet.
     uncommitted: Option<GroupStateChange>,
     streams: Vec<Stream>,
-    /// The messages that must not be lost, by log position. These are the messages that were
-    /// visible to consumers, or that a synchronous master has acknowledged.
+    /// The messages that must not be lost, by log position. A message is added once it has been
+    /// visible to consumers, or once a synchronous master has acknowledged it.
     promised: BTreeMap<u64, u64>,
     /// The members that have ever had each message.
     copies: BTreeMap<u64, BTreeSet<usize>>,
@@ -343,8 +344,9 @@ impl World {
             return;
         }
 
-        // A promised message may be lost only if no member has reported having it. The exception is
-        // a forced election, in which an administrator has accepted a larger loss.
+        // A promised message may be lost only if no member has reported having it. A forced
+        // election is the exception: the administrator has then accepted the loss of all messages
+        // that the new master lacks.
         let controller = self.controller.as_ref();
         let status = controller.map(|controller| controller.status(&self.table, self.now));
         let has = |at: usize, position: u64, message: u64| {
@@ -401,7 +403,7 @@ impl World {
         let mut heartbeat = process.heartbeat.take().unwrap_or_else(|| Heartbeat {
             report: process
                 .member
-                .report(log, self.mode.members, process.may_lead, now),
+                .next_heartbeat(log, self.mode.members, process.may_lead, now),
             sent_at: now,
             response: None,
         });
@@ -417,7 +419,7 @@ impl World {
             Some(response) => {
                 process
                     .member
-                    .accept(&heartbeat.report, response, heartbeat.sent_at, now);
+                    .accept_response(&heartbeat.report, response, heartbeat.sent_at, now);
             }
             None => process.heartbeat = Some(heartbeat),
         }
@@ -509,7 +511,7 @@ impl World {
         }
 
         process.wants_heartbeat = tracker.review(now, || end);
-        let marks = tracker.marks(mode.required);
+        let marks = tracker.update_watermarks(mode.required);
         process.is_serving |= marks.confirm_offset >= start;
         let log = &mut self.volumes[at].log;
         if process.is_serving && marks.has_enough_in_sync_replicas && !must_resign {
@@ -590,8 +592,9 @@ impl World {
         }
     }
 
-    /// Whether the master of `epoch` is fenced. It is fenced if the next election chose a member
-    /// without whose acknowledgement the old master cannot confirm messages.
+    /// Whether the master of `epoch` is fenced, that is, can no longer confirm messages. This is
+    /// the case if the next election chose a member whose acknowledgement the old master needs for
+    /// every message.
     fn is_fenced(&self, epoch: u64) -> bool {
         self.state().epoch == epoch + 1 && self.state().election.reason.is_clean()
     }
@@ -617,7 +620,7 @@ impl World {
                 .push_back((volume.end(), may_confirm.then_some(sent_at)));
             process
                 .member
-                .master_confirmed(epoch, confirm, volume.end());
+                .apply_master_confirm_offset(epoch, confirm, volume.end());
             stream.heard_at = now;
         }
 
@@ -675,7 +678,8 @@ impl World {
         });
     }
 
-    /// Ends all faults. The group must then have a master, all members in sync, and one log.
+    /// Ends all faults, and checks that the group recovers: it must have a master, all members must
+    /// be in sync, and their logs must be equal.
     pub(crate) fn settle(&mut self) -> usize {
         self.delays = 0;
         self.heal();

@@ -31,7 +31,7 @@ pub struct ElectMasterResponseHeader {
     pub master_broker_id: ReplicaId,
     /// The master's address for clients.
     pub master_address: String,
-    /// [`super::BrokerGroupState::epoch`].
+    /// The group's master epoch ([`super::BrokerGroupState::epoch`]).
     pub master_epoch: u64,
     /// The group's [`super::BrokerGroupState::version`], capped at `i32::MAX`.
     pub sync_state_set_epoch: i32,
@@ -105,7 +105,7 @@ pub struct ReplicasInfo {
     pub master_broker_id: Option<ReplicaId>,
     /// The master's address for clients.
     pub master_address: Option<String>,
-    /// [`super::BrokerGroupState::epoch`].
+    /// The group's master epoch ([`super::BrokerGroupState::epoch`]).
     pub master_epoch: u64,
     /// The version of the group's state, as in [`ElectMasterResponseHeader`].
     pub sync_state_set_epoch: i32,

@@ -1,8 +1,9 @@
 //! Caches the latest headers of a connection. A client repeats most of its header in each request,
 //! and comparing a header with a cached one takes a tenth of the time of parsing it.
 //!
-//! If a JSON header has the same length as a cached one, and differs only inside ext values and in
-//! the digits of the opaque, then all fields are at the same positions.
+//! The cache relies on one fact. Suppose that a JSON header has the same length as a cached header,
+//! and differs from it only in ext values and in the digits of `opaque`. Then all fields are at the
+//! same positions in both headers.
 
 use std::num::NonZeroU32;
 
@@ -17,7 +18,8 @@ const CACHE_CAPACITY: usize = 4;
 const MAX_CACHED_HEADER_LEN: usize = 1024;
 /// A number with this many digits always fits into an `i32`.
 const MAX_DIGITS: usize = 9;
-/// The maximum number of cache misses in a row before the cached send header is replaced.
+/// The upper bound of `max_misses`, which is the number of consecutive cache misses that are
+/// tolerated before the cached send header is replaced.
 const MAX_TOLERATED_MISSES: u32 = 1024;
 
 /// The last headers of one connection.
@@ -30,22 +32,26 @@ pub struct RemotingHeaderCache {
     cached_send_count: u32,
 }
 
-/// A parsed header, with a mask of the bytes in which a later header may differ and still match.
+/// A parsed header in the cache. It has a mask that tells which bytes of a later header must be
+/// equal for a cache hit.
 #[derive(Debug, Default)]
 struct CachedRemotingHeader {
-    /// The cached header's bytes. Empty until two headers in a row have had the same length,
-    /// because many connections send only one request.
+    /// The bytes of the cached header. They stay empty until two headers in a row have had the same
+    /// length. Many connections send only one request, so caching the first header would often be
+    /// wasted.
     header: Vec<u8>,
-    /// 0xFF for each byte that must be equal, 0 for the others.
+    /// A mask for comparing a new header with `header`: 0xFF for each byte that must be equal, and
+    /// 0 for each byte that may differ.
     fixed_byte_mask: Vec<u8>,
     index: JsonHeaderFieldIndex,
-    /// The parts of the parsed header that do not change.
+    /// The parsed fields that are the same in every header that matches this cache entry.
     view: Option<RemotingHeaderView<'static>>,
     /// Length of the last header that missed this entry and had to be parsed.
     last_missed_header_len: usize,
     /// The parsed form of `header`, if it is the header of a send request.
     send_header: Option<Box<CachedSendHeader>>,
-    /// How many headers in a row had the structure of `header` but did not match `send_header`.
+    /// The number of consecutive headers that had the same structure as `header`, but did not match
+    /// `send_header`.
     consecutive_misses: u32,
     /// How many consecutive headers may fail to match `send_header` before `send_header` is
     /// replaced.
@@ -55,6 +61,11 @@ struct CachedRemotingHeader {
 impl RemotingHeaderCache {
     /// Parses a header with the same result as [`RemotingHeaderView::parse_dialect`], but faster if
     /// the header resembles an earlier JSON header. Updates the cache for later calls.
+    ///
+    /// Clients repeat almost the same header, so the header's length selects a cache entry. An
+    /// entry caches an earlier header at two levels:
+    /// - its *structure*, which is the positions of its fields;
+    /// - for a send request, also its parsed values, as `send_header`.
     ///
     /// `strict_json` is a buffer, in which a header in fastjson's dialect is converted to plain
     /// JSON.
@@ -75,13 +86,10 @@ impl RemotingHeaderCache {
         let slot = header.len() % CACHE_CAPACITY;
         let entry = &mut self.entries[slot];
 
-        // Fastest case: the entry holds the header of a send request, and `header` repeats that
-        // header. Only the opaque, the queue id and the born timestamp need to be read.
-        let queue_id_and_time = entry
-            .send_header
-            .as_ref()
-            .and_then(|send| send.match_header(&entry.header, header));
-        if let Some(queue_id_and_time) = queue_id_and_time
+        // Fastest case: the entry holds a send header, and `header` differs from it only in the
+        // opaque, the queue id and the born timestamp. Only these three values need to be read.
+        if let Some(send) = &entry.send_header
+            && let Some(queue_id_and_time) = send.match_header(&entry.header, header)
             && let Some(view) = entry.view_with_opaque(header)
         {
             entry.last_missed_header_len = 0;
@@ -99,8 +107,9 @@ impl RemotingHeaderCache {
         if let Some(view) = entry.view_if_same_structure(header) {
             entry.last_missed_header_len = 0;
 
-            // The cached send header did not match above. After enough such misses in a row,
-            // `header` replaces it.
+            // The entry's `send_header` did not match in the fastest case. After enough such misses
+            // in a row, cache `header` as the new send header. The layout of its message properties
+            // gets a new `layout_id`.
             let should_replace_send_header = entry.count_send_miss();
             if should_replace_send_header {
                 let layout_id = next_layout_id(&mut self.cached_send_count, slot);
@@ -120,8 +129,8 @@ impl RemotingHeaderCache {
             return RemotingHeaderView::parse_dialect(serialize_type, header, strict_json);
         };
 
-        // Cache the header only if the previous header that missed this entry had the same length.
-        // Equal lengths suggest that the client repeats the header.
+        // Cache a header only if the client seems to repeat it. The sign of that is two full parses
+        // in a row, for this entry, of headers with the same length.
         if header.len() <= MAX_CACHED_HEADER_LEN {
             if entry.last_missed_header_len == header.len() {
                 entry.cache_structure(header, &view, &self.last_header_field_index);
@@ -134,8 +143,8 @@ impl RemotingHeaderCache {
     }
 }
 
-/// Returns a new layout id for the properties of the send header in `slot`. Returns `None` in the
-/// rare case that the counter wraps around to the id 0.
+/// Returns a new id for the property layout of the send header that is cached in `slot`. Returns
+/// `None` in the rare case that the counter wraps around and the id would be 0.
 ///
 /// The id modulo [`CACHE_CAPACITY`] equals `slot`. Two headers that are cached at the same time
 /// therefore have ids with different remainders.
@@ -145,9 +154,9 @@ fn next_layout_id(cached_send_count: &mut u32, slot: usize) -> Option<NonZeroU32
 }
 
 impl CachedRemotingHeader {
-    /// Counts a miss of the cached send header, and returns whether the current header should
-    /// replace the cached one. The number of tolerated misses doubles with each replacement, so
-    /// that little time is wasted on a client whose headers always differ.
+    /// Records that a header did not match the cached send header. Returns whether that header
+    /// should replace the cached one. The number of tolerated misses doubles with each replacement,
+    /// so that little time is wasted on a client whose headers always differ.
     fn count_send_miss(&mut self) -> bool {
         if self.send_header.is_none() {
             return false;
@@ -161,7 +170,8 @@ impl CachedRemotingHeader {
         true
     }
 
-    /// Replaces the cached send header with `header`, which must have the cached structure.
+    /// Replaces the cached send header with `header`. `header` must have the same structure as the
+    /// header in this cache entry.
     fn cache_send_header(
         &mut self,
         header: &[u8],
@@ -179,7 +189,8 @@ impl CachedRemotingHeader {
         }
     }
 
-    /// Returns the view of `header` without its ext fields, if it has the cached structure.
+    /// If `header` has the same structure as the cached header, returns a view of `header` without
+    /// its ext fields.
     fn view_if_same_structure(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         if header.len() != self.header.len() {
             return None;
@@ -197,8 +208,8 @@ impl CachedRemotingHeader {
         self.view_with_opaque(header)
     }
 
-    /// Returns the cached view with the opaque of `header`, or `None` if the opaque is not all
-    /// digits.
+    /// Returns a copy of the cached view, with its `opaque` field taken from `header`. Returns
+    /// `None` if that field contains anything but digits.
     fn view_with_opaque(&self, header: &[u8]) -> Option<RemotingHeaderView<'static>> {
         let mut opaque = 0;
         for byte in &header[self.index.opaque.range()] {
@@ -213,8 +224,9 @@ impl CachedRemotingHeader {
         Some(view)
     }
 
-    /// Replaces this cache entry with `header`. Also records which bytes may differ in a later
-    /// header that has the same structure, that is, the same fields at the same positions.
+    /// Replaces the contents of this cache entry with `header`, whose parsed form is `view` and
+    /// whose field positions are `index`. Also records which bytes may differ in a later header
+    /// that has the same structure, that is, the same fields at the same positions.
     ///
     /// The entry is left empty if `header` cannot be cached: it has a remark, it has more ext
     /// fields than `index` can hold, or its opaque does not consist of 1 to [`MAX_DIGITS`] digits.
@@ -242,8 +254,8 @@ impl CachedRemotingHeader {
         self.fixed_byte_mask = vec![0xFF; header.len()];
         self.fixed_byte_mask[index.opaque.range()].fill(0);
         for &[_name, value] in fields {
-            // An unquoted number or boolean is fixed, because other bytes could end the value
-            // earlier.
+            // An unquoted number or boolean is fixed. In a later header, other bytes at its place
+            // could end the value earlier, and so change the structure.
             if !is_quoted(header, value) {
                 continue;
             }
@@ -309,8 +321,8 @@ mod tests {
             (first.clone(), true),
             (send("1000002", "0", r"KEY\u0001xyz\u0002"), true),
             (send("1000002", "0", r"KEY\u0002xyz\u0001"), true),
-            // These headers have other numbers of digits. Either the total length changes, or only
-            // the lengths of individual fields.
+            // In these headers, some numbers have a different digit count. That changes the
+            // header's total length, or at least the lengths of individual fields.
             (send("10000020", "0", r"KEY\u0001xyz\u0002"), false),
             (send("100000", "10", r"KEY\u0001xyz\u0002"), false),
             (send("-100001", "0", r"KEY\u0001xyz\u0002"), false),
@@ -395,7 +407,8 @@ mod tests {
         let again = whole(1002, 0, 1_700_000_000_999, true, "7F02", "/+=x");
         for (learned, second, repeats) in [
             (vec![&first, &first], &again, true),
-            // Headers with other values are parsed, and cached when they are repeated.
+            // A header with different values misses the cache and is parsed. It is cached only once
+            // it is repeated.
             (
                 vec![&first, &first],
                 &again.replace("topic", "other"),
@@ -453,7 +466,8 @@ mod tests {
                 second[at] = byte;
             }
             let second = String::from_utf8(second).unwrap();
-            // Check the changed header both as a lookup and after it has been cached itself.
+            // Check the changed header twice: while only the first header is cached, and after the
+            // changed header has been cached too.
             for learned in [vec![first.clone(); 2], vec![first.clone(), first, second.clone(), second.clone()]] {
                 if learned.iter().all(|header| sent_alone(header) != "no header") {
                     proptest::prop_assert_eq!(repeat(&learned, &second).0, sent_alone(&second));

@@ -48,7 +48,7 @@ pub struct SendHeader<'a> {
     pub batch: bool,
     /// The broker that the client addresses; older clients send none.
     pub broker_name: Option<Cow<'a, str>>,
-    /// Set if this header repeats a send header that the connection has cached.
+    /// Set if this header was found in the connection's cache of earlier send headers.
     pub(super) cache_hit: Option<SendHeaderCacheHit<'a>>,
 }
 
@@ -141,8 +141,8 @@ impl<'a> SendHeader<'a> {
         Ok(header)
     }
 
-    /// Appends the message's properties to `out` as UTF-8 text. If the header matched one in the
-    /// connection's cache, returns the layout id of the properties.
+    /// Appends the message's properties to `out` as UTF-8 text. If this header was found in the
+    /// connection's cache of send headers, returns the *layout id* of the properties.
     ///
     /// If two messages of one connection have the same layout id, they have the same properties at
     /// the same positions. The values are equal too, except those of UNIQ_KEY, KEYS and TAGS.
@@ -216,8 +216,9 @@ pub fn encode_send_response(out: &mut BytesMut, response: &SendResponse<'_>) {
     frame.end(0);
 }
 
-/// A prepared response for the most frequent case: JSON, one message, success. The parts that are
-/// equal in all responses of a broker are encoded only once.
+/// A template for the most frequent response: a JSON response to a successful send of one message.
+/// The template holds the parts that are the same in all such responses of a broker, so that they
+/// are encoded only once.
 #[derive(Clone, Debug)]
 pub struct SendResponseTemplate {
     /// The bytes of the frame before the value of `opaque`. They begin with room for the length
@@ -249,7 +250,7 @@ impl SendResponseSuffixBuffer {
 
 impl SendResponseTemplate {
     /// Creates the response template of a broker. `host` is the broker's address and port in
-    /// upper-case hexadecimal digits, with which every message id begins.
+    /// upper-case hexadecimal digits. Every message id begins with this text.
     pub fn new(host: &str, region: &str, trace_on: bool) -> Self {
         let mut before_offset = BytesMut::new();
         before_offset.put_slice(b",\"serializeTypeCurrentRPC\":\"JSON\",\"version\":");
@@ -268,8 +269,9 @@ impl SendResponseTemplate {
         }
     }
 
-    /// Appends to `out` the response for the message at `phy_offset`. Only four values differ
-    /// between responses: the opaque, the end of the message id, the queue id and the queue offset.
+    /// Appends to `out` the send response for the message at `phy_offset`. `self` holds the bytes
+    /// that all responses share. Only four values differ between responses: the opaque, the end of
+    /// the message id, the queue id and the queue offset.
     pub fn encode(
         &self,
         out: &mut BytesMut,

@@ -16,17 +16,17 @@ use crate::text::EscapedHeaderText;
 
 /// Properties whose values differ from message to message. The broker needs only the positions of
 /// these values.
-const CHANGING_PROPERTIES: [&str; 3] = ["UNIQ_KEY", "KEYS", "TAGS"];
+const VARIABLE_PROPERTIES: [&str; 3] = ["UNIQ_KEY", "KEYS", "TAGS"];
 
-/// A parsed send header, with a record of which bytes may change. A later header is a cache hit
-/// only if all its other bytes are the same.
+/// A parsed send header, with a record of which bytes may differ in a later header. A later header
+/// is a cache hit only if all the remaining bytes are the same as in this header.
 #[derive(Debug)]
 pub(super) struct CachedSendHeader {
     /// One mask byte for each header byte: 0xFF if a later header must have the same byte to match,
     /// and 0 if the byte may differ.
     fixed_byte_mask: Vec<u8>,
-    /// The spans of the values that may differ in a later header, as long as the new text needs no
-    /// JSON escaping.
+    /// The spans of the values that may differ in a later header. That header matches only if its
+    /// text in these spans needs no JSON escaping.
     variable_fields: Vec<HeaderTextSpan>,
     queue_id: HeaderTextSpan,
     born_timestamp: HeaderTextSpan,
@@ -38,8 +38,8 @@ pub(super) struct CachedSendHeader {
     fixed_fields: SendHeader<'static>,
     /// The properties with their escapes resolved.
     unescaped_properties: Vec<u8>,
-    /// The property values that may change: their span in the header, and their offset in
-    /// `unescaped_properties`.
+    /// The property values that may differ in a later header. Each entry has the value's span in
+    /// the header, and the value's offset in `unescaped_properties`.
     variable_properties: Vec<(HeaderTextSpan, usize)>,
     layout_id: NonZeroU32,
 }
@@ -62,15 +62,15 @@ struct SendFieldSpans {
     producer_group: Option<HeaderTextSpan>,
     default_topic: Option<HeaderTextSpan>,
     raw_properties: Option<HeaderTextSpan>,
-    /// The spans of the values of fields that [`SendHeader`] does not have, such as a signature.
-    /// Only quoted values that need no escaping are included.
+    /// The spans of the values of unknown fields. A field is unknown if [`SendHeader`] does not
+    /// have it, like a signature. Only quoted values that need no escaping are included.
     unknown_fields: Vec<HeaderTextSpan>,
 }
 
 impl SendFieldSpans {
     /// Finds the spans of the uncached values among the `fields` of a request with this `code`.
-    /// Returns `None` if a field that has its own span in this struct, such as the queue id, occurs
-    /// twice.
+    /// Returns `None` if the header repeats a field for which this struct has a dedicated span,
+    /// such as the queue id.
     #[inline]
     fn locate(header: &[u8], code: i32, fields: &[[HeaderTextSpan; 2]]) -> Option<Self> {
         let has_short_names = uses_short_field_names(code);
@@ -101,8 +101,14 @@ impl SendFieldSpans {
 }
 
 impl CachedSendHeader {
-    /// Builds the cached form of a send header. `opaque` is the position of the opaque's value in
-    /// `header`. `fields` has the positions of the key and the value of each ext field.
+    /// Builds the cached form of a send header. A producer's headers are nearly identical, so a
+    /// later header needs no parsing if it differs from this one only in values that change with
+    /// each send.
+    ///
+    /// `header` is the raw JSON, and `view` is its parsed form. `opaque` is the position of the
+    /// request id (the `opaque` field) in `header`. `fields` has the positions of the key and the
+    /// value of each ext field. `layout_id` is a new id for the layout of this header's message
+    /// properties.
     ///
     /// Returns `None` if the header cannot be cached, because:
     /// - it is not a valid header of a send request,
@@ -137,10 +143,11 @@ impl CachedSendHeader {
         let mut properties = Vec::new();
         send_header.properties.append_to(&mut properties);
         let raw_properties = spans.raw_properties.unwrap_or_default();
-        let variable_properties = changing_values(header, raw_properties, &properties);
+        let variable_properties = locate_variable_properties(header, raw_properties, &properties);
 
         // Later headers are compared with this header through a mask. Clear the mask for all bytes
-        // that may change between requests.
+        // that may change between requests. These include the values of unknown fields, such as a
+        // signature, which `SendHeader` does not hold.
         let mut variable_fields = spans.unknown_fields;
         variable_fields.extend(variable_properties.iter().map(|(span, _)| *span));
         let mut fixed_byte_mask = vec![0xFF; header.len()];
@@ -179,8 +186,12 @@ impl CachedSendHeader {
         })
     }
 
-    /// Returns the queue id and born timestamp of `header`, if `header` matches this cache entry.
-    /// `cached_header` holds the raw bytes of the cached header.
+    /// Compares a new send `header` with the cached header, whose raw bytes are `cached_header`. If
+    /// the two match, returns the queue id and the born timestamp of `header`.
+    ///
+    /// Some values in a header are *variable*, which means that they may change from send to send.
+    /// All other bytes are *fixed*. The two headers match if they differ only in variable values.
+    /// `fixed_byte_mask` has 0xFF for each fixed byte, and 0 for the rest.
     pub(super) fn match_header(&self, cached_header: &[u8], header: &[u8]) -> Option<(i32, i64)> {
         if header.len() != self.fixed_byte_mask.len()
             || cached_header.len() != self.fixed_byte_mask.len()
@@ -191,10 +202,10 @@ impl CachedSendHeader {
         // All fixed bytes must be equal. The comparison has no branches, so that the compiler can
         // vectorize it.
         let bytes = header.iter().zip(cached_header).zip(&self.fixed_byte_mask);
-        let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
-            changed | (new ^ old) & fixed
+        let differing_bits = bytes.fold(0, |differing_bits, ((&new, &old), &mask)| {
+            differing_bits | ((new ^ old) & mask)
         });
-        if changed != 0 {
+        if differing_bits != 0 {
             return None;
         }
 
@@ -250,8 +261,9 @@ impl<'a> SendHeaderCacheHit<'a> {
         })
     }
 
-    /// Appends the unescaped properties to `out`, and returns their layout id. On one connection,
-    /// messages with the same layout id have the same properties at the same positions.
+    /// Appends the message's unescaped properties to `out`, and returns an id for the layout of the
+    /// properties. On one connection, messages with the same layout id have the same properties at
+    /// the same positions.
     pub(super) fn append_properties(self, out: &mut Vec<u8>) -> NonZeroU32 {
         let start = out.len();
         out.extend_from_slice(&self.cached.unescaped_properties);
@@ -281,14 +293,15 @@ fn parse_digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
     parse_int(text)
 }
 
-/// Finds the values of [`CHANGING_PROPERTIES`] in a JSON header. Values that contain escapes are
-/// left out.
+/// Finds the values of [`VARIABLE_PROPERTIES`] in a JSON header. These are the properties that
+/// differ from message to message, such as `KEYS`. Values that contain escapes are left out.
 ///
-/// `escaped_span` is the position of the properties in `header`. `unescaped` holds the same
-/// properties without escapes, as `name 0x01 value 0x02` for each property.
+/// The properties are given twice. `escaped_span` is their position in `header`, where they are
+/// JSON-escaped. `unescaped` holds them without escapes, as `name 0x01 value 0x02` for each
+/// property.
 ///
 /// Returns each value's span in `header` and its offset in `unescaped`.
-fn changing_values(
+fn locate_variable_properties(
     header: &[u8],
     escaped_span: HeaderTextSpan,
     unescaped: &[u8],
@@ -307,22 +320,26 @@ fn changing_values(
         let run = &header[run_start..run_end];
 
         // Unescape everything before the run, to find the run's offset in `unescaped`.
-        let mut prefix = Vec::new();
+        let mut unescaped_before_run = Vec::new();
         let has_escapes = true;
         EscapedHeaderText::new(&header[escaped_range.start..run_start], has_escapes)
-            .append_to(&mut prefix);
-        let offset = prefix.len();
+            .append_to(&mut unescaped_before_run);
+        let unescaped_offset = unescaped_before_run.len();
 
-        // Keep the run if it appears unchanged in `unescaped`, and is the whole value of a changing
+        // Keep the run if it appears unchanged in `unescaped`, and is the whole value of a variable
         // property. A whole value comes directly after the property's name, and ends at a separator
         // or at the end of the properties.
-        let appears_unchanged =
-            unescaped.starts_with(&prefix) && unescaped[offset..].starts_with(run);
-        let ends_value = unescaped
-            .get(offset + run.len())
+        let appears_unchanged = unescaped.starts_with(&unescaped_before_run)
+            && unescaped[unescaped_offset..].starts_with(run);
+        let reaches_end_of_value = unescaped
+            .get(unescaped_offset + run.len())
             .is_none_or(|byte| *byte == PROPERTY_SEPARATOR);
-        if appears_unchanged && ends_value && is_plain(run) && ends_with_changing_name(&prefix) {
-            values.push((HeaderTextSpan::plain(run_start, run_end), offset));
+        if appears_unchanged
+            && reaches_end_of_value
+            && is_plain(run)
+            && ends_with_variable_property_name(&unescaped_before_run)
+        {
+            values.push((HeaderTextSpan::plain(run_start, run_end), unescaped_offset));
         }
 
         // Skip the escape after the run: `\uXXXX` has 6 bytes, and every other escape has 2.
@@ -332,13 +349,13 @@ fn changing_values(
     values
 }
 
-/// Whether `text` ends with the complete name of one of the [`CHANGING_PROPERTIES`], followed by
+/// Whether `text` ends with the complete name of one of the [`VARIABLE_PROPERTIES`], followed by
 /// the separator between name and value.
-fn ends_with_changing_name(text: &[u8]) -> bool {
+fn ends_with_variable_property_name(text: &[u8]) -> bool {
     let name = text
         .strip_suffix(&[NAME_VALUE_SEPARATOR])
         .unwrap_or_default();
-    CHANGING_PROPERTIES.iter().any(|changing| {
+    VARIABLE_PROPERTIES.iter().any(|changing| {
         let before = name.strip_suffix(changing.as_bytes());
         before.is_some_and(|before| before.last().is_none_or(|byte| *byte == PROPERTY_SEPARATOR))
     })

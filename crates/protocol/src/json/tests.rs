@@ -131,8 +131,8 @@ fn told<T: DeserializeOwned + Serialize>(text: &str) -> Result<Value, String> {
     Ok(serde_json::to_value(body).unwrap())
 }
 
-/// Checks the result of parsing `text`. `wanted` lists only the JSON members whose values differ
-/// from the result of parsing an empty body.
+/// Checks the result of parsing `text`. `wanted` lists only the JSON members that do not have their
+/// default value. The default values are those that result from parsing an empty body.
 #[track_caller]
 fn reads<T: DeserializeOwned + Serialize>(text: &str, wanted: Value) {
     let mut whole = told::<T>("{}").unwrap();

@@ -25,10 +25,10 @@ use crate::ext::parse_int;
 
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    // First pass: a blank string may be a real value or stand for a missing one, and only the
-    // target type can tell which. Each string that stands for a missing value is recorded, and a
-    // placeholder is used instead. So the result of this pass is valid only if nothing was
-    // recorded.
+    // A blank string can be a real value, or it can stand for a missing value. Only the target type
+    // can tell which, so the conversion takes up to two passes. The first pass records each string
+    // that stands for a missing value, and substitutes a placeholder. The result of the first pass
+    // is therefore valid only if no string was recorded.
     let missing_values = MissingValues::default();
     let deserializer = CoercingJsonDeserializer {
         value,
@@ -49,7 +49,8 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     T::deserialize(deserializer)
 }
 
-/// The JSON values that the first pass found to be blank, identified by their addresses.
+/// The JSON values that are treated as missing, identified by their memory addresses. The first
+/// pass of `read` collects them, and the second pass skips them.
 #[derive(Default)]
 struct MissingValues(RefCell<HashSet<*const Value>>);
 
@@ -89,7 +90,8 @@ fn parse_boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Whether the key `key` belongs to the field `name`, by the rules of fastjson's `smartMatch`.
+/// Whether the JSON key `key` matches the struct field `name`, by the rules of fastjson's
+/// `smartMatch`.
 fn matches_field(key: &str, name: &str) -> bool {
     fn letters(text: &str) -> impl Iterator<Item = u8> {
         text.bytes()
@@ -126,8 +128,8 @@ impl<'a> CoercingJsonDeserializer<'a> {
         Error::custom(format_args!("{excerpt}{ellipsis} is not {expected}"))
     }
 
-    /// Returns whether the value is a blank string, and if so records it as missing for the second
-    /// pass.
+    /// Returns whether the value is a blank string. A blank string is also recorded as missing, so
+    /// that the second pass of `read` skips it.
     fn record_if_blank(self) -> bool {
         let is_missing = matches!(self.value, Value::String(text) if is_blank(text));
         if is_missing {
@@ -161,8 +163,8 @@ impl<'a> CoercingJsonDeserializer<'a> {
         visitor.visit_f64(number.ok_or_else(|| self.type_error("a number"))?)
     }
 
-    /// Returns the value as an object. Returns `None` for a blank string or an empty array. PHP and
-    /// Lua encode an empty object as an empty array.
+    /// Returns the value as an object, or `None` if the value is a blank string or an empty array.
+    /// An empty array is accepted because PHP and Lua encode an empty object that way.
     fn as_object(self) -> Result<Option<&'a Map<String, Value>>, Error> {
         match self.value {
             Value::Object(object) => Ok(Some(object)),
@@ -175,7 +177,8 @@ impl<'a> CoercingJsonDeserializer<'a> {
     /// Pairs each of a struct's `fields` with the matching member of the JSON object. A member with
     /// the exact field name takes priority over a member with a similar name.
     ///
-    /// A blank string or an empty array has no members, and is recorded as missing.
+    /// If the value is a blank string or an empty array, the result has no members, and the value
+    /// is recorded as missing.
     fn members(self, fields: &'static [&'static str]) -> Result<JsonObjectAccess<'a>, Error> {
         let Some(object) = self.as_object()? else {
             self.missing_values.insert(self.value);
@@ -310,8 +313,8 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
         visitor.visit_map(self.members(fields)?)
     }
 
-    /// Reads a variant from its name in any letter case, or from its ordinal as a number or as
-    /// text.
+    /// Reads an enum variant from its name or its ordinal. The name may be in any letter case. The
+    /// ordinal may be a number or a string.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         name: &'static str,
@@ -320,7 +323,8 @@ impl<'de> de::Deserializer<'de> for CoercingJsonDeserializer<'_> {
     ) -> Result<V::Value, Error> {
         let ordinal = |number: &Number| usize::try_from(number.as_i64()?).ok();
         let variant = match self.value {
-            // The first variant is only a placeholder: the second pass skips this value.
+            // A blank string stands for a missing value. Return the first variant as a placeholder;
+            // the second pass will skip this value.
             _ if self.record_if_blank() => variants.first().copied(),
             Value::Number(number) => ordinal(number).and_then(|index| variants.get(index).copied()),
             Value::String(text) => variants

@@ -12,8 +12,8 @@ use crate::{json, lite, request_code as code};
 
 /// The ext field that clients set together with [`NAMESPACE_FIELD`].
 const NAMESPACED_FIELD: &str = "nsd";
-/// The keys that name a consumer group. Topics in the same object, or nested in it, belong to that
-/// group.
+/// The keys whose value is the name of a consumer group. If a JSON object has such a key, all
+/// topics in that object and in its nested objects belong to that group.
 const CONSUMER_GROUP_KEYS: [&str; 3] = ["consumerGroup", "group", "groupName"];
 
 /// Requests whose JSON body names topics or groups.
@@ -52,8 +52,9 @@ fn full_key(request_code: i32, key: &str) -> &str {
     }
 }
 
-/// Returns the kind of name that the value of an ext field or JSON key holds, or `None` if it holds
-/// no name. A leading `+`, which marks an attribute that is being set, is ignored.
+/// Returns the kind of name that is stored under `key`, which is an ext field or a JSON key.
+/// Returns `None` if the key's value is not a name. A leading `+` in the key is ignored; it marks
+/// an attribute that is being set.
 fn kind_of(key: &str) -> Option<NameKind> {
     match key.strip_prefix('+').unwrap_or(key) {
         "topic"
@@ -70,12 +71,12 @@ fn kind_of(key: &str) -> Option<NameKind> {
 }
 
 impl Namespace {
-    /// Prefixes the topic and group names in a request with this namespace ("qualifies" them). Also
-    /// removes the ext fields that name the namespace, so that the request can be forwarded.
+    /// *Qualifies* a request: prefixes its topic and group names with this namespace. Also removes
+    /// the ext fields that name the namespace, so that the request can be forwarded.
     ///
     /// Names in `fields` are changed in place. Names also occur in JSON bodies, and in the message
-    /// properties of a batch. For such a body, this returns a qualified copy. `None` means that the
-    /// body stays as it is.
+    /// properties of a batch. For such a body, the result is a qualified copy of the body. `None`
+    /// means that the body stays as it is.
     ///
     /// # Errors
     ///
@@ -104,8 +105,10 @@ impl Namespace {
             Ok(None)
         } else if JSON_REQUESTS.contains(&request_code) {
             let mut root = json::parse(body).map_err(body_error)?;
-            // The root value has no key that implies a kind of name, and no enclosing group.
-            let (name_kind, enclosing_group) = (None, None);
+            // Inside the JSON, a value's key says what kind of name the value is. The root value
+            // has no key, and no enclosing group.
+            let name_kind = None;
+            let enclosing_group = None;
             qualifier.qualify_json(&mut root, name_kind, enclosing_group)?;
             Ok(Some(json::to_string(&root).into_bytes()))
         } else if request_code == code::SEND_BATCH_MESSAGE || fields.iter().any(is_batch_flag) {

@@ -1,8 +1,8 @@
-//! Removes the namespace from the responses and requests that are sent to a remoting client. This
-//! is needed because the Java client compares some names with its own names, which have no
-//! namespace. It does so for the retry topic of a pulled message, the producer group of a
-//! transaction, the queues of a lock or an assignment, and the topic of a message that was found by
-//! key.
+//! Removes the namespace from the responses and requests that are sent to a remoting client. The
+//! Java client knows its topics and groups by names without a namespace, and compares some received
+//! names with them. These received names are the retry topic of a pulled message, the producer
+//! group of a transaction, the queues of a lock or an assignment, and the topic of a message that
+//! was found by key.
 
 use std::convert::Infallible;
 
@@ -21,8 +21,8 @@ const RECORD_RESPONSES: [i32; 7] = [
     code::VIEW_MESSAGE_BY_ID,
 ];
 
-/// The requests that concern single topics or groups, and whose JSON response contains the names of
-/// those topics or groups.
+/// The codes of the requests that ask about particular topics or groups. The JSON responses to
+/// these requests contain the names of those topics or groups.
 const JSON_RESPONSES: [i32; 19] = [
     code::LOCK_BATCH_MQ,
     code::QUERY_ASSIGNMENT,

@@ -9,8 +9,8 @@ use crate::entry::{HardStateStore, RaftEntryLog};
 /// After its log was full, a member may lead again only when the log has had free space for this
 /// many ticks (2 s).
 const FREE_SPACE_TICKS: u64 = 100;
-/// A member whose log is full waits this many ticks (3 s) beyond its election timeout before it
-/// campaigns. The delay lets a member with free space win the election. If all logs are full, one
+/// A member whose log is full delays its campaign by this many ticks (3 s) after its election
+/// timeout. The delay lets a member with free space win the election. If all logs are full, one
 /// member still becomes the leader after the delay, so that consumers can read.
 const DISK_FULL_DELAY_TICKS: usize = 150;
 
@@ -86,8 +86,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.track_eligibility();
     }
 
-    /// Records whether this member has become ineligible to lead, or eligible again. When the
-    /// member becomes ineligible, a leadership transfer is due immediately.
+    /// Records whether this member has become ineligible to lead, or eligible again. If the member
+    /// has become ineligible, this makes a leadership transfer due immediately.
     fn track_eligibility(&mut self) {
         match (self.ineligibility(), self.ineligible_to_lead_since_tick) {
             (Some(_), None) => {
@@ -117,9 +117,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Steps down if this leader has been ineligible for an election timeout and has still not
-    /// transferred the leadership. The leader stays if too few other voters are eligible to form a
-    /// majority.
+    /// Makes this leader step down if it has been ineligible for a whole election timeout without
+    /// transferring the leadership. As an exception, the leader stays in office if the other
+    /// eligible voters cannot form a majority.
     pub(super) fn step_down_if_ineligible(&mut self) -> Result<(), RaftMemberError> {
         let (Some(_), Some(ineligible_since_tick)) =
             (self.leadership, self.ineligible_to_lead_since_tick)
@@ -140,6 +140,6 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
         let term = self.raw_node.raft.term;
         self.raw_node.raft.become_follower(term, raft::INVALID_ID);
-        self.advance(None)
+        self.process_ready(None)
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct ReceivedRaftEntries<'a> {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Takes the frames that the send path appended, and proposes them.
+    /// Proposes the frames that the broker's send path has appended to the log as Raft entries.
     pub fn propose_pending(&mut self) -> Result<(), RaftMemberError> {
         if self.leadership.is_none() {
             return Ok(());
@@ -26,63 +26,83 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.run_follow_ups()
     }
 
-    /// Proposes the frames that are waiting in the gate. The *gate* gives each frame its term and
-    /// index when the send path appends the frame to the log.
+    /// Proposes the frames that are waiting in the proposal gate. When the broker's send path
+    /// appends a frame to the log, the *gate* assigns the frame a term and an index, and holds the
+    /// frame until it is proposed.
     ///
     /// The frames are proposed in batches that each fill about one Raft message, so that the Raft
     /// library never holds more than one batch in memory.
     ///
     /// If a batch cannot be proposed, that batch and all later frames are truncated from the log.
     pub(super) fn propose_frames(&mut self) -> Result<(), RaftMemberError> {
-        let mut frames = std::mem::take(&mut self.sequenced_entries_buffer);
+        let mut frames = std::mem::take(&mut self.spare_frame_buffer);
         self.gate.take(&mut frames);
 
         let mut unproposed_frames = &frames[..];
         while let Some(first_frame) = unproposed_frames.first() {
             let (batch, later_frames) = unproposed_frames.split_at(batch_len(unproposed_frames));
-            let mut proposal = Message::default();
-            proposal.set_msg_type(MessageType::MsgPropose);
-            proposal.from = self.id;
-            proposal.set_entries(batch.iter().map(to_entry).collect::<Vec<_>>().into());
-
-            // Propose the batch only if the Raft library would assign the same term and index that
-            // the gate has assigned.
-            let leads_term = self
-                .leadership
-                .is_some_and(|leadership| leadership.term == first_frame.term);
-            let is_accepted = leads_term
-                && self.raw_node.raft.raft_log.last_index() + 1 == first_frame.index
-                && self.raw_node.raft.step(proposal).is_ok();
-            if !is_accepted {
-                // Raft indices must have no gaps, so no later frame can become an entry either.
-                // Close the gate while this batch and the later frames are truncated.
-                self.gate.close(RaftProposalRejection::Paused);
-                self.drop_frames(unproposed_frames)?;
-
-                let may_reopen_gate = self.leadership.is_some()
-                    && self.has_enabled_proposals
-                    && self.leader_transfer.is_none();
-                if may_reopen_gate {
-                    self.open_gate();
-                }
+            if !self.try_propose_batch(first_frame, batch) {
+                // Raft indices must have no gaps. This batch could not be proposed, so the frames
+                // after it cannot become entries either.
+                self.drop_frames_with_gate_closed(unproposed_frames)?;
                 break;
             }
 
             self.entries_being_proposed.extend(batch);
             let received_entries = None;
-            self.advance(received_entries)?;
+            self.process_ready(received_entries)?;
             unproposed_frames = later_frames;
         }
 
         // Keep the buffer's allocation for the next call.
         frames.clear();
-        self.sequenced_entries_buffer = frames;
+        self.spare_frame_buffer = frames;
         Ok(())
     }
 
-    /// Truncates from the log the frames that were assigned an index but will not become entries.
-    /// These are `frames`, and all frames that still wait in the proposal gate. The gate must be
-    /// closed.
+    /// Proposes `batch`, which begins with `first_frame`. The proposal gate has already assigned a
+    /// term and an index to that frame. The batch is proposed only if the Raft library would assign
+    /// the same term and index. Returns whether the batch was accepted.
+    #[inline]
+    fn try_propose_batch(
+        &mut self,
+        first_frame: &RaftEntryDescriptor,
+        batch: &[RaftEntryDescriptor],
+    ) -> bool {
+        let mut proposal = Message::default();
+        proposal.set_msg_type(MessageType::MsgPropose);
+        proposal.from = self.id;
+        proposal.set_entries(batch.iter().map(to_entry).collect::<Vec<_>>().into());
+
+        let leads_term = self
+            .leadership
+            .is_some_and(|leadership| leadership.term == first_frame.term);
+        leads_term
+            && self.raw_node.raft.raft_log.last_index() + 1 == first_frame.index
+            && self.raw_node.raft.step(proposal).is_ok()
+    }
+
+    /// Closes the proposal gate, and truncates `frames` from the log. Then reopens the gate if this
+    /// member is still allowed to propose entries.
+    fn drop_frames_with_gate_closed(
+        &mut self,
+        frames: &[RaftEntryDescriptor],
+    ) -> Result<(), RaftMemberError> {
+        self.gate.close(RaftProposalRejection::Paused);
+        self.drop_frames(frames)?;
+
+        let may_reopen_gate = self.leadership.is_some()
+            && self.has_enabled_proposals
+            && self.leader_transfer.is_none();
+        if may_reopen_gate {
+            self.open_gate();
+        }
+        Ok(())
+    }
+
+    /// Removes frames from the log that were assigned an index but will not become Raft entries.
+    /// This affects `frames`, and also all frames that still wait in the proposal gate. The gate
+    /// must be closed.
     pub(super) fn drop_frames(
         &mut self,
         frames: &[RaftEntryDescriptor],
@@ -90,8 +110,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let mut waiting_frames = Vec::new();
         self.gate.take(&mut waiting_frames);
 
-        // The log can truncate only frames that it has adopted as entries, so let it adopt these
-        // frames first.
+        // The log can truncate only frames that it has adopted as entries. So the frames to be
+        // dropped are adopted first.
         let log = &mut self.raw_node.mut_store().log;
         let mut first_dropped = None;
         for frame in frames.iter().chain(&waiting_frames) {
@@ -117,10 +137,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.pending_actions.truncated_phy_offset = Some(lowest_position);
     }
 
-    /// Writes new Raft entries to the log. They replace any existing entries from `first_index` on.
+    /// Writes new Raft entries to the log. `first_index` is the index of the first of these
+    /// `entries`. Existing entries from that index on are replaced.
     ///
-    /// The bytes of each entry are its *frame*. On the leader, the frames are already in the log.
-    /// On a follower, the frames are in `received`.
+    /// A *frame* is an entry as it is stored in the log. On a follower, `received` holds the frames
+    /// that the leader has sent. A leader needs no `received`.
     pub(super) fn write_entries(
         &mut self,
         first_index: u64,
@@ -182,9 +203,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Writes the leader's new Raft entries to its log.
     ///
-    /// Most entries were proposed for a frame that the send path has already appended. Such a frame
-    /// is only *adopted* as the next entry of the Raft log. For any other entry, a new frame is
-    /// appended.
+    /// In the log, each entry is stored as a *frame*. Most entries hold messages. For such an
+    /// entry, the send path has already appended the frame to the log, and the frame's description
+    /// is in `entries_being_proposed`. This function only *adopts* that frame, that is, registers
+    /// it as the next Raft entry. For any other entry, this function appends a new frame.
     #[inline]
     fn write_as_leader(&mut self, entries: &[Entry]) -> Result<(), RaftMemberError> {
         let store = self.raw_node.mut_store();
@@ -199,8 +221,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 continue;
             }
 
-            // This entry was not proposed for a frame, so it is a membership change or an empty
-            // entry. Append a frame for it.
+            // No frame is waiting for this entry, so the entry holds no messages. It is a
+            // membership change or an empty entry. Append a frame for it.
             match self.pending_change.take() {
                 Some(change) if entry.get_entry_type() == EntryType::EntryConfChange => {
                     store.log.append_own(
@@ -247,7 +269,8 @@ pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> Option<RaftC
     };
     let end_phy_offset = base_offset_if_compacted()
         .or_else(|| log.entry(committed).map(|entry| entry.end()))
-        // Retention may have deleted the entry since the first check, so check again.
+        // Retention may have deleted the entry after the first call of `base_offset_if_compacted`,
+        // so call that closure again.
         .or_else(base_offset_if_compacted)?;
     Some(RaftCommitWatermark {
         index: committed,

@@ -16,8 +16,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// responded since the last heartbeat.
     ///
     /// The library takes each response as a sign that the entries it last sent were lost, and
-    /// resends them. When a frozen follower resumes, it responds to all the heartbeats that it
-    /// missed at once. Passing on all these responses would cause a burst of resends.
+    /// resends them. A follower that was frozen may have missed many heartbeats. When it resumes,
+    /// it responds to all of them at once. Passing on all these responses would cause a burst of
+    /// resends.
     pub(super) fn step_heartbeat_response(
         &mut self,
         response: Message,
@@ -62,9 +63,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             Some(last_entry.end().saturating_sub(first_entry.phy_offset))
         };
 
-        // If the unsent entries cannot be read, assume that the follower is far behind.
+        // The follower is catching up if more than one full message is unsent. If the unsent entries
+        // cannot be read, assume the same.
+        let has_unsent_entries = next_index <= last_index;
         let is_catching_up =
-            next_index <= last_index && unsent_bytes().is_none_or(|bytes| bytes > APPEND_BYTES);
+            has_unsent_entries && unsent_bytes().unwrap_or(u64::MAX) > APPEND_BYTES;
 
         let max_inflight = if is_catching_up {
             MAX_INFLIGHT_CATCHING_UP

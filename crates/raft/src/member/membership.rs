@@ -24,24 +24,26 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(Err(error));
         }
 
-        // The proposal gate assigns indexes to new entries. Close the gate and propose the entries
-        // (frames) that already have an index, so that the change can take the next index. The gate
-        // reopens after the change is written.
+        // The change must take the next free index of the log. Sends take indexes too: a send gets
+        // an index from the *gate* for each log entry (*frame*) that it appends. So close the gate
+        // until the change is written. The frames that already have an index come before the
+        // change, so propose them first.
         self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
         if self.leadership.is_none() {
             return Ok(Err(RaftAdminRequestError::NotLeader));
         }
 
-        // The `raft` crate is given only the type of the change and the member's id. `advance`
-        // takes the complete change from `pending_change` and writes it to the log.
+        // The `raft` crate is given only the type of the change and the member's id.
+        // `process_ready` takes the complete change from `pending_change` and writes it to the log.
         let index = self.raw_node.raft.raft_log.last_index() + 1;
         let proposal = to_conf_change(&change);
         self.pending_change = Some(change);
         let proposal_result = self.raw_node.propose_conf_change(Vec::new(), proposal);
-        self.advance(None)?;
+        self.process_ready(None)?;
         self.pending_change = None;
 
+        // Reopen the gate, if this member still leads and had opened the gate before.
         if self.leadership.is_some() && self.has_enabled_proposals {
             self.open_gate();
         }
@@ -80,12 +82,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         let next_conf = conf.after(change);
         match change {
             RaftMembershipChange::AddLearner { address, .. } => {
+                let is_valid_new_id = target_id != 0 && !conf.contains(target_id);
                 let has_room = next_conf.voters.len() + next_conf.learners.len() <= MAX_MEMBERS;
-                if conf.contains(target_id)
-                    || target_id == 0
-                    || !has_room
-                    || address.len() > MAX_ADDRESS
-                {
+                let can_add = is_valid_new_id && has_room && address.len() <= MAX_ADDRESS;
+                if !can_add {
                     return Err(RaftAdminRequestError::Member(target_id));
                 }
             }
@@ -96,7 +96,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 };
 
                 // Once promoted, the learner counts toward the majority, so it must be able to
-                // acknowledge new entries soon.
+                // acknowledge new entries soon. It must not lag far behind, must have been heard
+                // from recently (`is_active`), and must not still be recovering from a loss of
+                // data.
                 let lag = raft.raft_log.last_index().saturating_sub(progress.matched);
                 let is_ready = lag <= MAX_LAG_ENTRIES
                     && self.is_active(target_id)
@@ -135,8 +137,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         };
 
-        // `conf_index` is the index from which the saved configuration is in force. A change at or
-        // before that index is already part of the configuration, so it is not applied again.
+        // The saved configuration (the set of members) already includes all changes up to
+        // `conf_index`. Apply only the later changes.
         for entry in committed_entries {
             let conf_index = self
                 .hard_state()
@@ -149,9 +151,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.raw_node.advance_apply_to(last_entry.index);
 
         if self.leadership.is_some() && !self.conf().contains(self.id) {
-            // This member leads, but its removal, which an earlier leader proposed, has just taken
-            // effect. The `raft` crate would let it remain the leader while rejecting all
-            // proposals. So ask a successor to start an election, and step down.
+            // This member leads, but is no longer in the configuration. That happens if an earlier
+            // leader proposed to remove this member, and this member was elected before the removal
+            // took effect. The `raft` crate would keep this member as the leader, but would reject
+            // all proposals. So ask a successor to start an election, and step down.
             if let Some(successor) = self.successor() {
                 self.raw_node.raft.send_timeout_now(successor);
             }
@@ -189,7 +192,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
 
         self.pending_actions.new_membership = Some(membership);
-        self.save()
+        self.save_hard_state()
     }
 }
 

@@ -14,15 +14,20 @@ use crate::message::{MAX_ENTRIES, RaftPeerMessage, RaftPeerMessageType, RaftSnap
 use crate::storage::{to_conf_state, to_entry};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Validates an incoming message, records its sender's state, and returns whether the Raft
-    /// library may process the message. `frames` are the encoded entries that came with the
-    /// message. The checks are needed because the library panics on messages that no correct member
-    /// sends.
+    /// Returns whether the Raft library may process an incoming message. Two kinds of message are
+    /// rejected:
     ///
-    /// Also returns `false` for a valid message that this member cannot act on now, such as an
-    /// append for which the log has no room. As a side effect, this may set the commit index in a
-    /// heartbeat to 0.
-    pub(super) fn admit(&mut self, message: &mut RaftPeerMessage, frames: &[u8]) -> bool {
+    /// - Messages that no correct member sends, because the library would panic on them.
+    /// - Valid messages that this member cannot act on now, such as an append for which the log has
+    ///   no room.
+    ///
+    /// `frames` are the encoded entries that came with the message. As side effects, this function
+    /// records the sender's state, and may set the commit index in a heartbeat to 0.
+    pub(super) fn validate_and_sanitize(
+        &mut self,
+        message: &mut RaftPeerMessage,
+        frames: &[u8],
+    ) -> bool {
         if message.to != self.id
             || message.from == self.id
             || message.frames_len() != frames.len() as u64
@@ -30,60 +35,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return false;
         }
 
-        // An incarnation numbers the runs of a member. Drop messages from an earlier incarnation of
-        // the sender, because the sender may have lost log entries since then.
-        let known_incarnation = self
-            .incarnation_by_peer
-            .get(&message.from)
-            .copied()
-            .unwrap_or(0);
-        if message.from_incarnation < known_incarnation {
+        // An *incarnation* is the number of one run of a member. Reject messages from an earlier
+        // run of the sender.
+        if !self.accept_incarnation(message.from, message.from_incarnation) {
             return false;
-        }
-
-        // Remember the sender's incarnation. The size of the table is limited, because a sender can
-        // claim any id.
-        let is_known_sender = known_incarnation > 0;
-        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || is_known_sender {
-            self.incarnation_by_peer
-                .insert(message.from, message.from_incarnation);
         }
         self.record_sender_state(message);
 
         let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
         let last_index = log.last_index();
-        let commit_index = log.committed;
         match message.kind {
-            RaftPeerMessageType::Append => {
-                // This member can store entries only once it knows where its log starts. Also, no
-                // entry can have a later term than the leader that sends it.
-                if !self.knows_log_start || message.log_term > message.term {
-                    return false;
-                }
-                // `message.index` and `message.log_term` identify the entry that precedes the new
-                // entries. A leader has every entry that this member has committed. So if the
-                // preceding entry is at or after the commit index, its term cannot be lower than
-                // the term of the last committed entry.
-                if message.index >= commit_index
-                    && message.log_term < log.term(commit_index).unwrap_or(0)
-                {
-                    return false;
-                }
-
-                let mut rest = frames;
-                let are_frames_valid = message.entries.iter().all(|entry| {
-                    let (frame, later_frames) = rest.split_at(entry.frame_len as usize);
-                    rest = later_frames;
-                    self.log().verify(entry, frame)
-                });
-                are_frames_valid
-                    && (frames.is_empty() || self.log_mut().has_room(frames.len() as u64))
-            }
+            RaftPeerMessageType::Append => self.admit_append(message, frames),
             RaftPeerMessageType::Heartbeat => {
-                // The leader's commit index assumes that this member still has every entry that it
-                // acknowledged. If this member may have lost entries, set the commit index to 0, so
-                // that the heartbeat commits nothing.
+                // The commit index in a heartbeat assumes that this member still has every entry
+                // that it has acknowledged. That assumption may be wrong if this member is
+                // recovering from a data loss, or if its log ends before the commit index. In these
+                // cases, the heartbeat must commit nothing.
                 if !self.is_recovered() || message.commit > last_index {
                     message.commit = 0;
                 }
@@ -94,24 +62,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 message.index <= last_index && message.reject_hint <= last_index
             }
             RaftPeerMessageType::Snapshot => message.snapshot.as_ref().is_some_and(|snapshot| {
-                // Index and term are either both 0 (the point before the very first entry) or both
-                // positive.
+                // `point` identifies the last entry that the snapshot covers. Its index and term
+                // are either both 0 (the snapshot covers no entry) or both positive.
                 let point = &snapshot.compaction_point;
                 let is_valid_point =
                     point.term <= message.term && (point.index == 0) == (point.term == 0);
                 !snapshot.membership.voters.is_empty() && is_valid_point
             }),
             RaftPeerMessageType::TimeoutNow => {
+                // The leader asks this member to take over, by starting an election at once.
                 let is_from_leader = message.from == raft.leader_id && message.term == raft.term;
                 let is_log_persisted = log.persisted == last_index;
-                is_from_leader
-                    && is_log_persisted
-                    && self.is_recovered()
-                    && self.ineligibility().is_none()
+                let may_lead = || self.is_recovered() && self.ineligibility().is_none();
+                is_from_leader && is_log_persisted && may_lead()
             }
-            // A member that started with an empty disk has forgotten its votes. It considers only
-            // vote requests that are addressed to its current incarnation. An older request may
-            // belong to an election in which the member has already voted.
+            // A member that started with an empty disk has forgotten its votes. A vote request for
+            // an earlier incarnation may belong to an election in which this member has already
+            // voted. So reject the request unless it is addressed to the current incarnation.
             RaftPeerMessageType::Vote
                 if self.data_loss_state() == RaftMemberDataLossState::Empty
                     && message.to_incarnation != self.incarnation() =>
@@ -123,6 +90,58 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             }
             _ => true,
         }
+    }
+
+    /// Remembers the `incarnation` of a `sender`. The incarnation is a number that identifies one
+    /// run of the sender's process.
+    ///
+    /// Returns `false` if a later incarnation of the sender is already known. The message is then
+    /// outdated, because the sender may have lost log entries since it sent the message.
+    #[inline]
+    fn accept_incarnation(&mut self, sender: u64, incarnation: u64) -> bool {
+        let known_incarnation = self.incarnation_by_peer.get(&sender).copied().unwrap_or(0);
+        if incarnation < known_incarnation {
+            return false;
+        }
+
+        // The size of the table is limited, because a sender can claim any id.
+        let is_known_sender = known_incarnation > 0;
+        if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || is_known_sender {
+            self.incarnation_by_peer.insert(sender, incarnation);
+        }
+        true
+    }
+
+    /// Whether the append request `message` is valid, and this member can store the request's
+    /// `frames` now.
+    #[inline]
+    fn admit_append(&mut self, message: &RaftPeerMessage, frames: &[u8]) -> bool {
+        // This member can store entries only once it knows where its log starts. Also, no entry can
+        // have a later term than the leader that sends it.
+        if !self.knows_log_start || message.log_term > message.term {
+            return false;
+        }
+
+        // `message.index` and `message.log_term` identify the entry that precedes the new entries.
+        // A leader has every entry that this member has committed. So if the preceding entry is at
+        // or after the commit index, its term cannot be lower than the term of the last committed
+        // entry.
+        let log = &self.raw_node.raft.raft_log;
+        let contradicts_committed_entry = message.index >= log.committed
+            && message.log_term < log.term(log.committed).unwrap_or(0);
+        if contradicts_committed_entry {
+            return false;
+        }
+
+        let mut rest = frames;
+        for entry in &message.entries {
+            let (frame, later_frames) = rest.split_at(entry.frame_len as usize);
+            if !self.log().verify(entry, frame) {
+                return false;
+            }
+            rest = later_frames;
+        }
+        frames.is_empty() || self.log_mut().has_room(frames.len() as u64)
     }
 
     /// Records that the sender of `message` is active, and whether it is recovering or ineligible
@@ -147,10 +166,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.peers_ineligible_to_lead.remove(&sender);
         }
 
-        // Followers normally learn a new commit index from the next append or heartbeat. Not
-        // broadcasting it separately halves the number of messages. But a recovering member ignores
-        // the commit index in heartbeats. So while any peer is recovering, each new commit index is
-        // broadcast at once.
+        // Followers normally learn a new commit index from the next append or heartbeat. Skipping
+        // the separate broadcast of the commit index halves the number of messages. But a
+        // recovering member ignores the commit index in heartbeats. So while any peer is
+        // recovering, each new commit index is broadcast at once.
         self.raw_node
             .skip_bcast_commit(self.recovering_peers.is_empty());
     }
@@ -182,8 +201,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// The queued message does not contain the data of log entries, only descriptors that say where
     /// the data is stored.
     ///
-    /// An acknowledgement is held back until its entries are persisted. A message that is outdated,
-    /// or that this member must not send, is dropped.
+    /// An acknowledgement of an append is held back until the appended entries are persisted. A
+    /// message is dropped if it is outdated, or if this member must not send it.
     pub(super) fn send_raft_message(&mut self, mut raft_message: Message) {
         let Some(kind) = to_kind(raft_message.get_msg_type()) else {
             return;
@@ -204,34 +223,26 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 return self.send_entries(message, &raft_message.entries);
             }
             RaftPeerMessageType::Snapshot => {
-                let store = self.raw_node.store();
-                let log_base = store.log.base();
-                let membership_at_base = store.hard_state.conf_at(log_base.index).cloned();
+                let snapshot_index = raft_message.get_snapshot().get_metadata().index;
+                message.snapshot = self.describe_snapshot(snapshot_index).map(Box::new);
 
-                // The snapshot is one small message, so report it as delivered at once. If it is
-                // lost, the follower rejects the next append, and the library sends another
-                // snapshot.
+                // In this implementation, a snapshot is only one small message, so report it as
+                // delivered at once. Losing the message is harmless: the follower then rejects the
+                // next append, and the library sends another snapshot.
                 self.raw_node
                     .report_snapshot(raft_message.to, SnapshotStatus::Finish);
 
-                // The snapshot describes the log's base, the point up to which the log is
-                // compacted. Drop the snapshot if the base has moved since the library created the
-                // snapshot.
-                if log_base.index != raft_message.get_snapshot().get_metadata().index {
+                // There is no description if the snapshot is outdated, or if its membership is
+                // unknown.
+                if message.snapshot.is_none() {
                     return;
                 }
-                let Some(membership) = membership_at_base else {
-                    return;
-                };
-                message.snapshot = Some(Box::new(RaftSnapshotMetadata {
-                    compaction_point: log_base,
-                    membership,
-                }));
             }
             RaftPeerMessageType::RejoinResponse => {
-                // A rejoin is implemented with the library's read-index request. The library puts
-                // the request's context into the data of the response's first entry, so move it to
-                // `context`.
+                // With a *rejoin* request, a member that has lost data asks the leader for the
+                // commit index. A rejoin is implemented as the library's read-index request. The
+                // response must echo the request's context. The library puts that context into the
+                // first entry, so move it to `message.context`.
                 if let Some(entry) = raft_message.take_entries().first() {
                     message.context = entry.data.to_vec();
                 }
@@ -239,8 +250,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
                 if !self.knows_log_start && self.log().last_index() > 0 =>
             {
-                // A member that has entries must not ask for votes until it knows where its log
-                // starts.
+                // A member that started with an empty disk does not know where its log starts,
+                // until the leader tells it. If such a member has entries, it must not ask for
+                // votes before it knows that start.
                 return;
             }
             RaftPeerMessageType::VoteResponse if !raft_message.reject => {
@@ -252,26 +264,51 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::HeartbeatResponse
                 if self.data_loss_state() == RaftMemberDataLossState::Empty =>
             {
-                // A member that started with an empty disk has forgotten its votes, so it must not
-                // confirm the leader's read-index requests. Echoing the heartbeat's context would
-                // confirm them.
+                // For a read-index request, the leader must confirm that it still leads. A member
+                // gives that confirmation by echoing the context of a heartbeat. But a member that
+                // started with an empty disk has forgotten its votes, so it must not confirm
+                // anything.
                 message.context.clear()
             }
             RaftPeerMessageType::AppendResponse if !raft_message.reject => {
-                if !self.is_recovered() {
-                    // A member that may have lost entries may acknowledge only entries that are
-                    // committed already.
-                    message.index = message.index.min(self.raw_node.raft.raft_log.committed);
-                }
-                if message.index > self.log().persisted() {
-                    self.acks_awaiting_persist.push_back(message);
-                    return;
-                }
+                return self.send_ack_once_persisted(message);
             }
             _ => {}
         }
 
         self.send(message);
+    }
+
+    /// Describes the snapshot that the Raft library has created at `index`. A snapshot represents
+    /// the log's *base*, which is the point up to which the log is compacted. Returns `None` if the
+    /// base is no longer at `index`, or if the membership at the base is unknown.
+    fn describe_snapshot(&self, index: u64) -> Option<RaftSnapshotMetadata> {
+        let store = self.raw_node.store();
+        let log_base = store.log.base();
+        if log_base.index != index {
+            return None;
+        }
+        Some(RaftSnapshotMetadata {
+            compaction_point: log_base,
+            membership: store.hard_state.conf_at(index)?.clone(),
+        })
+    }
+
+    /// Sends the acknowledgement of an append. If the appended entries are not persisted yet, the
+    /// acknowledgement is held back until they are.
+    #[inline]
+    fn send_ack_once_persisted(&mut self, mut ack: RaftPeerMessage) {
+        if !self.is_recovered() {
+            // This member is still recovering, so it might have lost entries. Until it has
+            // recovered, it acknowledges only entries that are already committed.
+            ack.index = ack.index.min(self.raw_node.raft.raft_log.committed);
+        }
+
+        if ack.index > self.log().persisted() {
+            self.acks_awaiting_persist.push_back(ack);
+        } else {
+            self.send(ack);
+        }
     }
 
     /// Sends the `entries` of an append that the Raft library has produced. The entries are split
@@ -307,8 +344,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             message.entries.push(descriptor);
         }
 
-        // `message` is also empty if the loop stopped at the first entry. Send an empty append only if
-        // the library has asked for one.
+        // Send the last message. If the loop stopped at the first entry, that message is empty by
+        // accident, so drop it. But do send an empty message if the library has produced an append
+        // without entries.
         let is_empty_append_requested = entries.is_empty();
         if is_empty_append_requested || !message.entries.is_empty() {
             self.send(message);
@@ -338,6 +376,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             _ => {}
         }
 
+        // An *incarnation* is the number of one run of a member. `to_incarnation` is 0 if this
+        // member does not know the receiver's incarnation.
         message.from_incarnation = hard_state.incarnation;
         message.to_incarnation = self
             .incarnation_by_peer
@@ -388,7 +428,8 @@ pub(super) fn to_raft(
         RaftPeerMessageType::Heartbeat => MessageType::MsgHeartbeat,
         RaftPeerMessageType::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
         RaftPeerMessageType::TimeoutNow => MessageType::MsgTimeoutNow,
-        // A rejoin is implemented with the library's read-index request.
+        // A rejoin is a recovering member's request for the commit index, which is what the
+        // library's read-index request returns.
         RaftPeerMessageType::Rejoin => MessageType::MsgReadIndex,
         RaftPeerMessageType::RejoinResponse => MessageType::MsgReadIndexResp,
         RaftPeerMessageType::PreVote => MessageType::MsgRequestPreVote,

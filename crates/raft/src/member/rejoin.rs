@@ -4,12 +4,13 @@
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 
 use super::{HEARTBEAT_TICKS, RaftMember, RaftMemberError};
-use crate::entry::{HardStateStore, RaftEntryLog, RaftMemberDataLossState};
+use crate::entry::{HardStateStore, Membership, RaftEntryLog, RaftMemberDataLossState};
 use crate::gate::RaftProposalRejection;
 use crate::message::{RaftPeerMessage, RaftPeerMessageType, RaftSnapshotMetadata};
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Lets this member vote and acknowledge from now on.
+    /// Marks this member as recovered from data loss, so that it may vote and acknowledge entries
+    /// again.
     pub(super) fn recover(&mut self) -> Result<(), RaftMemberError> {
         let raft = &mut self.raw_node.raft;
         if raft.vote == 0 && raft.leader_id != 0 {
@@ -19,19 +20,19 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
         self.raw_node.mut_store().hard_state.data_loss_state = RaftMemberDataLossState::Recovered;
         self.knows_log_start = true;
-        self.save()
+        self.save_hard_state()
     }
 
-    /// Raises this member's incarnation above `earlier_incarnation`. A peer remembers that number
-    /// from a session that this member had before its volume was emptied. If the clock was set
-    /// back, the earlier incarnation can be higher than the current one. The peer would then drop
-    /// the messages of the current session.
+    /// Raises this member's incarnation above `earlier_incarnation`, which is the incarnation that
+    /// a peer remembers from before this member's volume was emptied. If the clock was set back,
+    /// the earlier incarnation can be higher than the current one. Without this call, the peer
+    /// would then drop this member's messages.
     pub(super) fn bump_incarnation(
         &mut self,
         earlier_incarnation: u64,
     ) -> Result<(), RaftMemberError> {
         self.raw_node.mut_store().hard_state.incarnation = earlier_incarnation.saturating_add(1);
-        self.save()
+        self.save_hard_state()
     }
 
     /// Returns the context of a rejoin request: this member's id and incarnation. The context
@@ -42,14 +43,21 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         context
     }
 
-    /// Tells the leader that this member may have lost entries or votes, and asks which log index
-    /// the member must reach to recover. Does nothing if the member has already recovered, already
-    /// has a response from the current leader, or has asked very recently.
-    pub(super) fn request_rejoin(&mut self) {
+    /// Sends the leader a *rejoin request* if this member is *recovering*, which means that it may
+    /// have lost log entries or votes, for example in a power cut. The leader responds with the log
+    /// index that the member must reach in order to recover.
+    ///
+    /// Does nothing if the member has already recovered, already has a response from the current
+    /// leader, or has asked very recently.
+    pub(super) fn request_rejoin_if_recovering(&mut self) {
+        // `recovery_target` holds the leader's response. A member with an empty volume also needs
+        // to learn from the leader where the log starts. Until then, the response does not count,
+        // and the member keeps asking.
         let has_response = self.knows_log_start
             && self
                 .recovery_target
-                .is_some_and(|(_, term)| term == self.raw_node.raft.term);
+                .is_some_and(|(_index, response_term)| response_term == self.raw_node.raft.term);
+
         // The leader needs a round of heartbeats before it can respond, so ask at most once per
         // round.
         let has_asked_recently =
@@ -76,18 +84,22 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.send(request);
     }
 
-    /// Handles the rejoin request of a follower that may have lost entries or votes. The leader
-    /// forgets what the follower has acknowledged. It responds with the log index that the follower
-    /// must reach before it may vote again.
+    /// Handles a *rejoin request* on the leader. A follower sends this request if it may have lost
+    /// entries or votes. The leader forgets what the follower has acknowledged. Then the leader
+    /// responds with the log index that the follower must reach before it may vote again.
+    ///
+    /// `request.index` is the index of the follower's last log entry, or 0 if the follower asks for
+    /// the whole log.
     pub(super) fn handle_rejoin(
         &mut self,
         request: &RaftPeerMessage,
     ) -> Result<(), RaftMemberError> {
         let follower_id = request.from;
+
+        // Only the leader of the request's term responds. A request without a `context` is ignored,
+        // because the follower recognizes the response only by the echoed context.
         let is_leader_of_request_term =
             self.leadership.is_some() && request.term == self.raw_node.raft.term;
-        // The request's context identifies the follower's session (its current run). Without a
-        // context, the follower could not recognize the response.
         if !is_leader_of_request_term || request.context.is_empty() {
             return Ok(());
         }
@@ -99,43 +111,57 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         progress.recent_active = true;
 
-        // A follower with an empty log accepts no entries until it knows where the log starts. The
-        // group's first membership tells it that. If such a follower has acknowledged nothing so
-        // far, an earlier message with the first membership may have been lost.
+        // A follower with an empty log accepts no entries until it knows where the log starts.
+        // `send_first_membership` tells the follower that. An earlier call may have done so
+        // already. But as long as the follower has acknowledged nothing (`matched` is 0), that
+        // earlier message may have been lost.
         let has_empty_log = request.sender_started_with_empty_disk && request.index == 0;
         let may_have_missed_log_start = has_empty_log && progress.matched == 0;
         if has_empty_log {
             self.send_first_membership(follower_id);
         }
 
-        // Forget what the follower has acknowledged, and probe from the last index that it reports.
-        // This happens once per session, and again whenever the follower may have missed the start
-        // of the log.
-        let is_new_session =
+        // Restart the replication, which forgets what the follower has acknowledged. Do that once
+        // for each run of the follower's process (each *incarnation*). Do it again whenever the
+        // follower may have missed the message about the log's start.
+        let is_new_incarnation =
             self.rejoined_incarnation_by_peer.get(&follower_id) != Some(&request.from_incarnation);
-        if may_have_missed_log_start || is_new_session {
+        if may_have_missed_log_start || is_new_incarnation {
             self.rejoined_incarnation_by_peer
                 .insert(follower_id, request.from_incarnation);
-            if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(follower_id) {
-                progress.matched = 0;
-                progress.become_probe();
-                progress.next_idx = request.index.min(last_index) + 1;
-            }
-            self.raw_node.raft.send_append(follower_id);
+            self.restart_replication(follower_id, request.index.min(last_index));
         }
 
-        // A follower that started with an empty disk has also forgotten its votes. Reaching the
-        // commit index is not enough for it: it must reach a newly proposed entry.
         if request.sender_started_with_empty_disk {
-            return self.respond_to_empty_member(request);
+            // This follower has also forgotten its votes. It may vote again only after a new entry
+            // is committed, so reaching the current commit index is not enough.
+            self.respond_with_new_entry_index(request)
+        } else {
+            self.respond_with_commit_index(request)
         }
+    }
 
-        // Any other follower must reach the commit index. Submit a read-index request in the
-        // follower's name. The Raft library answers with the commit index once a round of
-        // heartbeats has confirmed the leadership.
+    /// Forgets what a follower has acknowledged, and probes its log from the entry after
+    /// `last_index`.
+    fn restart_replication(&mut self, follower_id: u64, last_index: u64) {
+        if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(follower_id) {
+            progress.matched = 0;
+            progress.become_probe();
+            progress.next_idx = last_index + 1;
+        }
+        self.raw_node.raft.send_append(follower_id);
+    }
+
+    /// Starts the response to a follower's rejoin request, by submitting a read-index request on
+    /// behalf of that follower. The Raft library first confirms the leadership with a round of
+    /// heartbeats, and then sends the commit index to the follower.
+    fn respond_with_commit_index(
+        &mut self,
+        request: &RaftPeerMessage,
+    ) -> Result<(), RaftMemberError> {
         let mut read_index_request = Message::default();
         read_index_request.set_msg_type(MessageType::MsgReadIndex);
-        read_index_request.from = follower_id;
+        read_index_request.from = request.from;
         read_index_request.set_entries(
             vec![Entry {
                 data: request.context.clone().into(),
@@ -164,14 +190,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         }
     }
 
-    /// Responds to a member that has forgotten its votes. The leader proposes an empty entry and
-    /// responds with its index. The member may not vote until the other members have committed that
-    /// entry.
+    /// Responds to the rejoin request of a member that has lost its disk, and so has forgotten its
+    /// votes. The leader proposes an empty entry and responds with its index. The member may not
+    /// vote until the other members have committed that entry.
     ///
-    /// The entry protects against a forgotten vote that still counts for a candidate of a later
-    /// term. Once the entry is committed, that candidate cannot win: a majority has the entry, and
-    /// the candidate lacks it.
-    fn respond_to_empty_member(
+    /// The entry prevents the election of two leaders in one term. Before the member lost its disk,
+    /// it may have voted for a candidate of a later term, and it could now vote for a second
+    /// candidate of that term. Once the new entry is committed, the first candidate cannot win any
+    /// more, because a majority has the entry and that candidate lacks it.
+    fn respond_with_new_entry_index(
         &mut self,
         request: &RaftPeerMessage,
     ) -> Result<(), RaftMemberError> {
@@ -180,8 +207,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
 
-        // Propose only one entry per incarnation (run) of the member. Repeated requests get the
-        // same index.
+        // Propose only one entry for each *incarnation* of the member, which means each run of its
+        // process. A repeated request gets the index of the entry that was already proposed.
         let index = match self.catch_up_target_by_empty_peer.get(&request.from) {
             Some(&(incarnation, index)) if incarnation == request.from_incarnation => index,
             _ => {
@@ -203,8 +230,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Proposes all frames that already have an index, and then an empty entry. Returns the index
-    /// of the empty entry, or `None` if the Raft library drops the proposal.
+    /// Proposes an empty entry. Frames that have already been assigned a Raft index are proposed
+    /// first. Returns the index of the empty entry, or `None` if the Raft library drops the
+    /// proposal.
     fn propose_empty_entry(&mut self) -> Result<Option<u64>, RaftMemberError> {
         self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
@@ -215,7 +243,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         proposal.from = self.id;
         proposal.set_entries(vec![Entry::default()].into());
         let proposal_result = self.raw_node.raft.step(proposal);
-        self.advance(None)?;
+        self.process_ready(None)?;
 
         if self.leadership.is_some() && self.has_enabled_proposals {
             self.open_gate();
@@ -244,31 +272,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         }
 
-        // Apply the received membership to the Raft library, one member at a time. Removals come
-        // last, because the library rejects a membership without voters.
-        let old_membership = self.conf().clone();
-        let learners = snapshot
-            .membership
-            .learners
-            .iter()
-            .map(|&id| (id, ConfChangeType::AddLearnerNode));
-        let voters = snapshot
-            .membership
-            .voters
-            .iter()
-            .map(|&id| (id, ConfChangeType::AddNode));
-        let removed_members = old_membership
-            .voters
-            .iter()
-            .chain(&old_membership.learners)
-            .filter(|&&id| !snapshot.membership.contains(id))
-            .map(|&id| (id, ConfChangeType::RemoveNode));
-        for (id, kind) in voters.chain(learners).chain(removed_members) {
-            let mut change = ConfChange::default();
-            change.set_node_id(id);
-            change.set_change_type(kind);
-            self.raw_node.apply_conf_change(&change)?;
-        }
+        self.replace_raft_membership(&snapshot.membership)?;
 
         self.raw_node
             .mut_store()
@@ -276,24 +280,56 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .memberships_by_start_index = vec![(0, snapshot.membership.clone())];
         self.knows_log_start = true;
         self.pending_actions.new_membership = Some(snapshot.membership.clone());
-        self.save()
+        self.save_hard_state()
     }
 
-    /// Discards the whole log, and starts an empty log at the snapshot's compaction point.
+    /// Applies `membership` to the Raft library, one member at a time.
+    fn replace_raft_membership(&mut self, membership: &Membership) -> Result<(), RaftMemberError> {
+        let old_membership = self.conf().clone();
+        let voters = membership
+            .voters
+            .iter()
+            .map(|&id| (id, ConfChangeType::AddNode));
+        let learners = membership
+            .learners
+            .iter()
+            .map(|&id| (id, ConfChangeType::AddLearnerNode));
+        let removed_members = old_membership
+            .voters
+            .iter()
+            .chain(&old_membership.learners)
+            .filter(|&&id| !membership.contains(id))
+            .map(|&id| (id, ConfChangeType::RemoveNode));
+
+        // Removals come last, because the library rejects a membership without voters.
+        for (id, kind) in voters.chain(learners).chain(removed_members) {
+            let mut change = ConfChange::default();
+            change.set_node_id(id);
+            change.set_change_type(kind);
+            self.raw_node.apply_conf_change(&change)?;
+        }
+        Ok(())
+    }
+
+    /// Handles a snapshot from the leader, which no longer has the entries that this member needs.
+    /// The snapshot's *compaction point* is the point up to which the leader has deleted its log.
+    /// This member discards its whole log, and starts an empty log at that point.
     pub(super) fn install_snapshot(
         &mut self,
         snapshot: &RaftSnapshotMetadata,
     ) -> Result<(), RaftMemberError> {
-        // The discarded entries will never be persisted, so drop their pending acknowledgements. A
-        // `last_index` of 0 means that a `Ready` waits for no entry.
+        // The discarded entries will never be persisted, so nothing may wait for them. Drop their
+        // pending acknowledgements. Each unpersisted `Ready` (a batch of work from the Raft
+        // library) waits for the entry at its `last_index`. Set that index to 0, which ends the
+        // wait.
         self.acks_awaiting_persist.clear();
         for ready in &mut self.unpersisted_readies {
             ready.last_index = 0;
         }
 
-        // If the log has entries, the caller must learn that all of them are truncated. Use the
-        // position of the log's base (the point before its first entry), which is known without
-        // reading an entry.
+        // If the log has entries, discarding them must be reported as a truncation, which is done
+        // after the reset. Note the offset of that truncation now. It is the offset of the log's
+        // *base*, the point before the first entry.
         let store = self.raw_node.mut_store();
         let base = store.log.base();
         let truncation_offset = (store.log.last_index() > base.index).then_some(base.phy_offset);
@@ -304,8 +340,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             .hard_state
             .memberships_by_start_index
             .push((snapshot.compaction_point.index, snapshot.membership.clone()));
-        self.save()?;
+        self.save_hard_state()?;
 
+        // Reset the log, and forget the memberships that applied to the discarded entries.
         let store = self.raw_node.mut_store();
         store.log.reset(snapshot.compaction_point)?;
         store.unapplied_conf_change_indices.clear();
@@ -319,46 +356,54 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.knows_log_start = true;
         self.pending_actions.was_log_reset = true;
         self.pending_actions.new_membership = Some(snapshot.membership.clone());
-        self.save()
+        self.save_hard_state()
     }
 
     /// Lets a recovering member vote and acknowledge again in either of two cases: the member has
     /// caught up with its recovery target, or it follows a leader that was elected unanimously.
-    pub(super) fn check_recovery(&mut self) -> Result<(), RaftMemberError> {
+    pub(super) fn recover_if_caught_up(&mut self) -> Result<(), RaftMemberError> {
         if self.is_recovered() || !self.knows_log_start {
             return Ok(());
         }
 
-        let raft = &self.raw_node.raft;
-        let log = self.log();
-        let has_lost_votes = self.data_loss_state() == RaftMemberDataLossState::Empty;
-
-        // The recovery target is the index and term from the leader's rejoin response.
-        let has_caught_up = self
-            .recovery_target
-            .is_some_and(|(target_index, target_term)| {
-                let has_reached_target =
-                    target_index <= raft.raft_log.committed && target_index <= log.persisted();
-
-                // For a member that has lost its votes, the leader proposed a new entry as the target.
-                // The entry at that index must still be from that leader's term. If the entry is
-                // compacted, the log's base is checked in its place.
-                let has_target_term =
-                    || log.term(target_index.max(log.base().index)) == Some(target_term);
-                has_reached_target && (!has_lost_votes || has_target_term())
-            });
-
-        // In a unanimous election, no member had more entries than the winner. This member must
-        // have cast its vote since it started. If its last entry is from the leader's term, it also
-        // has all of the leader's earlier entries.
-        let follows_unanimous_leader = raft.leader_id != 0
-            && self.unanimous_election_term == Some(raft.term)
-            && self.granted_vote == Some((raft.term, raft.leader_id))
-            && log.term(log.last_index()) == Some(raft.term);
-
-        if has_caught_up || follows_unanimous_leader {
+        if self.has_reached_recovery_target() || self.follows_unanimous_leader() {
             self.recover()?;
         }
         Ok(())
+    }
+
+    /// Whether this member has committed and persisted its log up to the target that the leader
+    /// named in its rejoin response.
+    fn has_reached_recovery_target(&self) -> bool {
+        let Some((target_index, target_term)) = self.recovery_target else {
+            return false;
+        };
+        let log = self.log();
+        if self.raw_node.raft.raft_log.committed < target_index || log.persisted() < target_index {
+            return false;
+        }
+
+        let has_lost_votes = self.data_loss_state() == RaftMemberDataLossState::Empty;
+        if !has_lost_votes {
+            return true;
+        }
+
+        // This member has lost its votes, so the leader has proposed a new entry to serve as the
+        // target. Check that the entry at the target index is still from that leader's term. If the
+        // entry has been compacted away, check the term of the log's base instead.
+        log.term(target_index.max(log.base().index)) == Some(target_term)
+    }
+
+    /// Whether this member follows a leader that was elected unanimously. The member must have
+    /// voted for that leader since the member last started, and must have all of the leader's
+    /// entries from earlier terms. That is enough to recover, because no member had more entries
+    /// than the winner of a unanimous election.
+    fn follows_unanimous_leader(&self) -> bool {
+        let raft = &self.raw_node.raft;
+        let log = self.log();
+        raft.leader_id != 0
+            && self.unanimous_election_term == Some(raft.term)
+            && self.granted_vote == Some((raft.term, raft.leader_id))
+            && log.term(log.last_index()) == Some(raft.term)
     }
 }

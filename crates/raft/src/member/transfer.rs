@@ -4,13 +4,14 @@ use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::gate::RaftProposalRejection;
 
-/// The number of ticks (1 s) after an election until the new leader first offers the leadership to
-/// the preferred member.
+/// After an election, the new leader waits for this many ticks (1 s) before it first offers the
+/// leadership to the preferred member.
 pub(super) const FIRST_OFFER_TICKS: u64 = 50;
-/// The ticks until the leadership is offered again after a member was not ready for it: 140 ms.
+/// If a member was not ready to take over the leadership, the leader offers the leadership again
+/// after this many ticks (140 ms).
 pub(super) const OFFER_RETRY_TICKS: u64 = 7;
-/// The ticks until the leadership is offered again after the preferred member failed to take over:
-/// 10 s.
+/// If the preferred member has failed to take over the leadership, the leader offers the leadership
+/// again after this many ticks (10 s).
 pub(super) const FAILED_TAKEOVER_RETRY_TICKS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +59,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// The ticks within which the successor must have all entries. The group accepts no messages in
-    /// the meantime.
+    /// How many ticks a leadership transfer waits for the successor to receive all entries. The
+    /// group accepts no messages in the meantime.
     fn drain_ticks(&self) -> u64 {
         self.election_ticks() / 4
     }
@@ -86,8 +87,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Returns the member to which this leader offers the leadership on its own initiative.
-    /// Normally this is the preferred leader. If this member is not eligible to lead, it is the
-    /// default successor.
+    /// Normally that member is the preferred leader. If this leader is itself no longer eligible to
+    /// lead, that member is the default successor.
     pub(super) fn transferee(&self) -> Option<u64> {
         match self.ineligible_to_lead_since_tick {
             Some(_) => self.successor(),

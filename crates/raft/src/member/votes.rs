@@ -10,9 +10,9 @@ use super::{LEADERLESS_ELECTION_TICKS, RaftMember, RaftMemberError};
 use crate::entry::{HardStateStore, RaftEntryLog};
 use crate::message::{RaftPeerMessage, RaftPeerMessageType};
 
-/// A voter that is still recovering may not acknowledge entries. If the other voters are not a
-/// majority, the leader steps down after this many ticks (1 s). Recovering voters can still take
-/// part in the next election.
+/// How many ticks (1 s) a leader may go without a majority of recovered voters before it steps
+/// down. Voters that are still recovering may not acknowledge entries, but they can take part in
+/// the next election.
 const UNRECOVERED_TICKS: u64 = 50;
 /// A member that loses the connection to its leader campaigns after a random delay of up to this
 /// many ticks, so that two members rarely campaign at once.
@@ -28,9 +28,11 @@ pub(super) struct VoteTally {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Reports that the connection to the member `id` broke. If that member was the leader, this
-    /// member campaigns soon, unless another message from the leader arrives. If this member is the
-    /// leader, it does not offer the leadership to `id` until a message from `id` arrives.
+    /// Reports that the connection to the member `id` broke.
+    ///
+    /// If `id` was the leader, this member campaigns soon, unless another message from the leader
+    /// arrives first. If this member is the leader, it does not offer the leadership to `id` until
+    /// a message from `id` arrives.
     pub fn peer_lost(&mut self, id: u64) {
         let jitter = 1 + self.next_random() % MAX_CAMPAIGN_DELAY_TICKS;
         let election_ticks = self.election_ticks() as usize;
@@ -39,8 +41,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.report_unreachable(id);
             self.last_heard_tick_by_peer.remove(&id);
         } else if raft.leader_id == id && raft.election_elapsed < election_ticks {
-            // Treat the minimum election timeout as elapsed, so that this member campaigns after
-            // only the random jitter.
+            // Treat the minimum election timeout as elapsed, so that this member waits only for the
+            // random jitter before it campaigns.
             raft.election_elapsed = election_ticks;
             self.random_election_timeout_ticks = election_ticks + jitter as usize;
             raft.set_randomized_election_timeout(self.random_election_timeout_ticks);
@@ -52,9 +54,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// because the library's generator cannot be seeded, and because the library does not draw a
     /// new timeout for each campaign.
     ///
-    /// While no leader is known, the minimum timeout should be only [`LEADERLESS_ELECTION_TICKS`].
-    /// The library supports just one minimum timeout, so the difference between the two is treated
-    /// as already elapsed.
+    /// While no leader is known, the minimum timeout should be shorter than usual, namely
+    /// [`LEADERLESS_ELECTION_TICKS`]. The library supports just one minimum timeout. So this
+    /// function shortens the wait by treating the difference from the usual minimum as already
+    /// elapsed.
     pub(super) fn randomize_election_timeout(&mut self, has_timer_fired: bool) {
         let election_ticks = self.election_ticks() as usize;
         let raft = &self.raw_node.raft;
@@ -82,27 +85,15 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// Counts a vote that was granted to this member.
     ///
-    /// A member that may have lost data is *recovering*. If neither the voter nor this member is
-    /// recovering, the vote is passed to the Raft library at once. Otherwise the vote is deferred
-    /// until all voters have granted their votes.
+    /// A member is *recovering* if it may have lost data. Such a member may have forgotten entries
+    /// or earlier votes, so a majority that includes it is not safe. Only a unanimous election is
+    /// safe then. So if the voter or this member is recovering, the vote is deferred until all
+    /// voters have granted their votes. Any other vote is passed to the Raft library at once.
     pub(super) fn count_vote(&mut self, response: RaftPeerMessage) -> Result<(), RaftMemberError> {
-        let raft = &self.raw_node.raft;
-        // Ignore the vote unless it comes from a voter and belongs to the current election. A
-        // pre-vote carries the next term, not the current term. A member that has already become
-        // leader still counts late votes, because they can make its election unanimous.
-        let is_current_election = match response.kind {
-            RaftPeerMessageType::PreVoteResponse => {
-                raft.state == StateRole::PreCandidate && response.term == raft.term + 1
-            }
-            _ => {
-                raft.term == response.term
-                    && matches!(raft.state, StateRole::Candidate | StateRole::Leader)
-            }
-        };
-        if !is_current_election || !raft.prs().conf().voters().contains(response.from) {
-            // It is safe to hide this response from the Raft library too. The library would react
-            // only to a newer term, and a granted vote never carries a term that this member has
-            // not asked for.
+        if !self.is_vote_in_current_election(&response) {
+            // Ignore the vote. The Raft library need not see it either: the library would react
+            // only to a newer term, and a granted vote always carries a term that this member has
+            // asked for.
             return Ok(());
         }
 
@@ -116,28 +107,24 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             };
         }
 
-        let are_both_recovered = self.is_recovered() && !response.is_sender_recovering;
+        let is_neither_recovering = self.is_recovered() && !response.is_sender_recovering;
         self.votes.granted_by.insert(response.from);
-        let is_unanimous = raft
-            .prs()
-            .conf()
-            .voters()
-            .ids()
-            .iter()
-            .all(|id| id == self.id || self.votes.granted_by.contains(&id));
+        let is_unanimous = self.have_all_voters_granted();
 
+        // Remember a unanimous election. Pre-votes elect nobody, so they do not count for this.
         if is_unanimous && response.kind == RaftPeerMessageType::VoteResponse {
             self.unanimous_election_term = Some(response.term);
         }
 
-        // Once all voters agree, the deferred votes take effect too.
-        let vote = to_raft(response, &[], None);
+        let (entries, snapshot) = (&[], None);
+        let vote = to_raft(response, entries, snapshot);
         if is_unanimous {
+            // All voters agree, so the deferred votes take effect too.
             for deferred_vote in std::mem::take(&mut self.votes.deferred_vote_responses) {
                 self.step_raft(deferred_vote)?;
             }
-        }
-        if are_both_recovered || is_unanimous {
+            self.step_raft(vote)?;
+        } else if is_neither_recovering {
             self.step_raft(vote)?;
         } else {
             self.votes.deferred_vote_responses.push(vote);
@@ -145,12 +132,35 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         Ok(())
     }
 
-    /// Makes the leader step down if, for [`UNRECOVERED_TICKS`], so many voters have been
-    /// recovering that the others are not a majority.
+    /// Whether a granted vote or pre-vote belongs to the current election, and comes from a voter.
+    fn is_vote_in_current_election(&self, response: &RaftPeerMessage) -> bool {
+        let raft = &self.raw_node.raft;
+        let is_current = if response.kind == RaftPeerMessageType::PreVoteResponse {
+            // A pre-vote carries the next term, not the current term.
+            raft.state == StateRole::PreCandidate && response.term == raft.term + 1
+        } else {
+            // A leader still counts late votes, because they can make its election unanimous.
+            raft.term == response.term
+                && matches!(raft.state, StateRole::Candidate | StateRole::Leader)
+        };
+        is_current && raft.prs().conf().voters().contains(response.from)
+    }
+
+    /// Whether all other voters have granted their votes in the current tally.
+    fn have_all_voters_granted(&self) -> bool {
+        let voter_ids = self.raw_node.raft.prs().conf().voters().ids();
+        voter_ids
+            .iter()
+            .all(|id| id == self.id || self.votes.granted_by.contains(&id))
+    }
+
+    /// Makes the leader step down if the recovered voters have not formed a majority for
+    /// [`UNRECOVERED_TICKS`].
     ///
-    /// Recovering voters may not acknowledge entries, so such a leader can commit nothing, and no
-    /// voter can recover under it. A new election resolves this. A candidate that gets the votes of
-    /// all voters has the best log, so the voters can then recover.
+    /// Recovering voters may not acknowledge entries, so such a leader can commit nothing. No voter
+    /// can finish recovering under such a leader either. A new election ends this deadlock: a
+    /// candidate that gets the votes of all voters has the most up-to-date log, so the voters can
+    /// then recover.
     pub(super) fn step_down_without_recovered_quorum(&mut self) -> Result<(), RaftMemberError> {
         let voters = &self.conf().voters;
         let recovered_count = voters
@@ -163,7 +173,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.last_quorum_tick = self.ticks_since_start;
             let term = self.raw_node.raft.term;
             self.raw_node.raft.become_follower(term, raft::INVALID_ID);
-            self.advance(None)?;
+            self.process_ready(None)?;
         }
         Ok(())
     }

@@ -233,8 +233,8 @@ fn a_machine_that_went_down_under_async_flush_does_not_vote_until_it_has_caught_
         panic!()
     };
 
-    // The third member gets none of the following messages. The other two members acknowledge the
-    // messages while these are only in their page caches.
+    // Isolate the third member, so that it gets none of the following messages. The other two
+    // members acknowledge those messages without having synced them to disk.
     world.isolate(third);
     for id in [leader, lost] {
         let mut disk = world.nodes[&id].disk.borrow_mut();
@@ -352,7 +352,8 @@ fn a_member_does_not_start_if_it_cannot_read_its_last_committed_entry() {
 #[test]
 fn a_follower_that_cannot_read_a_term_stops_and_keeps_its_entries() {
     use RaftPeerMessageType::{Append, Snapshot};
-    // The delayed message begins either with the unreadable entry or after it.
+    // A delayed Raft message will reach the follower. Its first entry is either the entry whose
+    // term cannot be read, or a later one.
     for (kind, is_behind) in [(Append, false), (Append, true), (Snapshot, false)] {
         let (mut world, leader) = group(3, true);
         let follower = others(&world, leader)[0];
@@ -553,7 +554,8 @@ fn a_successor_that_is_late_leaves_no_record_in_doubt() {
 fn a_handover_to_an_unresponsive_member_is_aborted() {
     let (mut world, leader) = group(3, true);
     let to = others(&world, leader)[0];
-    // The leader accepts the transfer request as soon as it knows that the target member is ready.
+    // Retry the leadership transfer until the leader accepts it. The leader does so as soon as it
+    // knows that the target member is ready.
     assert!((0..100).any(|_| {
         world.for_ms(20);
         world.member(leader).transfer(to).is_ok()
@@ -633,8 +635,9 @@ fn a_follower_campaigns_immediately_when_the_leaders_connection_closes() {
     assert!(quick as u64 >= GROUPS * 3 / 4, "{quick} of {GROUPS}");
 }
 
-/// A member with an empty volume does not know where the log begins. It refuses entries until a
-/// snapshot message has told it, so a lost snapshot message must be sent again.
+/// A member with an empty volume does not know where the log begins. It refuses entries until it
+/// has learned that from a snapshot message. So the leader must send the snapshot message again if
+/// it is lost.
 #[test]
 fn a_lost_snapshot_message_is_resent() {
     let (mut world, leader) = group(3, true);
@@ -648,9 +651,9 @@ fn a_lost_snapshot_message_is_resent() {
     world.heal();
 }
 
-/// Regression test: a member's clock shows an earlier time than it did in the member's previous
-/// session. Members that knew the previous session used to ignore that member's messages, even when
-/// it was the leader.
+/// Regression test: a member restarts with a clock that shows an earlier time than in its previous
+/// session. The other members, which knew the previous session, used to ignore the restarted
+/// member's messages, even when it was the leader.
 #[test]
 fn a_member_whose_volume_was_lost_and_whose_clock_went_back_is_not_ignored() {
     let mut plan = SimConfig::quiet(3, true);

@@ -27,17 +27,17 @@ pub(crate) struct SimDisk {
     pub(crate) adopted: u64,
     /// The index up to which this log has been compared with the logs of the other members.
     pub(crate) compared: u64,
-    /// The last index that survives a crash of the process (`written`) or of the machine
-    /// (`flushed`).
+    /// The last index that survives a crash of the process. Similarly, `flushed` is the last index
+    /// that survives a crash of the machine.
     pub(crate) written: u64,
     pub(crate) flushed: u64,
     pub(crate) state: Option<Vec<u8>>,
-    /// Whether the member uses SYNC_FLUSH, with which only flushed entries are reported as
-    /// persisted.
+    /// Whether the member uses SYNC_FLUSH. If so, an entry is reported as persisted only after it
+    /// has been flushed.
     pub(crate) sync: bool,
     /// Whether the disk is full. A full disk accepts no appends and writes nothing.
     pub(crate) full: bool,
-    /// Every operation fails from now on.
+    /// Whether the disk is broken. On a broken disk, every operation fails.
     pub(crate) broken: bool,
     /// The index of an entry whose descriptor cannot be read.
     pub(crate) unreadable: Option<u64>,
@@ -80,7 +80,7 @@ impl SimDisk {
         self.frames.push((d, frame));
     }
 
-    /// A hash of everything up to this index.
+    /// Returns the hash of the whole log up to `index`.
     pub(crate) fn chain(&self, index: u64) -> u64 {
         self.chains.get(&index).copied().unwrap_or(0)
     }

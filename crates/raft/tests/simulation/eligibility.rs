@@ -83,7 +83,8 @@ fn a_member_with_a_full_disk_declines_to_lead_and_leaves_the_election_to_others(
         assert_eq!(world.member(leader).successor(), Some(third));
 
         world.kill(leader);
-        // With two full disks nothing can be committed, but consumers still need a leader.
+        // One of the two remaining members has a full disk, so nothing can be committed. The other
+        // member must still be elected, because consumers need a leader.
         let first = world
             .until(10_000, |w| elected(w).is_some())
             .then(|| elected(&world));
@@ -94,7 +95,8 @@ fn a_member_with_a_full_disk_declines_to_lead_and_leaves_the_election_to_others(
     }
 }
 
-/// A leader may ask a member to take over before it learns that the member has become ineligible.
+/// A leader may ask a member to take over without knowing yet that this member has become
+/// ineligible. The member must ignore such a request.
 #[test]
 fn an_ineligible_member_ignores_a_handover() {
     let (mut world, leader) = group(3, true);
@@ -295,7 +297,8 @@ fn acknowledgements_of_a_followers_lost_tail_do_not_count_towards_a_commit() {
     };
     assert!(world.until(1_000, acknowledged));
 
-    // This follower loses the message and returns without it.
+    // The follower that has acknowledged the message loses it in a power cut, and restarts without
+    // it.
     world.swallowed = Box::new(move |m| m.entries.iter().any(|e| e.index >= record));
     world.power_cut(loses);
     world.nodes[&loses].disk.borrow_mut().crash(end);

@@ -1,5 +1,6 @@
-//! Tests the limits on how much a leader reads and sends to catch up a returning member. The limits
-//! matter because producers have to wait while the leader does this work.
+//! Tests the limits on how much of the log a leader reads and sends to a member that is catching up
+//! after an absence. The limits matter because producers have to wait while the leader does this
+//! work.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -83,8 +84,8 @@ fn a_member_that_is_far_behind_gets_its_entries_a_few_messages_at_a_time() {
         while log_end(&world, late) < log_end(&world, leader) {
             assert!(world.now < returns_at + 2_000, "it does not catch up");
             world.for_ms(1);
-            // A burst may exceed the window by one message, because a heartbeat lets the leader
-            // send one more.
+            // A burst may exceed the flow control window by one append message, because a heartbeat
+            // allows the leader to send one such message beyond the window.
             let burst = sent.take();
             assert!(burst <= window + APPEND_BYTES, "{burst} bytes at once");
         }

@@ -76,7 +76,8 @@ impl InMemoryRaftGroup {
         self.messages = kept;
     }
 
-    /// Delivers everything until there is a leader, and all members may vote and acknowledge.
+    /// Advances time and delivers all messages until the group has a leader and all members may
+    /// vote and acknowledge entries. Returns the leader's id.
     fn settle(&mut self) -> u64 {
         for _ in 0..500 {
             for id in 1..=self.members.len() as u64 {
@@ -164,7 +165,8 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     group.deliver(|m| among(m, &[early, x]));
     group.messages.clear();
     group.tick(forgetful, ELECTION_TICKS);
-    // A leader notices that it has lost contact with the others only at its second quorum check.
+    // Tick the leader for two election timeouts, because it notices only at its second quorum check
+    // that it has lost contact with the other members.
     group.tick(leader, 2 * ELECTION_TICKS);
     group.messages.clear();
     group.tick(late, 2 * ELECTION_TICKS - 1);
@@ -175,7 +177,8 @@ fn a_vote_that_was_lost_with_its_volume_is_not_given_twice() {
     assert_ne!(first, second, "two leaders in one term");
 }
 
-/// A delayed vote request may predate a vote that the member has forgotten.
+/// A member that has lost its volume has forgotten its votes. A delayed vote request may be older
+/// than such a forgotten vote, so the member must ignore the request.
 #[test]
 fn an_empty_member_ignores_vote_requests_sent_before_it_lost_its_volume() {
     let mut group = InMemoryRaftGroup::new(3);

@@ -183,8 +183,8 @@ impl SimStats {
     }
 }
 
-/// A producer's message that awaits its acknowledgement. The message is acknowledged when the
-/// leader that appended it commits its frame, still in the same term.
+/// A producer's message that awaits its acknowledgement. A leader has appended the message. The
+/// message is acknowledged if that leader commits it within the same term.
 #[derive(Clone, Copy)]
 struct InFlightSend {
     id: u64,
@@ -206,8 +206,8 @@ pub(crate) struct SimNode {
     /// Whether the disk is crowded: it is too full to accept messages from clients, but the member
     /// can still write entries that it receives from the leader.
     crowded: bool,
-    /// Whether the member's last session ended uncleanly, so that entries that it acknowledged in
-    /// that session may be lost.
+    /// Whether the member's last session ended uncleanly. If so, the member may have lost entries
+    /// that it acknowledged in that session.
     unclean: bool,
     waiting: Vec<InFlightSend>,
     checked: u64,
@@ -237,7 +237,8 @@ enum SimEvent {
 pub(crate) struct Simulation {
     pub(crate) plan: SimConfig,
     pub(crate) random: SimRng,
-    /// A separate generator for decisions that must not affect the rest of the run.
+    /// A second random generator. Drawing from it leaves the main generator's sequence unchanged,
+    /// so it serves for decisions that must not affect the rest of the run.
     aside: SimRng,
     pub(crate) now: u64,
     /// How far the clock of a newly started member lags behind the simulated time, in milliseconds.
@@ -326,10 +327,10 @@ impl Simulation {
         self.events.insert((self.now + after, self.seq), event);
     }
 
-    /// Returns the membership in the property file of the member `id`: the last known members of
-    /// the group, plus `id` itself. The tool that changes a group's membership also updates the
-    /// property files, because a member with an empty volume has no other source for the
-    /// membership.
+    /// Returns the membership that the property file of the member `id` would list: the last known
+    /// members of the group, plus `id` itself. This models the tool that changes a group's
+    /// membership. The tool also updates the property files, because a member with an empty volume
+    /// has no other source for the membership.
     fn configured(&self, id: u64) -> Membership {
         let mut ids: BTreeSet<u64> = match self.newest_conf() {
             Some(conf) => conf.voters.into_iter().chain(conf.learners).collect(),
@@ -450,8 +451,8 @@ impl Simulation {
         self.doubt(id);
     }
 
-    /// Records that entries acknowledged in this session may be lost, unless the member uses
-    /// SYNC_FLUSH.
+    /// Records that the member may have lost entries that it acknowledged in its current session.
+    /// Does nothing if the member uses SYNC_FLUSH.
     fn doubt(&mut self, id: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.unclean |= !node.disk.borrow().sync;
@@ -787,8 +788,9 @@ impl Simulation {
             SimEvent::Restart(id) => {
                 if self.nodes[&id].member.is_none() && self.belongs(id) {
                     if self.random.permille(100) {
-                        // A user changes `flushDiskType`. The guarantees of the last session still
-                        // depend on the old value.
+                        // Simulate a user who changes `flushDiskType` before the restart. Whether
+                        // entries of the previous session may be lost still depends on the old
+                        // value.
                         let sync = &mut self.plan.sync[id as usize - 1];
                         *sync = !*sync;
                     }
@@ -806,7 +808,7 @@ impl Simulation {
 
     pub(crate) fn compact(&mut self, id: u64) {
         let member = self.member(id);
-        let limit = member.compactable();
+        let limit = member.applied_and_persisted_index();
         member.log_mut().0.borrow_mut().compact(limit);
         self.on(id, SimMember::compacted);
     }
@@ -916,7 +918,8 @@ impl Simulation {
             self.say(|_| format!("n{id} {now:?}"));
             if now.role == RaftRole::Leading && before.is_none_or(|b| b.role != RaftRole::Leading) {
                 self.check_acknowledged(id, now.term);
-                // An earlier leader may not know yet that it was replaced.
+                // Check what can be read from the other members. One of them may be an earlier
+                // leader that does not know yet that it was replaced.
                 for other in self.up().into_iter().filter(|&other| other != id) {
                     self.read(other);
                 }
@@ -1025,10 +1028,12 @@ impl Simulation {
         self.acknowledged.sort_unstable();
     }
 
-    /// Checks that the log of the member `id` contains every message that was acknowledged in a
-    /// term earlier than `before`, at the original index. Later terms are left out, because a
-    /// leader that has lost contact may learn that its first entry is committed long after other
-    /// members have become leader.
+    /// Checks the log of the member `id`. Every message that was acknowledged in a term earlier
+    /// than `before` must be in that log, at its original index.
+    ///
+    /// Later terms are not checked, because the member may be an outdated leader. A leader that has
+    /// lost contact may learn very late that its first entry is committed. By then, other members
+    /// may have led in later terms.
     fn check_acknowledged(&self, id: u64, before: u64) {
         let disk = self.nodes[&id].disk.borrow();
         for &(index, chain) in &self.acknowledged {
@@ -1100,7 +1105,7 @@ impl Simulation {
         let log = member.log();
         drop(disk);
         assert!(log.base().index <= log.persisted() && log.persisted() <= log.last_index());
-        assert!(member.compactable() <= log.persisted());
+        assert!(member.applied_and_persisted_index() <= log.persisted());
         assert!(node.told.index <= log.last_index());
     }
 
@@ -1248,9 +1253,9 @@ impl Simulation {
         standing != Some(RaftMemberDataLossState::Recovered) || node.unclean
     }
 
-    /// Whether a fault may make the member `id` lose acknowledged entries. Only a minority of the
-    /// voters may have lost entries at any time, and such a fault is allowed only while all members
-    /// agree on who the voters are.
+    /// Whether it is safe to inject a fault that makes the member `id` lose acknowledged entries.
+    /// Two conditions must hold. Even with this fault, only a minority of the voters may have lost
+    /// entries. And all members must agree on who the voters are.
     fn may_lose(&self, id: u64) -> bool {
         let Some(conf) = self.newest_conf() else {
             return false;
@@ -1373,9 +1378,10 @@ impl Simulation {
                         let id = self.leader().unwrap_or(id);
                         self.say(|_| format!("n{id} is cut off"));
                         self.isolate(id);
-                        // If the other members notice the isolation immediately, they elect a new
-                        // leader while the isolated member still considers itself the leader.
-                        // Without this step, few runs would have two such leaders at once.
+                        // Usually, let the other members notice the isolation immediately. They
+                        // then elect a new leader while the isolated member still considers itself
+                        // the leader. Without this step, few runs would have two such leaders at
+                        // once.
                         if self.aside.permille(800) {
                             for other in self.up().into_iter().filter(|&other| other != id) {
                                 self.lose_connection(other, id);

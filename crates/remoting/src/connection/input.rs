@@ -13,12 +13,12 @@ use super::MAX_RETAINED_BUFFER;
 /// Initial size of a read buffer. It is enough for a pull or a heartbeat.
 const READ_BUFFER: usize = 8 * 1024;
 
-/// When a single read fills the read buffer, the buffer grows, so that fewer reads are needed for a
-/// busy sender. This is the limit of that growth.
+/// The size up to which the read buffer grows for a busy sender. The buffer grows if a single read
+/// fills it and there is spare memory, so that fewer reads are needed.
 const READ_BUFFER_BUSY: usize = 128 * 1024;
 
-/// The read buffer of a connection. For a frame that does not fit, memory for the whole frame is
-/// reserved at once, so that a partly read frame can always be completed.
+/// The read buffer of a connection. If a frame does not fit into the buffer, memory for the whole
+/// frame is reserved at once. So a partly read frame can always be completed.
 pub(super) struct ConnectionReadBuffer {
     /// The input that has not been handled yet. It starts at a frame boundary. `advance` is never
     /// called on this buffer, so its capacity equals the size of its allocation.
@@ -81,9 +81,9 @@ impl ConnectionReadBuffer {
         self.memory.is_some()
     }
 
-    /// If this buffer holds reserved memory while it waits for the peer to send the rest of a
-    /// frame, returns the pool of that memory. Returns `None` if the buffer is empty, is not
-    /// charged to a pool, or is itself waiting for memory.
+    /// Returns the pool in which this buffer holds memory while it waits for the peer to send the
+    /// rest of a frame. Returns `None` if the buffer is empty, is not charged to a pool, or is
+    /// itself waiting for memory.
     pub(super) fn blocked_pool(&self) -> Option<&MemoryPool> {
         let is_blocked = !self.bytes.is_empty() && self.pending_reservation.is_none();
         if is_blocked {
@@ -93,9 +93,10 @@ impl ConnectionReadBuffer {
         }
     }
 
-    /// Grows the buffer, which is full, so that its first frame fits. A frame of more than
-    /// [`SMALL_BYTES`] first waits for memory from `pool`. The caller must have checked that the
-    /// frame does not exceed the maximum frame length.
+    /// Grows the full read buffer, so that the partly read frame at its start fits. For a frame of
+    /// more than [`SMALL_BYTES`], this method first waits until it can reserve the memory from
+    /// `pool`. The caller must have checked that the frame does not exceed the maximum frame
+    /// length.
     pub(super) fn poll_grow(&mut self, cx: &mut Context<'_>, pool: &MemoryPool) -> Poll<()> {
         let length_field = self.bytes.first_chunk().copied().unwrap_or_default();
         let frame_len = size_of::<u32>() + u32::from_be_bytes(length_field) as usize;
@@ -111,8 +112,10 @@ impl ConnectionReadBuffer {
 
         // Start to reserve the memory, or continue the reservation from an earlier poll.
         let reservation = self.pending_reservation.get_or_insert_with(|| {
-            // A connection whose responses are forwarded to clients has a pool of its own. On such a
-            // connection, a large frame also waits until the previous large frame has been forwarded.
+            // If this connection reads responses that are forwarded to clients, it uses the pool of
+            // its `forwarded_response_budget` instead of `pool`. A frame of more than `LARGE_BYTES`
+            // then also takes a lock, which is held until the frame has been forwarded. That way,
+            // the large frames for a slow client cannot fill the pool.
             let (pool, large_frame_lock) = match self.forwarded_response_budget.clone() {
                 Some(budget) => (
                     budget.pool,
@@ -121,17 +124,17 @@ impl ConnectionReadBuffer {
                 None => (pool.clone(), None),
             };
             Box::pin(async move {
-                let permit = match large_frame_lock {
+                let large_frame_guard = match large_frame_lock {
                     Some(large_frame_lock) => Some(large_frame_lock.lock_owned().await),
                     None => None,
                 };
-                (pool.reserve(frame_len).await, permit)
+                (pool.reserve(frame_len).await, large_frame_guard)
             })
         });
 
-        let (memory, permit) = ready!(reservation.as_mut().poll(cx));
+        let (memory, large_frame_guard) = ready!(reservation.as_mut().poll(cx));
         self.reallocate(frame_len, Some(memory));
-        self.large_response_forward_permit = permit;
+        self.large_response_forward_permit = large_frame_guard;
         Poll::Ready(())
     }
 

@@ -88,9 +88,9 @@ impl ConnectionWriteQueue {
         }
     }
 
-    /// Frees `tail` if it is empty and not worth keeping, because it is very large or memory is
-    /// scarce. Then charges the capacity of `tail` to the memory budget. A capacity of up to
-    /// `SMALL_BYTES` is neither freed nor charged.
+    /// Frees `tail` if it is empty, and if it is very large or memory is scarce. Then charges the
+    /// capacity of `tail` to the memory budget. A `tail` with a capacity of up to `SMALL_BYTES` is
+    /// neither freed nor charged.
     fn trim_and_charge_tail(&mut self) {
         let is_spare = self.tail.is_empty() && self.tail.capacity() > SMALL_BYTES;
         if is_spare

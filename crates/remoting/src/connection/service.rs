@@ -14,7 +14,8 @@ use crate::http::ReadinessProbe;
 use crate::proxy_protocol::TrustedProxies;
 use crate::tls::TlsContext;
 
-/// The default memory budget of a server. Its request pool holds five frames of the maximum length.
+/// The default memory budget of a server. With this budget, the memory pool for requests holds five
+/// frames of the maximum length.
 const DEFAULT_BUDGET_BYTES: usize = 256 << 20;
 
 /// Limits of a server or a client.
@@ -27,10 +28,10 @@ pub struct ServerConfig {
     /// connection whose peer has not identified itself. If all peers have identified themselves,
     /// the new connection is closed at once. Default: 10,000.
     pub max_connections: usize,
-    /// Recognizes the request codes that other servers or administrators send. When clients have
-    /// used up their share of file descriptors, a few extra connections are still accepted. An
-    /// extra connection stays open only if its first request has such a code. Default: no extra
-    /// connections are accepted.
+    /// A function that returns whether a request code is one that other servers or administrators
+    /// send. When clients have used up their share of file descriptors, the server still accepts a
+    /// few extra connections. An extra connection stays open only if its first request has such a
+    /// code. Default: no extra connections are accepted.
     pub is_server_request: Option<fn(i32) -> bool>,
     /// A connection is closed if no byte was transferred for this long, or if a frame is still
     /// incomplete after this time. Default: 120 s, as upstream.
@@ -45,24 +46,26 @@ pub struct ServerConfig {
     /// is read only once memory for it has been reserved from this pool. The response body then
     /// holds that reservation. Default: none.
     pub forwarded_response_pool: Option<MemoryPool>,
-    /// Whether a peer counts as identified only after it has presented a certificate, or after
-    /// [`Connection::set_identified`] is called. If false, a peer counts as identified after any
-    /// request. Default: false.
+    /// Whether peers must authenticate in order to count as identified. If true, a peer is
+    /// identified once it has presented a certificate, or once [`Connection::set_identified`] is
+    /// called. If false, a peer is identified after any request. Default: false.
     pub requires_authentication: bool,
     /// When a connection has more unsent output than this, the server stops reading from it.
     /// Default: 1 MiB.
     pub outbox_backpressure_bytes: usize,
     /// The amount of unsent output above which the connection is closed. Default: 64 MiB.
     pub outbox_hard_limit_bytes: usize,
-    /// How long queued output is still written after a shutdown was requested. Default: 1 s.
+    /// How long a connection continues to write its queued output after a shutdown was requested.
+    /// Default: 1 s.
     pub shutdown_linger: Duration,
     /// Certificates, if connections with TLS are accepted. Default: none.
     pub tls: Option<Arc<TlsContext>>,
     /// Whether this port refuses connections without TLS. Default: as `tls.server.mode` says.
     pub requires_tls: Option<bool>,
-    /// Set if connections may begin with a header of the PROXY protocol. Default: none.
+    /// If set, any connection may begin with a PROXY protocol header. The address in the header is
+    /// used only if the connection comes from one of these proxies. Default: none.
     pub proxy_protocol: Option<TrustedProxies>,
-    /// Set if the port also answers `GET /readyz`. Default: none.
+    /// The probe with which this port also answers `GET /readyz`. Default: none.
     pub readiness: Option<Arc<dyn ReadinessProbe>>,
 }
 
@@ -111,8 +114,8 @@ pub trait RemotingService: Send + Sync + 'static {
         out: &mut BytesMut,
     );
 
-    /// Called once after the last complete frame of a read, for work that concerns all frames of
-    /// that read.
+    /// Called once after all complete frames from one socket read have been handled. Use it for
+    /// work that concerns all of those frames.
     fn batch_end(
         &self,
         _connection: &Arc<Connection>,
@@ -121,15 +124,17 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
-    /// Returns the time at which [`Self::on_timer`] is due, or `None` if the service has no
-    /// requests set aside. Called after each [`Self::batch_end`].
+    /// Returns the time at which [`Self::on_timer`] must be called, or `None` if the service has
+    /// not postponed any requests. This method is called after each [`Self::batch_end`].
     fn timer(&self, _local: &Self::ConnectionState) -> Option<Instant> {
         None
     }
 
-    /// Called when the time that [`Self::timer`] returned has come. This method may write
-    /// responses, as [`Self::request`] does, and [`Self::batch_end`] is called after it. As long as
-    /// a timer is set, this method is called even after [`Self::closed`], until the server stops.
+    /// Called at the time that [`Self::timer`] has returned. This method may write responses, as
+    /// [`Self::request`] does. [`Self::batch_end`] is called afterwards.
+    ///
+    /// The calls continue even after [`Self::closed`], for as long as a timer is set and the server
+    /// runs.
     fn on_timer(
         &self,
         _connection: &Arc<Connection>,
@@ -138,6 +143,7 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
-    /// Called once when a connection has ended, to release what belongs to it.
+    /// Called once when a connection has ended, so that the service can release that connection's
+    /// resources.
     fn closed(&self, _connection: &Arc<Connection>, _local: &mut Self::ConnectionState) {}
 }

@@ -440,8 +440,8 @@ async fn a_peer_that_does_not_read_gets_backpressure() {
     }
     rig.peer.write_all(&frames[..frames.len()]).await.unwrap();
 
-    // Wait until the service has stopped handling requests by itself. That must happen well before
-    // it has handled all of them.
+    // Wait until the service's request count stops growing. The count must stop long before the
+    // service has handled all requests.
     let mut seen = 0;
     loop {
         tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Reads certificates and keys, and decides which certificates of the other side are valid.
+//! Reads certificates and keys, and decides whether the certificate of a peer is valid.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -73,8 +73,8 @@ pub(super) fn server(
     }
 }
 
-/// Loads the server configuration for slaves and members of a replica group, which must all present
-/// a certificate.
+/// Loads the server configuration for connections from slaves and from members of a replica group.
+/// All these peers must present a certificate.
 pub(super) fn server_for_peers(
     settings: &TlsSettings,
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
@@ -91,39 +91,37 @@ fn load_server_config(
 ) -> Result<LoadedTlsConfig<ServerConfig>, TlsSetupError> {
     let provider = restricted_provider(settings)?;
 
-    // The server's own certificate is generated in test mode, and otherwise read from files.
-    let identity = if settings.test_mode {
-        self_signed_certificate(&provider)?
+    let (identity, expiry_unix_secs) = if settings.test_mode {
+        (self_signed_certificate(&provider)?, None)
     } else {
-        load_identity(&settings.server, &SERVER_SETTING_NAMES, &provider)?.ok_or(
+        let identity = load_identity(&settings.server, &SERVER_SETTING_NAMES, &provider)?.ok_or(
             TlsSetupError::Missing(
                 SERVER_SETTING_NAMES.certificate,
                 "tls.test.mode.enable=false",
             ),
-        )?
-    };
-    let expiry_unix_secs = if settings.test_mode {
-        None
-    } else {
-        identity.cert.first().and_then(|leaf| not_after(leaf))
+        )?;
+        let expiry_unix_secs = identity.cert.first().and_then(|leaf| not_after(leaf));
+        (identity, expiry_unix_secs)
     };
 
     // Choose how to treat client certificates: ask for none, verify them, or accept any.
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
-    let mut peer_server_verifier = None;
-    let builder = match client_auth {
-        ClientAuth::None => builder.with_no_client_auth(),
-        _ if verifies_clients => {
-            // `verifiers.servers` later tells whether a connecting peer is another server.
-            let verifiers = peer_verifiers(&settings.server, client_auth, provider)?;
-            peer_server_verifier = Some(verifiers.servers);
-            builder.with_client_cert_verifier(verifiers.clients)
-        }
-        _ => builder.with_client_cert_verifier(Arc::new(NoCertVerification {
+    let (builder, peer_server_verifier) = if client_auth == ClientAuth::None {
+        (builder.with_no_client_auth(), None)
+    } else if verifies_clients {
+        // `verifiers.servers` later tells whether a connecting peer is another server.
+        let verifiers = peer_verifiers(&settings.server, client_auth, provider)?;
+        (
+            builder.with_client_cert_verifier(verifiers.clients),
+            Some(verifiers.servers),
+        )
+    } else {
+        let accept_any = Arc::new(NoCertVerification {
             schemes: schemes(&provider),
             client_auth_mandatory: client_auth == ClientAuth::Require,
-        })),
+        });
+        (builder.with_client_cert_verifier(accept_any), None)
     };
 
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
@@ -269,7 +267,8 @@ pub fn verify_mutual(bundle: &ClientTlsPemBundle, now: i64) -> Result<(), TlsSet
         .map_err(|error| unusable(ca_path, error))?;
 
     // The chain is never empty, and begins with the leaf certificate.
-    let (leaf, intermediates) = (&chain[0], &chain[1..]);
+    let leaf = &chain[0];
+    let intermediates = &chain[1..];
     let no_ocsp_response: &[u8] = &[];
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.try_into().unwrap_or(0)));
 
@@ -545,35 +544,30 @@ fn not_after_der(certificate: &[u8]) -> Option<Vec<u8>> {
     yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|outer| {
             let not_after = outer.next().read_sequence(|body| {
-                // Skip the optional version, and then three fields: the serial number, the
-                // algorithm and the issuer.
-                let version = yasna::Tag::context(0);
-                body.read_optional(|reader| reader.read_tagged(version, |v| v.read_i64()))?;
-                for _ in 0..3 {
-                    body.next().read_der()?;
-                }
+                let version_tag = yasna::Tag::context(0);
+                let _version =
+                    body.read_optional(|reader| reader.read_tagged(version_tag, |v| v.read_i64()))?;
+                let _serial_number = body.next().read_der()?;
+                let _algorithm = body.next().read_der()?;
+                let _issuer = body.next().read_der()?;
 
                 let not_after = body.next().read_sequence(|validity| {
-                    validity.next().read_der()?; // skip `notBefore`
+                    let _not_before = validity.next().read_der()?;
                     validity.next().read_der()
                 })?;
 
-                // The parser requires that a sequence is read to its end. So skip the two remaining
-                // mandatory fields (the subject and its public key), and then up to three optional
-                // fields.
-                for _ in 0..2 {
-                    body.next().read_der()?;
-                }
-                for _ in 0..3 {
+                // The parser requires that a sequence is read to its end.
+                let _subject = body.next().read_der()?;
+                let _subject_public_key = body.next().read_der()?;
+                let max_optional_fields = 3;
+                for _ in 0..max_optional_fields {
                     body.read_optional(|reader| reader.read_der())?;
                 }
                 Ok(not_after)
             })?;
 
-            // Skip the signature algorithm and the signature.
-            for _ in 0..2 {
-                outer.next().read_der()?;
-            }
+            let _signature_algorithm = outer.next().read_der()?;
+            let _signature = outer.next().read_der()?;
             Ok(not_after)
         })
     })

@@ -11,9 +11,10 @@ const DEFAULT_FILE: &str = "/etc/rocketmq/tls.properties";
 /// The option that specifies the settings file.
 const FILE_KEY: &str = "tls.config.file";
 
-/// The settings that are security checks, each as its key and the value that enables the check. If
-/// the settings file enables a check, no `-D` option can disable it. This matches upstream, where
-/// the file overrides options for these keys (`TlsHelper.extractTlsConfigFromFile`).
+/// The settings that enable security checks. Each pair is a key, and the value of that key that
+/// enables the check. If the settings file enables a check, no `-D` option can disable it. This
+/// matches upstream, where the file overrides the options for these keys
+/// (`TlsHelper.extractTlsConfigFromFile`).
 const CHECKS: [(&str, &str); 4] = [
     ("tls.test.mode.enable", "false"),
     ("tls.server.need.client.auth", "require"),
@@ -110,9 +111,9 @@ pub struct TlsSettings {
     pub test_mode: bool,
     /// Whether clients need a certificate (`tls.server.need.client.auth`).
     pub client_auth: ClientAuth,
-    /// Whether other servers need a certificate even if clients do not. This applies to slaves,
-    /// members of a replica group, and brokers that register with a name server. This setting is
-    /// specific to RocketCluster.
+    /// Whether other servers must present a certificate, even if clients do not have to. The other
+    /// servers are slaves, members of a replica group, and brokers that register with a name
+    /// server. This setting is specific to RocketCluster.
     pub requires_cert_from_servers: bool,
     /// The permitted TLS versions, such as `TLSv1.3`. An empty list permits both 1.2 and 1.3.
     pub protocols: Vec<String>,
@@ -158,7 +159,8 @@ pub enum TlsSetupError {
         /// Description of what would have been accepted.
         expected: &'static str,
     },
-    /// A required key is not set. The fields are the missing key, and the setting that requires it.
+    /// A required key is not set. The first field is the missing key. The second field is the
+    /// setting that requires this key.
     #[error("{0} is not set, but {1} needs it")]
     Missing(&'static str, &'static str),
     /// None of the configured cipher suites is usable; the text lists the supported ones.
@@ -209,8 +211,9 @@ impl RawTlsSetting {
         }
     }
 
-    /// Parses a boolean strictly. Java reads everything but `true` as false, so a typo would
-    /// silently disable a check.
+    /// Parses a boolean, and rejects any text that is not a valid boolean. Java instead reads
+    /// everything but `true` as false. With Java's rule, a typo would silently disable a security
+    /// check.
     fn parse_bool(&self) -> Result<bool, TlsSetupError> {
         match self.value.to_ascii_lowercase().as_str() {
             "true" => Ok(true),
@@ -324,7 +327,7 @@ impl TlsSettings {
         let mut raw_settings = read_settings_file(file_option.or(file))?;
 
         // Append the options after the file's settings, because later settings override earlier
-        // ones. Skip the options that concern a security check that the file has enabled.
+        // ones. If the file has enabled a security check, skip any option with the same key.
         let protected_keys = enabled_checks(&raw_settings);
         for (key, value) in options {
             if !protected_keys.iter().any(|protected| key == protected) {

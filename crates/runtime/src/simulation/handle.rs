@@ -81,8 +81,8 @@ impl Runtime {
         &self.handle
     }
 
-    /// Enters the runtime. Use this only to create sockets and timers, which belong to the host in
-    /// a simulation.
+    /// Enters the runtime. Use this only to create sockets and timers. In a simulation, sockets and
+    /// timers belong to the simulated host rather than to a runtime.
     pub fn enter(&self) -> Option<EnterGuard<'_>> {
         self.native.as_ref().map(tokio::runtime::Runtime::enter)
     }

@@ -21,9 +21,9 @@ use tokio::task::JoinHandle;
 use self::process::ProcessState;
 use self::scheduler::Executor;
 
-/// A simulated machine that runs processes. The simulation never crashes the `turmoil` host itself.
-/// So the machine's clock keeps running, and the machine refuses connections to ports on which no
-/// process listens.
+/// A simulated machine that runs processes. The simulation kills processes, but never crashes the
+/// underlying `turmoil` host. So after a kill, the machine's clock keeps running, and the machine
+/// refuses connections to ports on which no process listens.
 #[derive(Clone, Debug)]
 pub struct Host(tokio::runtime::Handle);
 
@@ -75,7 +75,7 @@ impl Process {
     }
 
     /// Simulates a firewall that closes this process's connections to `peers`, and refuses new
-    /// connections to them. The list replaces that of an earlier call.
+    /// connections to these peers. `peers` replaces the list from any earlier call.
     pub fn reject(&self, peers: Vec<IpAddr>) {
         self.0.process.reject(peers);
     }

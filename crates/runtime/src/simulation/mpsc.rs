@@ -1,5 +1,5 @@
-//! The unbounded channel of [`std::sync::mpsc`], with the same semantics. A simulated thread that
-//! waits on it is suspended.
+//! An unbounded channel with the same semantics as the one in [`std::sync::mpsc`]. A simulated
+//! thread is suspended while it waits on the channel.
 
 pub use std::sync::mpsc::{RecvError, RecvTimeoutError, SendError, TryRecvError};
 use std::sync::{Arc, mpsc};

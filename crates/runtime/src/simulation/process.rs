@@ -50,8 +50,8 @@ impl ProcessState {
         }
     }
 
-    /// Returns whether a task may run now. If it may not, `task` is woken as soon as the task may
-    /// run.
+    /// Returns whether a task of this process may run now. If not, the waker `task` is stored, and
+    /// is woken as soon as the task may run.
     pub(super) fn admit(&self, task: &Waker) -> bool {
         match &mut *self.state.lock() {
             RunState::Running => return true,
@@ -97,8 +97,8 @@ impl ProcessState {
         *self.rejected_peers.lock() = peers;
     }
 
-    /// Calls `apply` on each socket of the process. A socket can be used only during a simulation
-    /// step of its host, so the calls happen in the next step.
+    /// Calls `apply` on each socket of the process. The calls are deferred to the next simulation
+    /// step of the process's host, because a socket can be used only during such a step.
     fn for_each_descriptor(self: &Arc<Self>, apply: impl Fn(&dyn ProcessSocket) + Send + 'static) {
         let process = Arc::clone(self);
         self.host.spawn(async move {

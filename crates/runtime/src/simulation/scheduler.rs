@@ -22,7 +22,8 @@ const STACK_BYTES: usize = 2 << 20;
 /// The minimum duration of a wait. Simulated time stands still while any task can run, so shorter
 /// waits could keep it from advancing.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// With a chance of one in this number, a woken task lets the other tasks run first.
+/// The simulation reorders tasks at random: on average once in this many wake-ups, a woken task
+/// lets the other tasks run first.
 const REORDER_ODDS: u8 = 8;
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -154,8 +155,9 @@ impl TaskContext {
         self.suspensions.update(|count| count + 1);
         let may_block = crate::context::MAY_BLOCK.replace(true);
         let is_driving = crate::context::IS_DRIVING.replace(false);
-        // SAFETY: a context is reached only from the body of its coroutine, or through `CURRENT`
-        // while that body runs. The body has set the pointer first, and its yielder outlives it.
+        // SAFETY: this task context is reachable only from the body of its own coroutine, either
+        // directly or through `CURRENT` while that body runs. The body sets the `yielder` pointer
+        // before doing anything else, and the yielder outlives the body.
         unsafe { &*self.yielder.get() }.suspend(progress);
         crate::context::MAY_BLOCK.set(may_block);
         crate::context::IS_DRIVING.set(is_driving);
@@ -304,8 +306,8 @@ impl Future for SimulatedTask {
 }
 
 impl Drop for SimulatedTask {
-    /// If an aborted task is blocked inside a poll, it first finishes that poll, and then drops its
-    /// future. At the end of the simulation, the task is leaked instead.
+    /// Handles the abort of a task that is blocked inside a poll. The task first finishes that
+    /// poll, and then drops its future. If the simulation has ended, the task is leaked instead.
     fn drop(&mut self) {
         if self.running.is_none() || self.is_orphan || !turmoil::in_simulation() {
             return;

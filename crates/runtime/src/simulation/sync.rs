@@ -70,8 +70,8 @@ impl<T> RwLock<T> {
 #[derive(Debug)]
 pub struct SimulatedThreadId;
 
-// SAFETY: the id of a simulated thread and the id of a real thread are both the address of a value
-// that lives as long as that thread.
+// SAFETY: the id of a thread, whether simulated or real, is the address of a value that lives as
+// long as that thread.
 unsafe impl GetThreadId for SimulatedThreadId {
     const INIT: Self = Self;
 

@@ -395,8 +395,8 @@ pub struct BrokerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption_budget: Option<DisruptionBudgetSpec>,
     /// Resource requests and limits of each broker. Default: requests of 100m CPU and 128Mi memory;
-    /// the memory limit is 1Gi, or four times config.memoryBudgetBytes or config.tailRingBytes if
-    /// that is larger.
+    /// the memory limit is the largest of three values: 1Gi, four times
+    /// config.memoryBudgetBytes, and four times config.tailRingBytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings for the broker pods.

@@ -78,8 +78,9 @@ pub struct RocketTopicSpec {
     /// keeps its setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order_placement: Option<OrderPlacement>,
-    /// How long after its last message a lite topic is removed, even if that message has not been
-    /// consumed. The value is rounded up to whole minutes, and the maximum is 30d. With 0s, lite
+    /// How long a lite topic is kept after it has received its last message. The broker then
+    /// removes the lite topic, even if its messages have not been consumed.
+    /// The value is rounded up to whole minutes, and the maximum is 30d. With 0s, lite
     /// topics never expire. Default: 0s for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lite_topic_expiration: Option<DurationSpec>,

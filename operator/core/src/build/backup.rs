@@ -18,11 +18,12 @@ use crate::validate::ValidatedClusterSpec;
 
 /// Where the init container mounts [`restore_config_map`].
 const RESTORED_DIR: &str = "/etc/restored";
-/// If the ConfigMap contains this key, the restore is done.
+/// A key of the restore ConfigMap. If the key is present, the restore is done.
 const RESTORED_KEY: &str = "done";
-/// The ConfigMap key that lists the numbers of the broker groups, separated by commas.
+/// The key of the restore ConfigMap that lists the numbers of the broker groups, separated by
+/// commas.
 pub const GROUPS_KEY: &str = "groups";
-/// The ConfigMap key that lists the member count of each group in [`GROUPS_KEY`].
+/// The key of the restore ConfigMap that lists the member count of each group in [`GROUPS_KEY`].
 pub const MEMBERS_KEY: &str = "members";
 /// Where the sidecar and the init container mount the Secret for the object store.
 const SECRET_DIR: &str = "/etc/s3";
@@ -58,11 +59,11 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         args.push(format!("--drill-dir={DRILL_DIR}"));
     }
 
-    let secret_and_volume = backup
-        .secret_ref
-        .as_ref()
-        .map(|secret| (&*secret.name, BACKUP_SECRET_VOLUME));
-    let mut container = container(cluster, BACKUP, args, secret_and_volume);
+    let credentials = backup.secret_ref.as_ref().map(|secret| ObjectStoreSecret {
+        name: &secret.name,
+        volume: BACKUP_SECRET_VOLUME,
+    });
+    let mut container = backup_tool_container(cluster, BACKUP, args, credentials);
     container.ports = Some(vec![ContainerPort {
         name: Some(PORT_NAME.to_owned()),
         container_port: BACKUP_PORT,
@@ -85,8 +86,7 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         volume_mount.read_only = Some(true);
     }
     if backup.drill.is_some() {
-        let read_only = None;
-        mounts.push(mount(DRILL_VOLUME, DRILL_DIR, read_only));
+        mounts.push(writable_mount(DRILL_VOLUME, DRILL_DIR));
     }
 
     Some(container)
@@ -110,9 +110,10 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
         format!("--to={STORE_DIR}"),
     ];
 
-    // `--unless` skips the restore if the given file exists. That file appears in the mounted
-    // ConfigMap once the initial restore is done. From then on, an empty volume is restored only if
-    // `--when-empty` allows it.
+    // `--unless` skips the restore if the given file exists. The file comes from a ConfigMap that
+    // is mounted below, and appears once the cluster's initial restore is done. `--when-empty`
+    // makes an exception: even then, the store is restored if no member of the broker's group has
+    // data.
     args.push(format!("--unless={RESTORED_DIR}/{RESTORED_KEY}"));
     if cluster.mode == ClusterMode::DLedger {
         args.push("--dledger".to_owned());
@@ -123,24 +124,23 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     args.extend(restore.at.iter().map(|at| format!("--at={at}")));
     args.extend(restore.backup.iter().map(|name| format!("--name={name}")));
 
-    let secret_and_volume = restore
-        .secret_ref
-        .as_ref()
-        .map(|secret| (&*secret.name, RESTORE_SECRET_VOLUME));
-    let mut container = container(cluster, RESTORE, args, secret_and_volume);
+    let credentials = restore.secret_ref.as_ref().map(|secret| ObjectStoreSecret {
+        name: &secret.name,
+        volume: RESTORE_SECRET_VOLUME,
+    });
+    let mut container = backup_tool_container(cluster, RESTORE, args, credentials);
     let mounts = container.volume_mounts.get_or_insert_default();
-    let read_only = Some(true);
-    mounts.push(mount(RESTORE, RESTORED_DIR, read_only));
+    mounts.push(read_only_mount(RESTORE, RESTORED_DIR));
     Some(container)
 }
 
 /// Returns the ConfigMap that tells the init containers which broker groups to restore from a
-/// backup. Later it also tells them that the restore is done. Returns `None` if the spec names no
-/// backup to restore from.
+/// backup, and later that the restore is done. Returns `None` if the spec names no backup to
+/// restore from.
 ///
-/// Once the restore is done, a master that loses its volume must not be restored again, because its
-/// slaves have newer messages than the backup. A ConfigMap carries this information because a
-/// change to the pod template would restart all brokers.
+/// The init containers must know that the restore is done. Otherwise a master that later loses its
+/// volume would be restored again, although its slaves have newer messages than the backup. The pod
+/// template cannot carry this information, because a change to it would restart all brokers.
 pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<ConfigMap> {
     let broker = &cluster.broker;
     // Only the presence of `restore` matters here, not its content.
@@ -165,7 +165,8 @@ pub(super) fn restore_config_map(cluster: &ValidatedClusterSpec) -> Option<Confi
         data.insert(RESTORED_KEY.to_owned(), String::new());
     }
 
-    let (component, group) = (None, None);
+    let component = None;
+    let group = None;
     let name = names::restore_config_map(&cluster.name);
     Some(ConfigMap {
         metadata: meta(cluster, name, component, group),
@@ -239,11 +240,17 @@ fn drill_volume(drill: &RestoreDrillSpec) -> Volume {
     }
 }
 
-fn mount(volume: &str, path: &str, read_only: Option<bool>) -> VolumeMount {
+fn read_only_mount(volume: &str, path: &str) -> VolumeMount {
+    VolumeMount {
+        read_only: Some(true),
+        ..writable_mount(volume, path)
+    }
+}
+
+fn writable_mount(volume: &str, path: &str) -> VolumeMount {
     VolumeMount {
         name: volume.to_owned(),
         mount_path: path.to_owned(),
-        read_only,
         ..VolumeMount::default()
     }
 }
@@ -259,15 +266,20 @@ fn resources(cluster: &ValidatedClusterSpec) -> ResourceRequirements {
     pod::resources(configured, "20m", "64Mi", limit)
 }
 
+/// The Secret with the object store's credentials.
+#[derive(Clone, Copy)]
+struct ObjectStoreSecret<'a> {
+    name: &'a str,
+    /// The name of the volume that contains the Secret.
+    volume: &'a str,
+}
+
 /// Builds a container that runs `rocketctl backup` with `args` on the broker's volume.
-///
-/// `secret` names the Secret with the object store's credentials, if there is one. The pair holds
-/// the Secret's name, and the name of the volume that contains the Secret.
-fn container(
+fn backup_tool_container(
     cluster: &ValidatedClusterSpec,
     name: &str,
     args: Vec<String>,
-    secret: Option<(&str, &str)>,
+    secret: Option<ObjectStoreSecret<'_>>,
 ) -> Container {
     // The Secret is passed both as files and as environment variables. When the Secret changes
     // later, Kubernetes updates only the files.
@@ -276,8 +288,7 @@ fn container(
         value: Some(SECRET_DIR.to_owned()),
         value_from: None,
     });
-    let read_only = Some(true);
-    let secret_mount = secret.map(|(_, volume)| mount(volume, SECRET_DIR, read_only));
+    let secret_mount = secret.map(|secret| read_only_mount(secret.volume, SECRET_DIR));
 
     // The Secret is optional, so that a missing Secret does not keep the pod from becoming ready.
     let env_from_secret = |secret_name: &str| EnvFromSource {
@@ -294,12 +305,12 @@ fn container(
         image_pull_policy: Some(cluster.pull_policy.as_str().to_owned()),
         args: Some(["backup".to_owned()].into_iter().chain(args).collect()),
         env: Some([pod_name()].into_iter().chain(secret_dir_env).collect()),
-        env_from: secret.map(|(secret_name, _)| vec![env_from_secret(secret_name)]),
+        env_from: secret.map(|secret| vec![env_from_secret(secret.name)]),
         resources: Some(resources(cluster)),
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
         security_context: Some(container_security()),
         volume_mounts: Some(
-            [mount(CLAIM, DATA_DIR, None)]
+            [writable_mount(CLAIM, DATA_DIR)]
                 .into_iter()
                 .chain(secret_mount)
                 .collect(),

@@ -48,8 +48,8 @@ pub fn name_server_conf(cluster: &ValidatedClusterSpec, ordinal: i32) -> String 
 
 const DELETE_TOPIC_WITH_REGISTRATION: &str = "deleteTopicWithBrokerRegistration";
 
-/// [`DYNAMIC_MARK`] with the newlines around it, so that a search does not match a value that ends
-/// with the same text.
+/// [`DYNAMIC_MARK`] with a newline before and after it. The newlines keep a search for the mark
+/// from matching a property value that ends with the same text.
 const DYNAMIC_LINE: &str = "\n# dynamic\n";
 
 /// Returns the `broker.conf` of one broker.
@@ -210,8 +210,8 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
 /// Returns the names in `scaleIn.lostBrokerGroups` whose groups have already been removed.
 ///
 /// The remaining brokers are told about a lost broker group only after that group has been removed.
-/// Until then, they do not take over the lost group's message groups (ordering keys), so messages
-/// with these keys keep waiting.
+/// Until then, the remaining brokers do not take over the ordering keys (message groups) that map
+/// to the lost broker group. Messages with these keys keep waiting.
 fn removed_lost_groups(cluster: &ValidatedClusterSpec) -> Vec<&str> {
     let broker = &cluster.broker;
     let exists = |name: &str| {
@@ -242,9 +242,9 @@ pub(crate) fn allows_writes(permission: Option<&String>) -> bool {
 
 const SLAVE_READ: &str = "slaveReadEnable";
 
-/// Returns the initial members of a dledger group, as `id-host:port` separated by `;`. Later
-/// membership changes go through requests to the leader, so a change to this list causes no
-/// restart.
+/// Returns the initial members of a dledger group, as `id-host:port` separated by `;`. Once the
+/// group runs, its membership is changed with requests to the leader. A change to this list
+/// therefore does not restart the brokers.
 fn peers(cluster: &ValidatedClusterSpec, group: i32) -> String {
     let peers: Vec<String> = (0..cluster.broker.replicas(group))
         .map(|ordinal| {

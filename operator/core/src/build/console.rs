@@ -35,7 +35,8 @@ pub(super) fn add(cluster: &ValidatedClusterSpec, objects: &mut super::DesiredKu
 
 /// Builds the console's Deployment.
 fn deployment(cluster: &ValidatedClusterSpec, console: &ValidatedConsoleSpec) -> Deployment {
-    let (cpu_request, memory_request) = ("10m", "32Mi");
+    let cpu_request = "10m";
+    let memory_request = "32Mi";
     let template = pod::template(&pod::PodTemplateParams {
         cluster,
         component: ClusterComponent::Console,

@@ -5,10 +5,11 @@
 //! group keeps its majority, and a master's node is not drained before its slave can serve the
 //! consumers.
 //!
-//! A drain must evict only one broker of a group at a time, and must not interrupt all groups at
-//! once. A single budget has to express both rules, because Kubernetes never evicts a pod that two
-//! budgets select. So if groups stop accepting messages when one of their brokers is down, two or
-//! three groups share each budget.
+//! There are two rules for a drain: it must evict only one broker of a group at a time, and it must
+//! not interrupt all groups at once. A single budget has to express both rules, because Kubernetes
+//! never evicts a pod that is selected by two budgets. The second rule matters if a group stops
+//! accepting messages while one of its brokers is down. In that case, two or three groups share
+//! each budget.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ use super::{ClusterComponent, LABEL_GROUP, LABEL_POD_NAME, meta, names, selector
 use crate::api::{ClusterMode, DataDurability};
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// Returns the lowest group number in the budget to which `group` belongs. That number identifies
-/// the budget.
+/// Returns the number that identifies the disruption budget of `group`. It is the lowest number
+/// among the groups that share this budget.
 ///
 /// If every group keeps accepting messages while one of its brokers is evicted, each group has its
 /// own budget. Otherwise, two or three groups share each budget.
@@ -168,9 +169,9 @@ fn stateful_set_budget(
     }
 }
 
-/// Adjusts the budget of one StatefulSet, so that pods that have been given up do not count towards
-/// the `limit` of unavailable pods. `given_up` says for each pod of the StatefulSet whether it has
-/// been given up.
+/// Adjusts the disruption budget of one StatefulSet for pods that are *given up*. Such pods are
+/// missing and are not expected to return, so they do not count towards the `limit` of unavailable
+/// pods. `given_up` has one flag for each pod of the StatefulSet.
 ///
 /// If `needs_majority` is set, the budget still protects a majority of all pods, including those
 /// that were given up. Giving up a pod does not lower the quorum.
@@ -187,8 +188,9 @@ fn exclude_given_up(
         return;
     }
 
-    // Let `limit` of the remaining pods be unavailable, but keep the majority. The budget never
-    // demands more pods than it would if none were given up.
+    // Allow `limit` of the remaining pods to be unavailable, but keep a majority of all pods
+    // available. However, never require more than `size - limit` pods, which is the requirement
+    // when no pod is given up.
     let majority = if needs_majority { size / 2 + 1 } else { 0 };
     let min_available = (size - missing - limit).max(majority.min(size - limit));
 
@@ -223,11 +225,14 @@ pub(crate) fn single_pod_budget(
     }
 }
 
-/// Extends a PodDisruptionBudget to cover all the broker groups in `groups`. `is_given_up` says
-/// whether a pod is missing and not expected to return.
+/// Extends a PodDisruptionBudget to cover all the broker groups in `groups`. The budget allows
+/// `max_unavailable` of their expected pods to be unavailable. A pod is *expected* unless the
+/// cluster is hibernated or the pod is given up. `is_given_up` says whether a pod is missing and
+/// will probably not return.
 ///
-/// The budget uses `minAvailable`. With `maxUnavailable`, Kubernetes would derive the total from
-/// the StatefulSets that currently have a pod, and so overlook a group whose pods are all gone.
+/// The limit is expressed as `minAvailable`. With `maxUnavailable`, Kubernetes would derive the
+/// total number of pods from the StatefulSets that currently have a pod, and so overlook a group
+/// whose pods are all gone.
 fn extend_to_groups(
     cluster: &ValidatedClusterSpec,
     budget: &mut PodDisruptionBudget,

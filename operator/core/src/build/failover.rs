@@ -26,7 +26,8 @@ fn owned_pairs<const N: usize>(pairs: [(&str, String); N]) -> Vec<(String, Strin
     pairs.map(|(key, value)| (key.to_owned(), value)).into()
 }
 
-/// Returns the keys of `namesrv.conf` that enable the controller. There are none without failover.
+/// Returns the keys of `namesrv.conf` that enable the controller. Returns no keys if the cluster
+/// does not use failover.
 pub(super) fn name_server_keys(
     cluster: &ValidatedClusterSpec,
     ordinal: i32,
@@ -43,9 +44,9 @@ pub(super) fn name_server_keys(
         ("controllerDLegerGroup", cluster.name.clone()),
         (CONTROLLER_PEERS, Vec::from_iter(peers).join(";")),
         ("controllerDLegerSelfId", names::member_id(ordinal)),
-        // The path contains the number of name servers, because failover may be enabled again with
-        // a different number. The name servers then form a new Raft group, which must not continue
-        // the old group's log.
+        // The store path contains the number of name servers. Failover may be disabled, and later
+        // enabled again with a different number of name servers. Those name servers form a new Raft
+        // group, which must not continue the old group's log.
         (
             "controllerStorePath",
             format!("{DATA_DIR}/controller-{count}"),
@@ -53,7 +54,8 @@ pub(super) fn name_server_keys(
     ])
 }
 
-/// Returns the keys of `broker.conf` that replace a fixed role when failover is enabled.
+/// Returns the keys of `broker.conf` that a broker with failover gets instead of the keys for a
+/// fixed role.
 pub(super) fn broker_keys(cluster: &ValidatedClusterSpec, ordinal: i32) -> Vec<(String, String)> {
     let role = match cluster.mode {
         ClusterMode::MasterSlaveSync => "SYNC_MASTER",
@@ -95,8 +97,9 @@ pub(super) fn broker_dynamic(
 /// `group` is `None`. Returns `None` if these servers do not use failover.
 ///
 /// The string is recorded with the pod settings, so the recorded settings change with each step of
-/// turning failover on or off. The operator then treats the step as a change that the user
-/// requested. It does not defer the step, as it would a change from a new operator version.
+/// turning failover on or off. The operator therefore treats the step as a change that the user
+/// requested. Otherwise it could mistake the step for a change from a new operator version, and
+/// defer it.
 pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Option<String> {
     match group.map(|group| cluster.failover.stage(group)) {
         Some(FailoverStage::Off) => None,

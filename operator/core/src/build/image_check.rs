@@ -1,5 +1,5 @@
-//! Test pods that verify a change before it reaches the servers: that an image can be pulled and
-//! run on the servers' nodes, and that the servers' pods would be able to start.
+//! Test pods that verify a change before it reaches the servers. They check that an image can be
+//! pulled and run on the servers' nodes, and that the servers' pods would be able to start.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{
@@ -34,10 +34,10 @@ pub(crate) fn image_check_pod(cluster: &ValidatedClusterSpec, set: &StatefulSet)
 /// the server pods of `template`, the test pod starts only if the user's Secrets and ConfigMaps
 /// exist and a node has enough room.
 ///
-/// The test pod only runs the image of the `last_good` settings with `--version`. The server's
-/// resources, placement and priority are copied only if they differ between `desired` and
-/// `last_good`.
-pub(crate) fn start_check_pod(
+/// `last_good` holds the last settings that are known to work. The test pod starts no server: it
+/// only runs the `last_good` image with `--version`. The test pod gets the server's resources,
+/// placement or priority only if `desired` changes that setting.
+pub(crate) fn build_start_check_pod(
     cluster: &ValidatedClusterSpec,
     template: &PodTemplateSpec,
     desired: &RevertibleSettings,
@@ -47,9 +47,9 @@ pub(crate) fn start_check_pod(
     let volumes = start_check_volumes(&server_pod, &desired.pod, &last_good.pod);
     let resources_changed = desired.resources != last_good.resources;
 
-    // Start from the spec of the pod that tests images, and keep only its first container. That
-    // container refers to all of the user's Secrets and ConfigMaps, so it cannot start while one is
-    // missing.
+    // Start from the spec of the pod that tests images, and keep only its first container. Make
+    // that container refer to all of the user's Secrets and ConfigMaps, so that it cannot start
+    // while one is missing.
     let mut spec = image_check_spec(cluster, template);
     spec.containers.truncate(1);
     if let Some((container, server_container)) = spec
@@ -66,22 +66,24 @@ pub(crate) fn start_check_pod(
     }
     spec.volumes = Some(volumes);
 
-    // Test a changed placement. A changed priority is tested only if the placement is unchanged.
+    // Test a changed placement. A changed priority is tested only if it comes without a change of
+    // placement or resources.
     let priority_changed = desired.pod.priority_class_name != last_good.pod.priority_class_name;
     if !has_same_placement(&desired.pod, &last_good.pod) {
         spec.affinity = server_pod.affinity;
         spec.topology_spread_constraints = server_pod.topology_spread_constraints;
     } else if priority_changed && !resources_changed {
-        // The priority is tested only with the small default resources. With the server's
-        // resources, a test pod of a higher priority could preempt the servers.
+        // The test pod has the small default resources here. With the server's resources, a test
+        // pod of a higher priority could preempt the servers.
         spec.priority_class_name = server_pod.priority_class_name;
     }
 
     check_pod(cluster, template, spec)
 }
 
-/// Returns the volumes of the test pod that `start_check_pod` builds. They keep that pod from
-/// starting until the user's Secrets and ConfigMaps exist.
+/// Returns the volumes of the test pod that checks whether servers could start with the `desired`
+/// settings. The volumes keep that pod from starting until the user's Secrets and ConfigMaps exist.
+/// `last_good` holds the last settings that are known to work.
 fn start_check_volumes(
     server_pod: &PodSpec,
     desired: &PodOverrides,
@@ -103,8 +105,9 @@ fn start_check_volumes(
         .filter(is_shareable_user_volume)
         .cloned();
 
-    // A missing Secret keeps a pod from starting if a volume refers to it, but not if it is only an
-    // image pull Secret. So each pull Secret that `last_good` does not have is mounted as a volume.
+    // The test must also fail if a new image pull Secret is missing. A missing pull Secret does not
+    // keep a pod from starting, but a missing Secret volume does. So add a volume for each pull
+    // Secret that `last_good` does not have.
     let pull_secret_volumes = desired
         .image_pull_secrets
         .iter()
@@ -131,7 +134,7 @@ fn start_check_mount(volume: &Volume) -> VolumeMount {
 }
 
 /// Copies into `container` the environment variables that refer to Secrets or ConfigMaps. The
-/// variables are taken from `pod` and from the additional containers of `pod`.
+/// variables are taken from `pod`, and from its init containers and sidecars.
 fn copy_env_references(container: &mut Container, pod: &PodOverrides) {
     let extra_containers = || pod.init_containers.iter().chain(&pod.sidecars);
     let is_reference = |env: &&EnvVar| {
@@ -169,7 +172,8 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
 
     // Users cannot set the resources of the test pod. It gets a CPU limit, because a ResourceQuota
     // in the namespace may require one.
-    let (cpu_request, memory_request) = ("10m", "32Mi");
+    let cpu_request = "10m";
+    let memory_request = "32Mi";
     let mut resources = pod::resources(None, cpu_request, memory_request, MEMORY_LIMIT_MIB);
     let limits = resources.limits.get_or_insert_default();
     limits.insert("cpu".to_owned(), Quantity("500m".to_owned()));
@@ -190,9 +194,9 @@ fn image_check_spec(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec) 
             ..Container::default()
         });
 
-    // The test pod runs on the same kind of node and with the same permissions as the servers. Of
-    // the affinity rules, only the node affinity is copied, because a pod anti-affinity could rule
-    // out every node.
+    // The test pod runs on the same kind of node and with the same permissions as the servers. So
+    // it gets their node affinity. It does not get their other affinity rules, because a pod
+    // anti-affinity could rule out every node.
     PodSpec {
         containers: containers.collect(),
         restart_policy: Some("Never".to_owned()),
@@ -227,7 +231,7 @@ fn check_pod(cluster: &ValidatedClusterSpec, template: &PodTemplateSpec, spec: P
         labels.insert(name.to_owned(), IMAGE_CHECK.to_owned());
     }
 
-    // Types of k8s-openapi always serialize.
+    // Serializing the types of k8s-openapi cannot fail.
     let content =
         serde_json::to_vec(&(&spec, &labels, &metadata_template.annotations)).unwrap_or_default();
     let name = names::image_check(&cluster.name, &config_hash(&content));

@@ -22,7 +22,7 @@ use crate::validate::ValidatedClusterSpec;
 
 const KEY: &str = "externalListeners";
 
-/// The suffixes of the names of a listener's container ports.
+/// A listener's container ports are named after the listener, followed by one of these suffixes.
 const MAIN: &str = "main";
 const FAST: &str = "fast";
 const GRPC: &str = "grpc";
@@ -87,8 +87,8 @@ pub(super) fn admitted_ports(cluster: &ValidatedClusterSpec) -> impl Iterator<It
 /// cluster has listeners.
 ///
 /// The value must match the ports of the pod, so it is set in the pod spec rather than in the
-/// configuration file. The file can change while a pod exists, and a container that restarts after
-/// a crash would then read the new value.
+/// configuration file. The file can change while a pod exists. A container that restarted after a
+/// crash would then read a value that no longer matches the pod's ports.
 pub(super) fn environment(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
@@ -127,9 +127,9 @@ pub fn listeners_of(pod: &PodSpec) -> Vec<ExternalListener> {
     listeners.unwrap_or_default().0
 }
 
-/// Builds the Services of a listener: one for the name servers, one for gRPC bootstrap if the
-/// listener has a `grpcBootstrapPort`, and one for each broker. A HostPort listener needs no
-/// Services.
+/// Builds the Services of a listener, which is an additional way for clients to reach the cluster.
+/// There is one Service for the name servers, one for gRPC bootstrap if the listener has a
+/// `grpcBootstrapPort`, and one for each broker. A HostPort listener needs no Services.
 pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) -> Vec<Service> {
     let service_type = match listener.r#type {
         ListenerType::NodePort => "NodePort",
@@ -180,11 +180,14 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
     for group in cluster.broker.group_numbers() {
         for ordinal in 0..cluster.broker.replicas(group) {
             let node_ports = numbered_ports(listener, group, ordinal);
-            // With `firstPort`, every broker is assigned its own ports. Only a broker that is being
-            // removed can lack them, and such a broker gets no Service.
-            if node_ports.is_none() && listener.first_port.is_some() {
+
+            // With `firstPort`, every broker is assigned its own node ports. `node_ports` is then
+            // `None` only for a broker that is being removed, and such a broker gets no Service.
+            let needs_numbered_ports = listener.first_port.is_some();
+            if needs_numbered_ports && node_ports.is_none() {
                 continue;
             }
+
             let service_ports = vec![
                 service_port("remoting", BROKER_PORT, MAIN, node_ports.map(|p| p.main)),
                 service_port("fast", BROKER_VIP_PORT, FAST, node_ports.map(|p| p.fast)),
@@ -224,7 +227,8 @@ fn derive_service(
         .into_iter()
         .flat_map(|broker| &broker.annotations);
     for (key, value) in listener.annotations.iter().chain(broker_annotations) {
-        // Skip an annotation that contains the host placeholder, unless a host is configured.
+        // An annotation's value may contain a placeholder for the host. Skip such an annotation if
+        // no host is configured.
         let needs_host = value.contains(HOST_PLACEHOLDER);
         if host.is_some() || !needs_host {
             let value = value.replace(HOST_PLACEHOLDER, host.unwrap_or_default());

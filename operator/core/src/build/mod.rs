@@ -35,7 +35,7 @@ pub use failover::{
     CONTROLLER_ADDRESSES, CONTROLLER_PEERS, ENABLE_CONTROLLER, ENABLE_CONTROLLER_MODE,
 };
 pub use image_check::IMAGE_CHECK;
-pub(crate) use image_check::{image_check_pod, start_check_pod};
+pub(crate) use image_check::{build_start_check_pod, image_check_pod};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
@@ -55,7 +55,7 @@ use crate::validate::{BrokerPool, ValidatedClusterSpec};
 
 /// Port of the name servers.
 pub const NAME_SERVER_PORT: i32 = 9876;
-/// Port of the controller in the name servers, with failover.
+/// Port of the failover controller, which runs inside the name servers if failover is enabled.
 pub const CONTROLLER_PORT: i32 = 9879;
 /// Main port of a broker.
 pub const BROKER_PORT: i32 = 10911;
@@ -83,30 +83,30 @@ pub const LABEL_CLUSTER: &str = "rocketcluster.io/cluster";
 pub const LABEL_GROUP: &str = "rocketcluster.io/group";
 /// The listener to which a Service belongs.
 pub const LABEL_LISTENER: &str = "rocketcluster.io/listener";
-/// The type of a listener's Service. It is repeated in a label, so that watches that read only
-/// metadata can see it. This label is always set together with [`LABEL_LISTENER`].
+/// The label that repeats the type of a listener's Service, so that watches that read only metadata
+/// can see the type. This label is always set together with [`LABEL_LISTENER`].
 pub const LABEL_LISTENER_TYPE: &str = "rocketcluster.io/listener-type";
 /// The kind of pod to which an object belongs: `namesrv`, `broker` or `console`.
 pub const LABEL_COMPONENT: &str = "rocketcluster.io/component";
 /// The label in which Kubernetes stores the name of a StatefulSet's pod.
 pub const LABEL_POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// The label in which Kubernetes stores the zone of a node. Newer versions copy it to the node's
-/// pods.
+/// The label in which Kubernetes stores the zone of a node. Newer versions of Kubernetes copy the
+/// label to the node's pods.
 pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 /// Marks the objects that the operator may delete when the spec no longer requires them.
 pub const LABEL_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Value of [`LABEL_MANAGED_BY`].
 pub const MANAGED_BY: &str = "rocketcluster-operator";
-/// The hash of a ConfigMap's content, for information only. The operator compares the hashes that
-/// the processes report instead.
+/// The annotation with the hash of a ConfigMap's content. It is for information only: the operator
+/// does not read it, but compares the hashes that the running processes report.
 pub const ANNOTATION_CONFIG_HASH: &str = "rocketcluster.io/config-hash";
 
 /// Marks a volume claim that may be deleted, because its broker group was drained, was given up, or
 /// never accepted messages.
 pub const ANNOTATION_RELEASED: &str = "rocketcluster.io/released";
-/// Records on a volume claim which storage class the spec requested when the claim was created. It
-/// is empty for the default class. Kubernetes or a restore may have given the claim a different
-/// class.
+/// The annotation that records which storage class the spec requested when a volume claim was
+/// created. The value is empty for the default class. The claim's actual class may differ, because
+/// Kubernetes or a restore may have chosen another class.
 pub const ANNOTATION_STORAGE_CLASS: &str = "rocketcluster.io/storage-class";
 /// Requests the restart of a pod. With `in-turn`, the pod restarts when the checks of a rolling
 /// restart allow it. With `now`, the checks are skipped.
@@ -164,7 +164,8 @@ pub struct DesiredKubeObjects {
     pub deployments: Vec<Deployment>,
     pub ingresses: Vec<Ingress>,
     /// The operator's record of each StatefulSet. [`crate::plan`] also stores each record in the
-    /// StatefulSet and in its ConfigMap, where the next reconcile reads it.
+    /// StatefulSet itself and in the StatefulSet's ConfigMap. The next reconcile reads the record
+    /// from there.
     pub records: StatefulSetRecords,
 }
 
@@ -190,8 +191,8 @@ impl DesiredKubeObjects {
 
 /// Builds all objects of a cluster.
 pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
-    // This function does not know the state of the pods, so the disruption budgets assume that
-    // every missing pod will return.
+    // A pod is *given up* if it is missing and is not expected to return. This function does not
+    // know the state of the pods, so it tells the disruption budgets that no pod is given up.
     let is_pod_given_up = |_pod: &str| false;
 
     // Begin with the objects of the name servers and of the cluster as a whole.
@@ -211,6 +212,8 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
         records: StatefulSetRecords::new(),
     };
 
+    // Each broker group has a ConfigMap, a headless Service, a Service per broker, and a
+    // StatefulSet.
     for group in cluster.broker.group_numbers() {
         objects.config_maps.push(broker_config_map(cluster, group));
         objects.services.push(broker_group_service(cluster, group));
@@ -224,8 +227,9 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             .push(stateful_set::broker(cluster, group));
     }
 
-    // The last loop below pairs each StatefulSet with the ConfigMap at the same index. The restore
-    // ConfigMap has no StatefulSet, so it must come after the ConfigMaps that have one.
+    // `config_maps` and `stateful_sets` are parallel lists so far, and the records at the end of
+    // this function rely on that. The restore ConfigMap has no StatefulSet, so it must come after
+    // the ConfigMaps that have one.
     objects
         .config_maps
         .extend(backup::restore_config_map(cluster));
@@ -375,8 +379,8 @@ pub fn labels(
     labels
 }
 
-/// Returns the labels by which pods are selected. They are part of every StatefulSet and can never
-/// change.
+/// Returns the labels by which pods are selected. These labels can never change, because they are
+/// part of every StatefulSet's selector.
 pub fn selector(
     cluster: &str,
     component: Option<ClusterComponent>,
@@ -499,7 +503,8 @@ fn broker_config_map(cluster: &ValidatedClusterSpec, group: i32) -> ConfigMap {
     )
 }
 
-/// Returns the dynamic keys that the operator sets in the running brokers of a group.
+/// Returns the names of the dynamic config keys that the operator sets in the running brokers of a
+/// group. A dynamic key takes effect without a restart.
 fn dynamic_keys(cluster: &ValidatedClusterSpec, group: i32) -> BTreeSet<String> {
     let pods = 0..cluster.broker.replicas(group);
     pods.map(|ordinal| names::broker_pod(&cluster.name, group, ordinal))
@@ -640,8 +645,8 @@ fn broker_service(cluster: &ValidatedClusterSpec, group: i32, ordinal: i32) -> S
         ("fast", BROKER_VIP_PORT),
         ("grpc", BROKER_GRPC_PORT),
     ];
-    // Name servers announce a master's replication port under this address, and Apache RocketMQ
-    // slaves connect to it.
+    // Name servers announce a master's replication port together with this Service's address.
+    // Apache RocketMQ slaves connect there, so the Service must expose that port.
     if cluster.mode != ClusterMode::DLedger {
         named_ports.push(("ha", BROKER_HA_PORT));
     }

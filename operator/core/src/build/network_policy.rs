@@ -19,8 +19,8 @@ use crate::validate::ValidatedClusterSpec;
 /// The label that Kubernetes sets on every namespace. Its value is the namespace's name.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 const DNS_PORT: i32 = 53;
-/// The port on which OpenShift's DNS pods listen. It must be allowed explicitly, because a
-/// NetworkPolicy applies to the target port of a Service.
+/// The port on which OpenShift's DNS pods listen. This port must be allowed explicitly, because a
+/// NetworkPolicy applies to a Service's target port, not to the port that clients connect to.
 const OPENSHIFT_DNS_PORT: i32 = 5353;
 
 /// Builds the NetworkPolicy, if the spec requests one.

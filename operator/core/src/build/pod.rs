@@ -139,18 +139,20 @@ pub(super) fn resources(
         }
     }
 
-    // Add a memory limit if the user has set none. A limit must not be lower than the request, so
-    // use the request if it exceeds the default limit.
-    let exceeds_default_limit = |request: &Quantity| {
-        size_bytes(&request.0)
-            .is_none_or(|bytes| bytes > u128::from(default_memory_limit_mib) * 1024 * 1024)
+    // Add a memory limit if the user has set none. Normally this is the default limit. But a limit
+    // must not be lower than the request. So if the request is higher than the default limit, or
+    // cannot be parsed, the request becomes the limit.
+    let default_limit_bytes = u128::from(default_memory_limit_mib) * 1024 * 1024;
+    let may_exceed_default_limit = |Quantity(text): &Quantity| match size_bytes(text) {
+        Some(bytes) => bytes > default_limit_bytes,
+        None => true,
     };
     let memory_request = resources
         .requests
         .as_ref()
         .and_then(|requests| requests.get("memory"));
     let limit = match memory_request {
-        Some(request) if exceeds_default_limit(request) => request.clone(),
+        Some(request) if may_exceed_default_limit(request) => request.clone(),
         _ => Quantity(format!("{default_memory_limit_mib}Mi")),
     };
     limits.entry("memory".to_owned()).or_insert(limit);
@@ -179,11 +181,11 @@ fn container(pod: &PodTemplateParams<'_>) -> Container {
         // and the operator shows that output in a condition. This is most useful for diagnosing an
         // invalid value in `config`.
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
-        startup_probe: (!is_console).then(|| probe(probe_port, "/startupz", 1, STARTUP_SECONDS)),
-        readiness_probe: Some(probe(probe_port, readiness_path, 2, 2)),
+        startup_probe: (!is_console).then(|| probe(probe_port, "/startupz", STARTUP_TIMING)),
+        readiness_probe: Some(probe(probe_port, readiness_path, READINESS_TIMING)),
         // Liveness must not depend on name servers, disk space or lag. Otherwise one common problem
         // would restart all brokers at once.
-        liveness_probe: Some(probe(probe_port, "/livez", 10, 6)),
+        liveness_probe: Some(probe(probe_port, "/livez", LIVENESS_TIMING)),
         security_context: Some(container_security()),
         volume_mounts: non_empty_list(volume_mounts(pod)),
         ..Container::default()
@@ -208,9 +210,9 @@ fn environment(pod: &PodTemplateParams<'_>) -> Vec<EnvVar> {
     }
     env.extend(listeners::environment(pod.cluster, pod.component));
 
-    // The port of the backup sidecar is passed in an environment variable, so that a broker learns
-    // the port only when its pod gets the sidecar. A changed configuration file would also reach
-    // the old pods, which have no sidecar.
+    // A broker must learn the port of the backup sidecar only once its pod has the sidecar. So the
+    // port is passed in an environment variable. A changed configuration file would also reach the
+    // old pods, which have no sidecar.
     if pod.component == ClusterComponent::Broker && pod.cluster.broker.backup.is_some() {
         env.push(EnvVar {
             name: environment_name("backupSidecarPort"),
@@ -303,16 +305,36 @@ pub(super) fn container_security() -> SecurityContext {
     }
 }
 
-fn probe(port: &str, path: &str, period_seconds: i32, failure_threshold: i32) -> Probe {
+/// How often a probe runs, and after how many failures in a row it counts as failed.
+#[derive(Clone, Copy)]
+struct ProbeTiming {
+    period_seconds: i32,
+    failure_threshold: i32,
+}
+
+const STARTUP_TIMING: ProbeTiming = ProbeTiming {
+    period_seconds: 1,
+    failure_threshold: STARTUP_SECONDS,
+};
+const READINESS_TIMING: ProbeTiming = ProbeTiming {
+    period_seconds: 2,
+    failure_threshold: 2,
+};
+const LIVENESS_TIMING: ProbeTiming = ProbeTiming {
+    period_seconds: 10,
+    failure_threshold: 6,
+};
+
+fn probe(port: &str, path: &str, timing: ProbeTiming) -> Probe {
     Probe {
         http_get: Some(HTTPGetAction {
             path: Some(path.to_owned()),
             port: IntOrString::String(port.to_owned()),
             ..HTTPGetAction::default()
         }),
-        period_seconds: Some(period_seconds),
+        period_seconds: Some(timing.period_seconds),
         timeout_seconds: Some(5),
-        failure_threshold: Some(failure_threshold),
+        failure_threshold: Some(timing.failure_threshold),
         ..Probe::default()
     }
 }
@@ -345,7 +367,8 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
         return None;
     }
 
-    // Matches the pods of this pod's component on a node. `group` narrows that to one broker group.
+    // Matches the pods of this pod's component that run on the same node. `group` narrows the match
+    // to one broker group.
     let node_term = |group: Option<i32>| PodAffinityTerm {
         label_selector: Some(LabelSelector {
             match_labels: Some(selector(&pod.cluster.name, Some(pod.component), group)),
@@ -363,37 +386,27 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
         pod_affinity_term: node_term(None),
     };
 
-    // A rule that is required is not repeated as a preference. `Required` means that a broker must
-    // avoid its own group, and that a name server must avoid its own component.
+    // A broker avoids the nodes of its own group most strongly, and then the nodes of all other
+    // brokers. A name server avoids the nodes of all other name servers.
+    //
+    // With `Required`, avoiding the own group (for a name server: the other name servers) is a hard
+    // rule at the end of this function, and so is not repeated as a preference.
     let is_required = pod.overrides.anti_affinity == AntiAffinity::Required;
     let is_broker = pod.group.is_some();
     let mut preferred = Vec::new();
-    if is_broker && !is_required {
-        preferred.push(avoid_own_group);
-    }
-    if is_broker || !is_required {
+    if is_broker {
+        if !is_required {
+            preferred.push(avoid_own_group);
+        }
         preferred.push(avoid_own_component.clone());
-    }
 
-    // Spread the masters over nodes and zones. With fixed roles, the masters are the pods with
-    // ordinal 0, so brokers prefer to avoid those pods.
-    //
-    // Slaves get the same preference, because all pods of a group share one template. Two masters
-    // still avoid each other most strongly, because the scheduler counts the preferences of both
-    // pods.
-    if is_broker && pod.cluster.mode != ClusterMode::DLedger {
-        let mut masters_by_node = avoid_own_component;
-        let selector = masters_by_node
-            .pod_affinity_term
-            .label_selector
-            .get_or_insert_default();
-        let labels = selector.match_labels.get_or_insert_default();
-        labels.insert(LABEL_ORDINAL.to_owned(), "0".to_owned());
-
-        let mut masters_by_zone = masters_by_node.clone();
-        masters_by_zone.weight = 25;
-        masters_by_zone.pod_affinity_term.topology_key = LABEL_ZONE.to_owned();
-        preferred.extend([masters_by_node, masters_by_zone]);
+        // Also keep the masters of different groups apart. That is impossible in dledger mode,
+        // where any pod may be the master.
+        if pod.cluster.mode != ClusterMode::DLedger {
+            preferred.extend(avoid_masters(avoid_own_component));
+        }
+    } else if !is_required {
+        preferred.push(avoid_own_component);
     }
 
     Some(Affinity {
@@ -404,6 +417,28 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
         }),
         ..Affinity::default()
     })
+}
+
+/// Takes the anti-affinity term `avoid_brokers`, and narrows it so that it selects only masters.
+/// Returns one such term for nodes and one for zones. With fixed roles, the masters are the pods
+/// with ordinal 0.
+///
+/// Slaves get the same terms, because all pods of a group share one template. Two masters still
+/// avoid each other more strongly than a master and a slave do, because the scheduler counts the
+/// terms of both pods.
+fn avoid_masters(avoid_brokers: WeightedPodAffinityTerm) -> [WeightedPodAffinityTerm; 2] {
+    let mut by_node = avoid_brokers;
+    let selector = by_node
+        .pod_affinity_term
+        .label_selector
+        .get_or_insert_default();
+    let labels = selector.match_labels.get_or_insert_default();
+    labels.insert(LABEL_ORDINAL.to_owned(), "0".to_owned());
+
+    let mut by_zone = by_node.clone();
+    by_zone.weight = 25;
+    by_zone.pod_affinity_term.topology_key = LABEL_ZONE.to_owned();
+    [by_node, by_zone]
 }
 
 /// Returns the constraint that spreads a broker group, or the name servers, across zones.

@@ -38,8 +38,10 @@ const ENV_ACCEPTED_CREDENTIALS: &str = "ROCKETMQ_OTHER_INNER_CLIENT_AUTHENTICATI
 /// Returns the TLS settings for a pod, or `None` if it needs no certificates.
 ///
 /// Servers need certificates whenever TLS is configured. The console needs certificates in two
-/// cases: if the servers reject plaintext, or if the console may change the cluster and the servers
-/// verify their peers.
+/// cases:
+///
+/// - The servers reject plaintext connections.
+/// - The servers verify their peers, and the console is allowed to change the cluster.
 fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&ValidatedTlsSpec> {
     let tls = cluster.security.tls.as_ref()?;
     let console_needs_tls =
@@ -47,9 +49,9 @@ fn tls(cluster: &ValidatedClusterSpec, component: ClusterComponent) -> Option<&V
     (component != ClusterComponent::Console || console_needs_tls).then_some(tls)
 }
 
-/// Returns whether the console may change the cluster. If so, the console needs a certificate,
-/// because name servers that verify their peers accept changes only from clients with a
-/// certificate.
+/// Returns whether the console is allowed to change the cluster. Such a console needs a client
+/// certificate if the name servers verify their peers, because those name servers accept changes
+/// only from clients with a certificate.
 fn console_allows_changes(cluster: &ValidatedClusterSpec) -> bool {
     cluster
         .console
@@ -138,8 +140,9 @@ pub(super) fn environment(
     variables
 }
 
-/// Returns the environment variables that pass the internal user's credentials from the operator's
-/// Secrets to a pod of `component`. There are no variables if the pod does not sign its requests.
+/// Returns the environment variables that give a pod of `component` the credentials with which it
+/// signs its own requests. The values come from the operator's Secrets. There are no variables if
+/// the pod does not sign its requests.
 fn credential_variables(
     cluster: &ValidatedClusterSpec,
     component: ClusterComponent,
@@ -152,9 +155,8 @@ fn credential_variables(
         .as_ref()
         .is_some_and(|console| console.sign_in && console.proxy.is_none());
 
-    // Each pair is the name of a variable, and the key in the Secret that holds its value. For
-    // servers, the variable's name is derived from a configuration key, as in
-    // `config::properties::environment_name`.
+    // Each pair is the name of a variable, and the key in the Secret that holds its value. The
+    // servers read such variables as configuration (see `config::properties::environment_name`).
     let secret_keys_by_variable: &[(&str, &str)] = match component {
         ClusterComponent::NameServer if controller_requires_signatures(cluster) => {
             &[(ENV_SIGNING_CREDENTIALS, CONTROLLER_USER)]
@@ -218,7 +220,8 @@ pub(super) fn operator_secret_env(cluster: &ValidatedClusterSpec) -> Option<EnvV
     })
 }
 
-/// Returns a variable that reads `key` from the internal Secret of a password generation. See
+/// Returns an environment variable whose value comes from `key` in the cluster's internal Secret.
+/// Each password generation has its own internal Secret, and `generation` selects one. See
 /// [`crate::security`].
 fn from_secret(
     cluster: &ValidatedClusterSpec,
@@ -300,7 +303,8 @@ pub fn requires_client_certificates(pod: &PodSpec) -> bool {
     arguments.any(|argument| argument == VERIFY_CLIENTS)
 }
 
-/// Returns which password generation the server in this pod signs with, and which it accepts.
+/// Returns the password generations of the server in this pod: the generation that it signs
+/// requests with, and the additional generation that it accepts, if any.
 pub fn password_rotation_of(pod: &PodSpec) -> Option<PasswordRotation> {
     let generation_in = |name: &str| {
         let mut variables = pod.containers.iter().flat_map(|c| c.env.iter().flatten());

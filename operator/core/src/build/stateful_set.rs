@@ -22,8 +22,8 @@ use crate::validate::{ValidatedClusterSpec, memory};
 
 /// The termination grace period of a name server. It only has to close its connections.
 const NAME_SERVER_GRACE_SECONDS: i64 = 30;
-/// Seconds that a broker has to unregister and flush, after `shutdownGracePeriodMs` and
-/// `shutdownDrainMs`.
+/// The time that a broker gets to unregister and flush when its pod stops, in seconds. The pod's
+/// grace period includes this time in addition to `shutdownGracePeriodMs` and `shutdownDrainMs`.
 const BROKER_GRACE_EXTRA_SECONDS: i64 = 10;
 const NAME_SERVER_MEMORY_LIMIT_MIB: u64 = 512;
 

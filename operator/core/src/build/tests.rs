@@ -138,7 +138,8 @@ fn config_files_of_a_master_and_its_slave() {
          traceOn=false\n";
     assert_eq!(objects.config_of("demo-broker-1-1").unwrap(), slave);
 
-    // Between the two modes, the keys that need a restart differ only in the master's file.
+    // Compare the config files of the asynchronous and the synchronous mode. Keys that need a
+    // restart may differ only in the master's file.
     let with_size = |file: &str| file.replace("traceOn", "totalReplicas=2\ntraceOn");
     assert_eq!(
         sync.config_of("demo-broker-1-0").unwrap(),
@@ -887,8 +888,9 @@ fn a_console_has_a_deployment_a_service_and_an_ingress_if_it_is_asked_for() {
     assert_eq!(policy["ingress"][3]["ports"][0]["port"], 8090);
 }
 
-/// Checks that each Service port leads to the port that the process is configured to listen on. The
-/// test follows the port through the pod spec and the NetworkPolicy to the config key.
+/// Checks that each Service port leads to the port on which the process listens. The test traces
+/// each port from the Service, through the pod spec and the NetworkPolicy, to the config key that
+/// sets it.
 #[test]
 fn the_services_of_a_listener_lead_to_its_own_ports() {
     let listeners = json!([
@@ -994,7 +996,7 @@ fn pod_specs(spec: Value) -> Vec<PodSpec> {
     servers.chain(console).chain(checks).flatten().collect()
 }
 
-/// The containers of a cluster that uses every kind of container.
+/// Returns the containers of a cluster that is configured so that every kind of container occurs.
 fn all_containers(image: Value) -> Vec<Container> {
     let broker = json!({"backup": {"to": "s3://b", "restoreWhenEmpty": true}});
     let pods =

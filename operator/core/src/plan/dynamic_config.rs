@@ -12,15 +12,17 @@ use crate::build::{
 use crate::keys;
 use crate::validate::ValidatedClusterSpec;
 
-/// Returns the dynamic config values that must be set in the running brokers, with one update for
-/// each broker that responds and has other values.
+/// Compares the spec's *dynamic* config, which brokers accept without a restart, with the values in
+/// the running brokers. Returns one update for each broker that responds and has other values.
 ///
-/// A key that was removed from the spec is reset to its default once. Keys that were never in the
-/// spec belong to the user and are not touched.
+/// If a key is not in the spec, there are two cases:
+/// - The key was *removed* from the spec. It is reset to its default once.
+/// - The key was never in the spec. It belongs to the user, and is not touched.
 ///
-/// To detect removed keys even after a restart of the operator, each broker group's record lists
-/// the keys that were set. This function keeps a removed key in the group's record in `objects` for
-/// as long as a broker may still have the key's old value.
+/// To tell these cases apart, the operator stores a *record* with each group's StatefulSet. The
+/// record lists the keys that the operator has set. `observed` has the current records, and
+/// `objects` has the next records. This function adds a removed key to the next record
+/// (`keep_recorded`) as long as a broker may still have the key's old value.
 pub(super) fn configure(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
@@ -88,8 +90,8 @@ pub(super) fn configure(
     updates
 }
 
-/// Keeps `removed_keys` in the record of a StatefulSet. The spec no longer has these keys, but a
-/// running broker may still have their old values.
+/// Keeps `removed_keys` among the dynamic config keys that the operator records for a StatefulSet.
+/// The spec no longer has these keys, but a running broker may still have their old values.
 fn keep_recorded<'a>(
     objects: &mut DesiredKubeObjects,
     stateful_set: &str,
@@ -102,9 +104,9 @@ fn keep_recorded<'a>(
     }
 }
 
-/// Holds back fences that the safety gate does not allow yet, by removing them from `updates`. A
-/// fence is a change that stops a broker from accepting messages. Returns why the first held fence
-/// has to wait.
+/// Removes from `updates` the fences that the safety gate does not allow yet. A *fence* is a config
+/// change that stops a broker from accepting messages. Returns the reason why the first of the
+/// removed fences has to wait.
 pub(super) fn hold_fences(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

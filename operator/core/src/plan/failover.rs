@@ -1,17 +1,18 @@
 //! Turns failover on and off in a running cluster, and decides when a master hands its role over to
 //! another broker.
 //!
-//! The records of the StatefulSets track the progress. Each step begins only when all pods are
-//! healthy and have their current settings, so only one group is interrupted at a time.
+//! The operator tracks its progress in the record that it keeps for each StatefulSet. Each step
+//! begins only when all pods are healthy and have their current settings, so only one group is
+//! interrupted at a time.
 //!
 //! To turn failover on, the name servers first start hosting the controller. Then all brokers of a
 //! group restart together. The group's first election waits for all its brokers, and picks the
 //! broker with the longest log.
 //!
-//! To turn failover off, the first broker of a group becomes the master, and the others restart as
-//! its slaves. Once none of the others can be elected any more, the first broker gets its fixed
-//! role, provided that it is still the master. If it is not, the group returns to failover. As the
-//! last step, the name servers stop hosting the controller.
+//! To turn failover off, the first broker of a group becomes the master, and the other brokers
+//! restart as its slaves. Once none of the slaves can be elected any more, the first broker gets
+//! its fixed role. If the first broker has lost the master role by then, the group returns to
+//! failover instead. As the last step, the name servers stop hosting the controller.
 //!
 //! Invariant: a fixed master never runs at the same time as an elected master, and it has every
 //! message of the last elected master.
@@ -31,8 +32,9 @@ use crate::build::{CONTROLLER_PEERS, ClusterComponent, ENABLE_CONTROLLER_MODE};
 use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
-/// Returns the value of `key` in the config file of a pod. Config files are applied before the
-/// record of their StatefulSet, so they may be newer than the record.
+/// Returns the value of `key` in the config file of a pod. The operator applies the config files of
+/// a StatefulSet before it updates its record of that StatefulSet. So a config file may be newer
+/// than the record.
 pub(super) fn file_value<'a>(
     observed: &'a ObservedCluster,
     set: &str,
@@ -44,7 +46,7 @@ pub(super) fn file_value<'a>(
     lines.find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// Whether a StatefulSet, its config files or its retained claims exist.
+/// Whether the StatefulSet `set` exists, or has left config files or retained claims behind.
 fn exists(observed: &ObservedCluster, set: &str) -> bool {
     observed.stateful_set(set).is_some()
         || observed.config_files.contains_key(set)
@@ -72,8 +74,8 @@ pub fn recorded_controllers(cluster: &str, observed: &ObservedCluster) -> Option
 }
 
 /// Returns the failover stage of a broker group. The stage is read from the record of the group's
-/// StatefulSet, or else from the retained volume claims. If no stage other than `Off` is recorded
-/// there, the config files decide, because they may be newer.
+/// StatefulSet, or else from the retained volume claims. If the recorded stage is missing or `Off`,
+/// the stage is derived from the config files, because they may be newer than the record.
 pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverStage {
     let has_failover_config =
         |ordinal| file_value(observed, set, ordinal, ENABLE_CONTROLLER_MODE).is_some();
@@ -83,8 +85,9 @@ pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverS
         .map(|r| r.failover_stage)
         .or_else(|| Some(observed.claim_record(set)?.failover_stage));
 
-    // `On` configures all brokers for failover, and `Leaving` only the first one. So the files of
-    // the first two brokers tell the stages apart.
+    // In the stage `On`, all brokers are configured for failover. In the stage `Leaving`, only the
+    // first broker is. So the config files of the first two brokers are enough to tell the stages
+    // apart.
     match stage_in_record.filter(|stage| *stage != FailoverStage::Off) {
         Some(stage) => stage,
         None if has_failover_config(1) => FailoverStage::On(DataDurability::Required),
@@ -93,61 +96,84 @@ pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverS
     }
 }
 
-/// Restores the recorded progress of failover in `cluster`:
-/// - the stage of each group;
+/// Completes `cluster`, which so far reflects only the spec, with the progress of turning failover
+/// on or off. Earlier reconciles have made that progress, which consists of:
+/// - the failover stage of each group;
 /// - whether any broker still sends unsigned requests;
-/// - the number of name servers that host the controller.
+/// - the number of name servers that host the controller. The controller elects the masters.
 ///
 /// Returns a refusal if the spec changes the number of name servers while failover is still
 /// requested. Otherwise returns `None`.
-pub(super) fn recall(
+pub(super) fn restore_progress(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
     let controller_count = recorded_controllers(&cluster.name, observed);
-    let is_new_cluster = !exists(observed, &names::name_server(&cluster.name));
+    restore_group_stages(cluster, observed, controller_count.is_some());
     let failover = &mut cluster.failover;
 
-    for group in cluster.broker.group_numbers() {
-        let stateful_set = names::broker_group(&cluster.name, group);
-        let stage = match recorded_stage(observed, &stateful_set) {
-            // The group has failover, and the spec asks for it. At most the data durability
-            // differs, and running brokers can change that. So go straight to the wanted stage.
-            FailoverStage::On(_) | FailoverStage::Leaving if failover.is_wanted() => {
-                failover.wanted
-            }
-            // A new group skips the rollout and starts in the wanted stage. That requires name
-            // servers that are new too, or that already host the controller.
-            _ if !exists(observed, &stateful_set)
-                && (is_new_cluster || controller_count.is_some()) =>
-            {
-                failover.wanted
-            }
-            stage => stage,
-        };
-        failover.set_stage(group, stage);
-    }
-
-    // Only broker pods belong to a group. A broker without `password_rotation` has no password with
-    // which to sign its requests.
+    // A pod is a broker if its name has a group number. `password_rotation` names the password with
+    // which a broker signs its requests, so a broker without it sends unsigned requests.
     let is_unsigned_broker =
         |pod: &ObservedPod| names::group_of(&pod.name).is_some() && pod.password_rotation.is_none();
     failover.has_unsigned_brokers = cluster.security.authentication.is_some()
         && observed.staying_pods().any(is_unsigned_broker);
 
+    let Some(recorded_count) = controller_count else {
+        // The name servers host no controller, so their number may change.
+        return None;
+    };
+
     // The number of name servers is fixed for as long as they host the controller, so the recorded
     // number overrides the spec.
-    // Without a recorded number, the name servers host no controller and nothing is refused.
-    let recorded_count = controller_count?;
     let requested_count = cluster.name_server.replicas;
     failover.controllers = Some(recorded_count);
     cluster.name_server.replicas = recorded_count;
-    (failover.is_wanted() && requested_count != recorded_count).then(|| RejectedSpecChange {
+    let is_change_refused = failover.is_wanted() && requested_count != recorded_count;
+    is_change_refused.then(|| RejectedSpecChange {
         reason: RefusalReason::NameServerChangeRefused,
         message: format!(
             "{recorded_count} name servers elect the masters, but the spec asks for {requested_count}: remove spec.broker.failover, wait until that is done, and add it again"
         ),
     })
+}
+
+/// Sets the failover stage of each broker group in `cluster`. The *stage* says which brokers of the
+/// group are configured for failover. A group normally keeps the stage that an earlier reconcile
+/// has recorded, because only a step-by-step rollout may move it to the stage that the spec wants.
+/// In two cases, however, a group gets the wanted stage at once.
+///
+/// `has_controller` says whether the name servers already host the controller, which elects the
+/// masters.
+fn restore_group_stages(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    has_controller: bool,
+) {
+    let is_new_cluster = !exists(observed, &names::name_server(&cluster.name));
+    let failover = &mut cluster.failover;
+
+    for group in cluster.broker.group_numbers() {
+        let stateful_set = names::broker_group(&cluster.name, group);
+        let recorded = recorded_stage(observed, &stateful_set);
+
+        // Case 1: the group already has failover, and the spec still asks for it. The only setting
+        // that the spec can then change is the data durability. Running brokers can change that
+        // setting, so it needs no rollout.
+        let keeps_failover = recorded != FailoverStage::Off && failover.is_wanted();
+
+        // Case 2: the group is new, and can start with a controller. That requires name servers
+        // that are new too, or that already host the controller.
+        let is_new_group = !exists(observed, &stateful_set);
+        let starts_in_wanted_stage = is_new_group && (is_new_cluster || has_controller);
+
+        let stage = if keeps_failover || starts_in_wanted_stage {
+            failover.wanted
+        } else {
+            recorded
+        };
+        failover.set_stage(group, stage);
+    }
 }
 
 /// The next step in turning failover on or off. This plan does not contain the groups' new failover
@@ -173,59 +199,89 @@ pub(super) fn advance(
         return FailoverRolloutPlan::default();
     }
 
-    // `staged` holds the groups that have not reached the requested stage. Prefer a group that is
-    // halfway through turning failover off (`Leaving`), so that it finishes before another group
-    // begins.
-    let staged = &cluster.failover.staged;
-    let next_group = staged
+    // Prefer a group that is halfway through turning failover off (`Leaving`), so that it finishes
+    // before another group begins.
+    let unfinished_groups = &cluster.failover.staged;
+    let next_group = unfinished_groups
         .iter()
         .find(|(_, stage)| **stage == FailoverStage::Leaving)
-        .or(staged.first_key_value())
+        .or(unfinished_groups.first_key_value())
         .map(|(group_number, stage)| (*group_number, *stage));
 
-    // `change_text` completes the status message, as in "failover is being turned on in broker-0".
-    // `outcome` is `Ok` if the rollout has advanced, and otherwise holds the reason for waiting.
-    let mut membership_step = None;
-    let (change_text, outcome) = match next_group {
-        Some((group_number, stage)) => {
-            let group = ObservedBrokerGroup::observe(cluster, observed, group_number);
-            let (direction, next_stage) = match stage {
-                FailoverStage::Off => ("on", turn_on(cluster, observed, &group)),
-                FailoverStage::On(_) => (
-                    "off",
-                    turn_off(cluster, observed, &group, &mut membership_step),
-                ),
-                FailoverStage::Leaving => ("off", finish_leaving(observed, &group)),
-            };
-            debug_assert!(
-                next_stage != Ok(FailoverStage::Off) || !has_seen_election(observed, &group, stage),
-                "group {group_number} gets a fixed master beside an elected one"
-            );
-            let outcome = next_stage.map(|stage| cluster.failover.set_stage(group_number, stage));
-            (format!("{direction} in {}", group.name), outcome)
-        }
-        // No group is left to advance. The rollout is unfinished only because the name servers
-        // still host the unused controller, so remove it.
-        None => {
-            let outcome = check_controller_unused(cluster, observed);
-            if outcome.is_ok() {
-                cluster.failover.controllers = None;
-            }
-            ("off in the name servers".to_owned(), outcome)
-        }
-    };
-
-    let waiting = Some(match outcome {
-        Ok(()) => format!("failover is being turned {change_text}"),
-        Err(why) => format!("failover is not turned {change_text} yet: {why}"),
-    });
-    FailoverRolloutPlan {
-        step: membership_step,
-        waiting,
+    match next_group {
+        Some((group_number, stage)) => advance_group(cluster, observed, group_number, stage),
+        None => remove_unused_controller(cluster, observed),
     }
 }
 
-/// Whether a broker of the group has seen an election, so that the group cannot use fixed roles. If
+/// Moves a group to its next stage in turning failover on or off, and stores that stage in
+/// `cluster`. If the group must wait, its stage stays the same. Returns a status message, and the
+/// promotion of a broker to master if the group needs one first.
+///
+/// The caller passes only a group whose current `stage` is not the desired one. So a group that is
+/// `Off` is being turned on, and a group that is `On` is being turned off. `Leaving` is the stage
+/// between `On` and `Off`.
+fn advance_group(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group_number: i32,
+    stage: FailoverStage,
+) -> FailoverRolloutPlan {
+    let group = ObservedBrokerGroup::observe(cluster, observed, group_number);
+    let mut promotion_step = None;
+
+    // `next_stage` is an error if the group must wait. The error gives the reason.
+    let (on_or_off, next_stage) = match stage {
+        FailoverStage::Off => ("on", turn_on(cluster, observed, &group)),
+        FailoverStage::On(_) => (
+            "off",
+            turn_off(cluster, observed, &group, &mut promotion_step),
+        ),
+        FailoverStage::Leaving => ("off", finish_leaving(observed, &group)),
+    };
+
+    // Once a group has elected a master, it must not go straight back to fixed roles.
+    debug_assert!(
+        next_stage != Ok(FailoverStage::Off) || !has_seen_election(observed, &group, stage),
+        "group {group_number} gets a fixed master beside an elected one"
+    );
+
+    if let Ok(next_stage) = &next_stage {
+        cluster.failover.set_stage(group_number, *next_stage);
+    }
+    let change_text = format!("{on_or_off} in {}", group.name);
+    FailoverRolloutPlan {
+        step: promotion_step,
+        waiting: Some(rollout_message(&change_text, next_stage.err())),
+    }
+}
+
+/// Removes the controller from the name servers, unless it is still in use. This is the last step
+/// in turning failover off.
+fn remove_unused_controller(
+    cluster: &mut ValidatedClusterSpec,
+    observed: &ObservedCluster,
+) -> FailoverRolloutPlan {
+    let wait_reason = check_controller_unused(cluster, observed).err();
+    if wait_reason.is_none() {
+        cluster.failover.controllers = None;
+    }
+    FailoverRolloutPlan {
+        step: None,
+        waiting: Some(rollout_message("off in the name servers", wait_reason)),
+    }
+}
+
+/// Builds the status message of the rollout. `change_text` says how failover is being turned, for
+/// example "on in broker-0".
+fn rollout_message(change_text: &str, wait_reason: Option<String>) -> String {
+    match wait_reason {
+        None => format!("failover is being turned {change_text}"),
+        Some(why) => format!("failover is not turned {change_text} yet: {why}"),
+    }
+}
+
+/// Whether a broker of the group has seen an election. If so, the group cannot use fixed roles. If
 /// `stage` is `Leaving`, only the slaves are checked. Otherwise only the first broker is checked.
 fn has_seen_election(
     observed: &ObservedCluster,
@@ -301,15 +357,20 @@ fn turn_on(
     group: &ObservedBrokerGroup,
 ) -> Result<FailoverStage, String> {
     check_caught_up(cluster, observed, group)?;
-    if cluster.broker.staged.contains_key(&group.group) {
+    if cluster
+        .broker
+        .interim_group_sizes
+        .contains_key(&group.group)
+    {
         return Err("its size is changing".to_owned());
     }
 
     let Some((_, controller)) = observed.controller() else {
         return Err(NO_CONTROLLER.to_owned());
     };
-    // The controller must not have any state for this group. An in-sync set from an earlier
-    // election would not show which brokers have the messages that were sent since then.
+    // The controller must not have any state for this group. Such state would include the in-sync
+    // set of an earlier election. That set is stale: it does not show which brokers have the
+    // messages that were sent while the group had fixed roles.
     if controller
         .iter()
         .any(|row| row.broker_name == group.name && row.state.is_some())
@@ -323,18 +384,20 @@ fn turn_on(
 const NO_CONTROLLER: &str = "the name servers have not elected a leader of their controller";
 
 /// Returns the next stage of a group that is turning failover off, or the reason why the group must
-/// wait.
+/// wait. The stages are `On`, then `Leaving` (only the master is still configured for failover),
+/// then `Off`.
 ///
 /// Without failover, the group's first broker is its fixed master. If another broker is the master
-/// now, this function sets `promotion_step` to the promotion of the first broker.
+/// now, the group must wait. This function then also sets `promotion_step` to a step that asks the
+/// controller to make the first broker the master.
 fn turn_off(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
     promotion_step: &mut Option<PlannedMembershipStep>,
 ) -> Result<FailoverStage, String> {
-    // The user may remove failover before the first election. The first broker then still has every
-    // message, so the group can return to fixed roles at once.
+    // If the user removes failover before the group's first election, the first broker still has
+    // every message. The group can then return to fixed roles at once.
     if precedes_first_election(observed, group) {
         return Ok(FailoverStage::Off);
     }
@@ -369,9 +432,9 @@ fn precedes_first_election(observed: &ObservedCluster, group: &ObservedBrokerGro
         })
     };
 
-    // The first election may be waiting for a broker that never comes back. So if the controller
-    // knows of no election, only the first broker has to confirm that it has seen none. Otherwise
-    // all brokers have to confirm that.
+    // If the controller knows of no election, it is enough that the first broker has seen none. The
+    // other brokers are not asked, because the first election may be waiting for a broker that
+    // never comes back. In all other cases, every broker must confirm that it has seen no election.
     let controller_knows_no_election = observed.controller().is_some_and(|(_, rows)| {
         rows.iter()
             .all(|row| row.broker_name != group.name || row.state.is_none())
@@ -394,12 +457,15 @@ fn finish_leaving(
     };
     let runs_failover = |pod: &str| observed.pod(pod).and_then(ObservedPod::runs_failover);
 
-    // If the first broker has lost the master role, the group returns to failover. But if it does
-    // not respond and no other master is known, it may still have that role, so wait.
+    // Wait if no master is known and the first broker does not respond, because the first broker
+    // may still be the master.
     let is_master = group.master.as_ref() == Some(&first_broker.pod);
-    if !is_master && group.master.is_none() && runs_failover(&first_broker.pod).is_none() {
+    let has_responded = runs_failover(&first_broker.pod).is_some();
+    if !is_master && group.master.is_none() && !has_responded {
         return Err(format!("{} does not answer", first_broker.pod));
     }
+
+    // If the first broker has lost the master role, turn failover on again.
     if !is_master {
         return Ok(FailoverStage::On(DataDurability::Required));
     }
@@ -500,8 +566,8 @@ pub(super) fn switchover(
     promotion(observed, group, &successor.pod, why)
 }
 
-/// Returns the switchover that has to precede `restarts`, if one of them evicts a master that has a
-/// [`successor`].
+/// Checks whether one of the `restarts` evicts a master that has a [`successor`]. If so, returns
+/// the switchover that must happen before the restarts.
 pub(super) fn switchover_before(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

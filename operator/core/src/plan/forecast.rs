@@ -1,7 +1,7 @@
-//! Predicts what a change of the spec will do to a cluster that currently matches its old spec.
+//! Predicts what a spec change will do to a cluster. The cluster is assumed to match its old spec.
 //!
-//! The forecast says which pods are created, removed and restarted, and in which topics the message
-//! keys move to other queues. `kubectl rocket plan` prints it.
+//! The forecast says which pods are created, removed and restarted. It also lists the topics whose
+//! message keys move to other queues. `kubectl rocket plan` prints the forecast.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,13 +23,13 @@ pub struct SpecChangeForecast {
     pub restarts: BTreeMap<String, Vec<String>>,
     /// The pods that get new config values without a restart, with the changed keys.
     pub reconfigured: BTreeMap<String, Vec<String>>,
-    /// The groups that cannot move to their new pool. Their volumes cannot be replaced, because
-    /// their master cannot hand over its role.
+    /// The broker groups that cannot move to their new pool. The move would replace a group's
+    /// volumes, and that is impossible if the group's master cannot hand over its role.
     pub refused_groups: Vec<String>,
     /// The ordered and compacted topics in which message keys will map to different queues.
     pub key_moves: Vec<String>,
-    /// The ordered and compacted topics that block the removal of a group until they are listed in
-    /// `rebalanceTopics`.
+    /// The ordered and compacted topics that block the removal of a broker group. A topic stops
+    /// blocking once the user lists it in `rebalanceTopics`.
     pub blocking_topics: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ pub fn forecast(
         return forecast;
     }
 
-    let mut old_pods = stateful_sets_by_pod(old);
+    let mut pods_to_remove = stateful_sets_by_pod(old);
     let new_pods = stateful_sets_by_pod(new);
 
     // The operator refuses some changes of the storage class. `effective_spec` is the new spec
@@ -62,10 +62,11 @@ pub fn forecast(
     let live_records =
         StatefulSetRecord::read_all(live.iter().map(|stateful_set| &stateful_set.metadata));
 
-    // The loop removes from `old_pods` every pod that also exists in the new spec. The pods that
-    // are left at the end are those that the change deletes.
+    // `pods_to_remove` starts with all pods of the old spec, and the loop takes out each pod that
+    // the new spec keeps. For such a pod, collect the reasons for a restart. A pod that only the
+    // new spec has is created.
     for (pod, stateful_set) in new_pods {
-        if old_pods.remove(&pod).is_none() {
+        if pods_to_remove.remove(&pod).is_none() {
             forecast.created.push(pod);
             continue;
         }
@@ -73,8 +74,8 @@ pub fn forecast(
         let old_config = old_objects.config_of(&pod).unwrap_or_default();
         let new_config = new_objects.config_of(&pod).unwrap_or_default();
 
-        // Each changed key that cannot be set in a running broker is a reason for a restart.
-        let [mut restart_reasons, dynamic_keys] = changed_keys(old_config, new_config);
+        let changed = changed_keys(old_config, new_config);
+        let mut restart_reasons = changed.needing_restart;
 
         let old_settings = old_objects
             .records
@@ -84,36 +85,40 @@ pub fn forecast(
             .records
             .get(&stateful_set)
             .map(|record| &record.applied);
-        if old_settings.map(|applied| &applied.template)
-            != new_settings.map(|applied| &applied.template)
-        {
+        let old_template = old_settings.map(|settings| &settings.template);
+        let new_template = new_settings.map(|settings| &settings.template);
+        if old_template != new_template {
             restart_reasons.push("pod settings".to_owned());
         }
         if sets_changing_class.contains(&stateful_set) {
             restart_reasons.push("another storage class".to_owned());
         }
 
-        // After an upgrade of the operator, new pod settings may be pending for this StatefulSet.
-        // That pending update is applied at once if the user's change affects the pods anyway. This
-        // is the case if the new spec differs from the applied spec (`spec_hash`), and gives other
-        // pod settings than the old spec (`fingerprint`).
-        if let (Some(live_record), Some(new_settings)) =
-            (live_records.get(&stateful_set), new_settings)
+        // A newer operator version may build other pod settings from the same spec. The operator
+        // holds that update back (`pending_update`) until it is this cluster's turn. But it applies
+        // the update at once if the user's change restarts the pods anyway. That is the case if the
+        // new spec differs from the spec that the live pods have, and also yields other pod
+        // settings than the old spec.
+        if let Some(live_record) = live_records.get(&stateful_set)
             && live_record.pending_update.is_some()
-            && live_record.applied.spec_hash != new_settings.spec_hash
-            && old_settings.map(|applied| update::fingerprint(old, applied))
-                != Some(update::fingerprint(&effective_spec, new_settings))
+            && let Some(new_settings) = new_settings
         {
-            restart_reasons.push("the pending update of the operator".to_owned());
+            let differs_from_live_spec = live_record.applied.spec_hash != new_settings.spec_hash;
+            let old_fingerprint = old_settings.map(|settings| update::fingerprint(old, settings));
+            let new_fingerprint = update::fingerprint(&effective_spec, new_settings);
+            let changes_pod_settings = old_fingerprint != Some(new_fingerprint);
+            if differs_from_live_spec && changes_pod_settings {
+                restart_reasons.push("the pending update of the operator".to_owned());
+            }
         }
 
         if !restart_reasons.is_empty() {
             forecast.restarts.insert(pod, restart_reasons);
-        } else if !dynamic_keys.is_empty() {
-            forecast.reconfigured.insert(pod, dynamic_keys);
+        } else if !changed.dynamic.is_empty() {
+            forecast.reconfigured.insert(pod, changed.dynamic);
         }
     }
-    forecast.removed = old_pods.into_keys().collect();
+    forecast.removed = pods_to_remove.into_keys().collect();
 
     if !effective_spec.hibernated {
         forecast_key_moves(old, &effective_spec, ordered_topics, &mut forecast);
@@ -145,7 +150,7 @@ fn forecast_class_changes(
             continue;
         }
 
-        if pools::obstacle(new).is_some() {
+        if pools::remedy_for_handover(new).is_some() {
             forecast.refused_groups.push(old.broker.name(*group));
             new.broker.groups.insert(*group, old_pool.clone());
         } else {
@@ -155,8 +160,10 @@ fn forecast_class_changes(
     moving_sets
 }
 
-/// Adds two lists of ordered topics to `forecast`: the topics whose message keys move to other
-/// queues, and the topics that block the removal of a broker group.
+/// Predicts how the change from the spec `old` to the spec `new` affects the ordered topics, and
+/// adds each affected topic to one of two lists in `forecast`:
+/// - `blocking_topics`, if the topic prevents the removal of a broker group;
+/// - `key_moves`, if some of the topic's message keys will map to other queues.
 ///
 /// `ordered_topics` maps each topic to the number of broker groups that host it.
 fn forecast_key_moves(
@@ -175,9 +182,8 @@ fn forecast_key_moves(
     let desired_groups = &new.broker.desired_groups;
 
     for (topic, &group_count) in ordered_topics {
-        // The topic is assumed to be on the groups with the lowest numbers. It stays on these
-        // groups unless the user lists it in `rebalanceTopics`. A listed topic spreads over all
-        // groups of the new spec.
+        // Only the number of the topic's groups is known, so assume the groups with the lowest
+        // numbers.
         let old_groups: BTreeSet<i32> = old
             .broker
             .groups
@@ -185,6 +191,9 @@ fn forecast_key_moves(
             .copied()
             .take(usize::try_from(group_count).unwrap_or(0))
             .collect();
+
+        // A topic that the user lists in `rebalanceTopics` spreads over all groups of the new spec.
+        // Any other topic stays where it is.
         let is_rebalanced = new.broker.rebalance_topics.contains(topic);
         let new_groups = if is_rebalanced {
             desired_groups
@@ -196,16 +205,21 @@ fn forecast_key_moves(
             // The topic stays on a group that the new spec removes.
             forecast.blocking_topics.push(topic.clone());
         } else if writable_groups(old, &old_groups) != writable_groups(new, new_groups) {
-            // Producers choose a key's queue from the writable queues, so any change of the writable
-            // groups moves keys.
+            // Producers choose a key's queue from the writable queues, so any change of the
+            // writable groups moves keys.
             forecast.key_moves.push(topic.clone());
         }
     }
 }
 
-/// Returns the keys whose values differ between two config files: first the keys that need a
-/// restart, then the keys that can be set in running brokers.
-fn changed_keys(old_file: &str, new_file: &str) -> [Vec<String>; 2] {
+struct ChangedConfigKeys {
+    needing_restart: Vec<String>,
+    /// The changed keys that a running broker can apply without a restart.
+    dynamic: Vec<String>,
+}
+
+/// Returns the keys whose values differ between two config files.
+fn changed_keys(old_file: &str, new_file: &str) -> ChangedConfigKeys {
     // In a config file, the dynamic keys follow the line `DYNAMIC_MARK`.
     fn sections(file: &str) -> [BTreeSet<&str>; 2] {
         let mut lines = file.lines();
@@ -215,9 +229,13 @@ fn changed_keys(old_file: &str, new_file: &str) -> [Vec<String>; 2] {
 
     let old_sections = sections(old_file);
     let new_sections = sections(new_file);
-    [0, 1].map(|section| {
+    let [needing_restart, dynamic] = [0, 1].map(|section| {
         let lines = old_sections[section].symmetric_difference(&new_sections[section]);
         let keys = lines.filter_map(|line| Some(line.split_once('=')?.0.to_owned()));
         BTreeSet::from_iter(keys).into_iter().collect()
-    })
+    });
+    ChangedConfigKeys {
+        needing_restart,
+        dynamic,
+    }
 }

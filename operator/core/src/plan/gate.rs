@@ -30,8 +30,8 @@ pub(super) enum GatedStep<'a> {
     StopPods(&'a str),
     /// Restart a broker.
     RestartBroker(&'a DesiredPod, &'a ObservedPod),
-    /// Restart a broker of `group` while the groups in `others` are already interrupted. During the
-    /// restart, `group` accepts no messages either.
+    /// Restart a broker of `group` while the groups in `others` are already unavailable. During the
+    /// restart, `group` does not accept messages either.
     RestartInParallel { group: i32, others: &'a [i32] },
     /// Restart a healthy name server. The field lists the pods that still have old settings.
     RestartNameServer(&'a [OutdatedPod]),
@@ -70,22 +70,23 @@ pub(super) enum GatedStep<'a> {
 /// What a step would put at risk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepRisk {
-    /// The majority that elects a master.
+    /// The step risks losing the majority that elects a master.
     Quorum,
-    /// The last writable queue of a topic.
+    /// The step risks leaving a topic without a writable queue.
     LastWritableQueue,
-    /// The last broker from which consumers can read while the group's master is down.
+    /// The step risks stopping the last broker from which consumers can read while the group's
+    /// master is down.
     LastReadableQueue,
-    /// The only copy of a message.
+    /// The step risks losing the only copy of a message.
     LastCopy,
-    /// Messages that consumers have not read.
+    /// The step risks losing messages that consumers have not read.
     UnreadMessages,
-    /// A security protection that is in effect on the running servers, and that the spec still
-    /// requests.
+    /// The step risks removing a security protection that the running servers have and that the
+    /// spec still requests.
     WeakerSecurity,
-    /// The order of the messages that have the same key.
+    /// The step risks reordering messages that have the same key.
     KeyOrder,
-    /// A working server, which would be restarted with settings that may not work.
+    /// The step risks breaking a working server, by restarting it with settings that may not work.
     UnprovenSettings,
 }
 
@@ -101,7 +102,7 @@ pub(super) struct StepBlocker {
 impl StepRisk {
     /// Returns the error for a step that this risk blocks temporarily. The user does not have to
     /// act.
-    fn waits(self, why: impl Into<String>) -> Result<(), StepBlocker> {
+    fn block_for_now(self, why: impl Into<String>) -> Result<(), StepBlocker> {
         Err(StepBlocker {
             risk: self,
             why: why.into(),
@@ -139,65 +140,75 @@ impl<'a> SafetyGate<'a> {
         }
     }
 
-    /// Checks whether the step may be taken now. If not, the error comes from the first rule that
-    /// the step would break.
+    /// Checks whether the operator may take `step` now. A step could reduce availability or
+    /// security, or could lose or reorder messages. Each `check_` method is a safety rule that
+    /// prevents one such harm. The error comes from the first rule that the step would break.
     pub(super) fn check(&self, step: GatedStep<'_>) -> Result<(), StepBlocker> {
         match step {
-            GatedStep::StopPod(desired) => self.keeps_claim(desired),
-            GatedStep::StopPods(set) => self.keeps_claims(set),
+            GatedStep::StopPod(desired) => self.check_stop_keeps_volume(desired),
+            GatedStep::StopPods(set) => self.check_no_claim_is_being_deleted(set),
             GatedStep::RestartBroker(desired, pod) => {
-                self.keeps_quorum(desired, pod)?;
-                self.restart_keeps_queues(desired, pod)?;
-                self.keeps_readable_queues(desired, pod)?;
+                self.check_keeps_quorum(desired, pod)?;
+                self.check_restart_keeps_writable_queues(desired, pod)?;
+                self.check_keeps_readable_queues(desired, pod)?;
 
-                // Do not restart a healthy broker with an image that is still being checked, or
-                // while a failed send check could spread. An unhealthy broker may restart anyway,
-                // because the new settings may repair it.
-                if check_healthy(self.observed, desired, None).is_ok() {
-                    self.has_proven_image()?;
-                    self.spreads_no_failure(desired.group)?;
+                // Do not restart a healthy broker into settings that may be bad: an image that is
+                // still being checked, or settings with which a test send has failed. An unhealthy
+                // broker may restart anyway, because the new settings may repair it. Here a broker
+                // need not be in sync with its group to count as healthy.
+                let group_to_be_in_sync_with = None;
+                if check_healthy(self.observed, desired, group_to_be_in_sync_with).is_ok() {
+                    self.check_image_is_proven()?;
+                    self.check_spreads_no_send_failure(desired.group)?;
                 }
                 Ok(())
             }
             GatedStep::RestartInParallel { group, others } => {
-                self.keeps_shared_topics(group, others)
+                self.check_keeps_shared_topics(group, others)
             }
             GatedStep::RestartNameServer(outdated) => {
-                self.has_proven_image()?;
-                self.keeps_controller(outdated)
+                self.check_image_is_proven()?;
+                self.check_keeps_controller(outdated)
             }
             GatedStep::ChangeMode(desired) => {
-                self.keeps_claims(&desired.stateful_set)?;
-                self.keeps_last_master(desired)
+                self.check_no_claim_is_being_deleted(&desired.stateful_set)?;
+                self.check_keeps_last_master(desired)
             }
-            GatedStep::Fence(pod, restarts) => self.fence_keeps_queues(pod, restarts),
-            GatedStep::CloseGroup(group) => self.close_keeps_queues(group),
-            GatedStep::MoveQueues(group) => self.keeps_keys(group),
+            GatedStep::Fence(pod, restarts) => {
+                self.check_fence_keeps_writable_queues(pod, restarts)
+            }
+            GatedStep::CloseGroup(group) => self.check_close_keeps_writable_queues(group),
+            GatedStep::MoveQueues(group) => self.check_keeps_key_order(group),
             GatedStep::RemoveGroup(group) => {
-                self.is_drained(group)?;
-                self.keeps_retained_claims(group)
+                self.check_is_drained(group)?;
+                self.check_keeps_retained_claims(group)
             }
             GatedStep::DiscardGroup(group) => {
-                self.was_never_open(group)?;
-                self.keeps_retained_claims(group)
+                self.check_was_never_open(group)?;
+                self.check_keeps_retained_claims(group)
             }
             GatedStep::GiveUpGroup(group) => {
-                self.is_given_up(group)?;
-                self.keeps_retained_claims(group)
+                self.check_is_given_up(group)?;
+                self.check_keeps_retained_claims(group)
             }
-            GatedStep::RemoveSlave(group) => self.can_spare_slave(group),
-            GatedStep::RemoveMember(group, id) => availability::can_spare_member(group, id),
+            GatedStep::RemoveSlave(group) => self.check_can_spare_slave(group),
+            GatedStep::RemoveMember(group, id) => availability::check_can_spare_member(group, id),
+            // A pod is *stranded* if it cannot be scheduled because its volume is out of reach.
             GatedStep::DeleteVolume(desired, pod) if pod.is_stranded() => {
-                self.is_loss_accepted(desired, pod)
+                self.check_loss_is_accepted(desired, pod)
             }
-            GatedStep::DeleteVolume(desired, pod) => self.can_spare_volume(desired, pod),
-            GatedStep::ReplaceVolume(desired, pod) => self.can_replace_volume(desired, pod),
+            GatedStep::DeleteVolume(desired, pod) => self.check_can_spare_volume(desired, pod),
+            GatedStep::ReplaceVolume(desired, pod) => self.check_can_replace_volume(desired, pod),
+            // In a migration, the *source* is the Apache master that a group will replace.
             GatedStep::CloseSource(group) => {
-                self.keeps_claims(&names::broker_group(&self.cluster.name, group))?;
-                self.can_replace_source(group)
+                self.check_no_claim_is_being_deleted(&names::broker_group(
+                    &self.cluster.name,
+                    group,
+                ))?;
+                self.check_can_replace_source(group)
             }
-            GatedStep::TakeOver(group) => self.has_all_of_source(group),
-            GatedStep::ChangeTls(next) => self.keeps_protection(next),
+            GatedStep::TakeOver(group) => self.check_has_copied_all_of_source(group),
+            GatedStep::ChangeTls(next) => self.check_keeps_tls_protection(next),
         }
     }
 
@@ -229,21 +240,22 @@ impl<'a> SafetyGate<'a> {
         self.cluster.broker.name(group)
     }
 
-    /// Checks that no image check is pending. Otherwise a pod would restart now for the other parts
-    /// of a change, and once more for the new image.
-    fn has_proven_image(&self) -> Result<(), StepBlocker> {
+    /// Blocks a restart while a new image is still being checked. If the spec changes both the
+    /// image and other settings, a pod would otherwise restart twice: now for the other settings,
+    /// and later for the new image.
+    fn check_image_is_proven(&self) -> Result<(), StepBlocker> {
         let waiting = self.cluster.rollout.image_check.as_ref();
-        waiting.map_or(Ok(()), |why| StepRisk::UnprovenSettings.waits(why))
+        waiting.map_or(Ok(()), |why| StepRisk::UnprovenSettings.block_for_now(why))
     }
 
-    /// Checks that restarting a broker of `group` does not spread settings that have failed. While
-    /// any group fails its send check, only the failing group may restart. Even that group may
-    /// restart only with settings that differ from the failed ones.
-    fn spreads_no_failure(&self, group: i32) -> Result<(), StepBlocker> {
+    /// Checks that restarting a broker of `group` does not spread settings with which a test send
+    /// has failed. While the test send fails in any group, only brokers of a failing group may
+    /// restart. Even those brokers may restart only with settings that differ from the failed ones.
+    fn check_spreads_no_send_failure(&self, group: i32) -> Result<(), StepBlocker> {
         let failure = self.cluster.rollout.send_failures.get(&group);
         match send_check::waiting(self.cluster) {
             Some(why) if failure.is_none_or(|failure| !failure.has_other_spec) => {
-                StepRisk::UnprovenSettings.waits(why)
+                StepRisk::UnprovenSettings.block_for_now(why)
             }
             _ => Ok(()),
         }
@@ -252,7 +264,7 @@ impl<'a> SafetyGate<'a> {
     /// Checks that the TLS settings `next` keep every protection that is both requested and in
     /// effect. `next` is rejected if it is weaker than the spec and also weaker than the settings
     /// of a running server.
-    fn keeps_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
+    fn check_keeps_tls_protection(&self, next: &ValidatedTlsSpec) -> Result<(), StepBlocker> {
         let is_weaker_than = |other: &ValidatedTlsSpec| {
             (other.verifies_peers && !next.verifies_peers) || (other.enforces() && !next.enforces())
         };
@@ -269,17 +281,22 @@ impl<'a> SafetyGate<'a> {
 
         if is_weaker_than_spec && running_settings.any(is_weaker_than) {
             return StepRisk::WeakerSecurity
-                .waits("the servers would have weaker TLS checks than before");
+                .block_for_now("the servers would have weaker TLS checks than before");
         }
         Ok(())
     }
 
-    /// Checks that moving the queues of a group to other groups does not break the order of any
-    /// message key. When the queues of a topic change, its keys map to other queues, and only the
-    /// user may allow that.
-    fn keeps_keys(&self, group: i32) -> Result<(), StepBlocker> {
+    /// Checks that the queues of the broker group `group` can move to other groups without
+    /// reordering messages. The queues move before the group is removed.
+    ///
+    /// When the queues of a topic change, its message keys map to other queues, so new messages may
+    /// overtake unread ones. A topic is *pinned* if that must not happen: the topic is ordered or
+    /// compacted, and the user has not listed it in `rebalanceTopics`. The check fails if `group`
+    /// has a pinned topic or a static topic.
+    fn check_keeps_key_order(&self, group: i32) -> Result<(), StepBlocker> {
+        // The inventory lists the topics that the group's master has reported.
         let Some((_, inventory)) = self.inventories().get(&group) else {
-            return StepRisk::KeyOrder.waits(self.no_answer(group));
+            return StepRisk::KeyOrder.block_for_now(self.no_answer(group));
         };
 
         // The queues of a static topic are fixed, so they can never move.
@@ -299,28 +316,29 @@ impl<'a> SafetyGate<'a> {
             );
         }
 
-        // The keys of an ordered or compacted topic are pinned to their queues, unless
-        // `rebalanceTopics` lists the topic.
-        //
-        // A group that has started with an empty volume lacks its ordered topics for a moment. So
-        // also include the topics that are recorded as placed on the group, but are missing from
-        // its inventory.
-        let missing_topics = self
-            .observed
-            .topic_placements
-            .iter()
-            .filter(|(name, groups)| {
-                groups.contains(&self.name(group)) && !inventory.topics.contains_key(*name)
-            })
-            .map(|(name, _)| name.clone())
-            .filter(|name| !self.cluster.broker.rebalance_topics.contains(name));
-        let pinned_topics: Vec<String> = inventory
+        // Find the pinned topics that have writable queues in this group.
+        let reported_pinned_topics = inventory
             .topics
             .iter()
             .filter(|(_, topic)| topic.write_queues > 0)
-            .filter(|(name, _)| has_pinned_keys(self.cluster, self.inventories(), name))
-            .map(|(name, _)| name.clone())
-            .chain(missing_topics)
+            .map(|(name, _)| name)
+            .filter(|name| has_pinned_keys(self.cluster, self.inventories(), name));
+
+        // A group that has started with an empty volume lacks its ordered topics for a moment.
+        // `topic_placements` records the groups on which each ordered topic belongs, so use it to
+        // find the pinned topics that the inventory lacks.
+        let missing_pinned_topics = self
+            .observed
+            .topic_placements
+            .iter()
+            .filter(|(_, groups)| groups.contains(&self.name(group)))
+            .map(|(name, _)| name)
+            .filter(|name| !inventory.topics.contains_key(*name))
+            .filter(|name| !self.cluster.broker.rebalance_topics.contains(*name));
+
+        let pinned_topics: Vec<String> = reported_pinned_topics
+            .chain(missing_pinned_topics)
+            .cloned()
             .collect();
         if pinned_topics.is_empty() {
             return Ok(());

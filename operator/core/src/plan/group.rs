@@ -18,9 +18,10 @@ use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// A broker counts as caught up if it lags at most this many bytes behind its master.
 ///
-/// The value is twice the broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB), because
-/// the operator does not read the ends of the master's and the slave's log at the same moment. The
-/// slave copies the remaining bytes while the master is stopping.
+/// The value is twice the broker's own limit for readiness (`haReadyMaxLagBytes`, 8 MiB). The
+/// margin is needed because the operator reads the end of the master's log and the end of the
+/// slave's log at different moments. When the master is stopped, the slave copies the remaining
+/// bytes during the master's shutdown.
 pub const MAX_LAG_BYTES: i64 = 16 << 20;
 
 /// One broker of a group.
@@ -30,7 +31,7 @@ pub struct ObservedReplica {
     pub ordinal: i32,
     /// The broker's role, or `None` while no master is elected or if the pod does not respond.
     pub role: Option<BrokerStatusRole>,
-    /// The broker id in the name servers.
+    /// The broker id under which the broker is registered with the name servers.
     pub broker_id: Option<i64>,
     /// How many bytes the broker lags behind its master, if the ends of both logs are known. It is
     /// 0 for the master itself.
@@ -38,7 +39,8 @@ pub struct ObservedReplica {
     /// Whether the broker follows its master and has caught up, or `None` if no master responds.
     /// True for the master itself.
     pub in_sync: Option<bool>,
-    /// Whether the broker may vote in its dledger group, or `None` if no leader reports that.
+    /// Whether the broker may vote in its dledger group, or `None` if no leader has reported on
+    /// this broker.
     pub voter: Option<bool>,
 }
 
@@ -51,7 +53,7 @@ pub struct ObservedBrokerGroup {
     pub brokers: Vec<ObservedReplica>,
     /// The pod of the master.
     pub master: Option<String>,
-    /// Whether the master acknowledges no messages, because no slave is in sync.
+    /// Whether the master cannot acknowledge messages because no slave is in sync.
     pub lacks_in_sync_slave: bool,
     /// The report of the leader, in a dledger group.
     pub raft: Option<ObservedRaftGroup>,
@@ -59,7 +61,7 @@ pub struct ObservedBrokerGroup {
     pub failover: Option<ObservedFailoverGroup>,
 }
 
-/// A group whose master the name servers elect.
+/// The observed state of a group with failover. In such a group, the name servers elect the master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedFailoverGroup {
     /// The newest group state that is known to any member or to the controller. `None` before the
@@ -80,7 +82,8 @@ pub struct ObservedFailoverGroup {
 pub struct ObservedRaftGroup {
     pub leader_id: String,
     pub term: i64,
-    /// All members that the leader knows, including members whose pods the spec no longer asks for.
+    /// All members that the leader knows. This includes members whose pods are no longer in the
+    /// spec.
     pub members: Vec<String>,
     pub voters: Vec<String>,
     /// Voters that are up and have the whole log.
@@ -113,15 +116,15 @@ impl ObservedRaftGroup {
         voters / 2 + 1
     }
 
-    /// Returns two numbers: the active voters that remain while the member `id` is down, and the
-    /// voters that a majority needs.
+    /// Returns two numbers for the case that the member `id` is down: the number of remaining
+    /// active voters, and the size of a majority.
     pub fn quorum_without(&self, id: &str) -> (usize, usize) {
         let remaining = self.active.iter().filter(|voter| *voter != id).count();
         (remaining, Self::quorum(self.voters.len()))
     }
 
-    /// Returns two numbers: the active voters that remain after the member `id` is removed, and the
-    /// voters that a majority of the smaller group needs.
+    /// Returns two numbers for the case that the member `id` is removed from the group: the number
+    /// of remaining active voters, and the size of a majority in the smaller group.
     pub fn quorum_after_removal(&self, id: &str) -> (usize, usize) {
         let voters = self.voters.iter().filter(|voter| *voter != id).count();
         (self.quorum_without(id).0, Self::quorum(voters))
@@ -129,7 +132,8 @@ impl ObservedRaftGroup {
 }
 
 impl ObservedBrokerGroup {
-    /// The state of one group, looking only at the pods that are currently wanted.
+    /// Builds the observed state of one broker group. Only the pods that should currently exist are
+    /// considered.
     pub fn observe(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> Self {
         let name = cluster.broker.name(group);
         let pods: Vec<(i32, Option<&ObservedPod>)> = (0..cluster.broker.replicas(group))
@@ -177,7 +181,11 @@ impl ObservedBrokerGroup {
             .map(|b| b.pod.as_str())
     }
 
-    fn replica_state(&self, cluster: &ValidatedClusterSpec, ordinal: i32) -> ObservedReplica {
+    fn replica_with_unknown_state(
+        &self,
+        cluster: &ValidatedClusterSpec,
+        ordinal: i32,
+    ) -> ObservedReplica {
         ObservedReplica {
             pod: names::broker_pod(&cluster.name, self.group, ordinal),
             ordinal,
@@ -197,7 +205,7 @@ impl ObservedBrokerGroup {
         let first_replication = first_server.map(|server| &server.replication);
 
         for (ordinal, pod) in pods {
-            let mut broker = self.replica_state(cluster, *ordinal);
+            let mut broker = self.replica_with_unknown_state(cluster, *ordinal);
             broker.role = configured_role(cluster, self.group, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             if let Some(ReplicationStatus::Master { end, slaves }) = first_replication {
@@ -206,9 +214,10 @@ impl ObservedBrokerGroup {
             self.brokers.push(broker);
         }
 
-        // A synchronous master acknowledges no messages while none of its slaves is in sync. The
-        // spec's mode alone does not tell whether the master is synchronous: after a change of the
-        // mode, the master keeps its old `brokerRole` until it restarts.
+        // A synchronous master acknowledges no messages while none of its slaves is in sync, so
+        // detect that situation. The master also counts as synchronous if only its running config
+        // says so, because the master keeps its old `brokerRole` after a change of the spec's mode,
+        // until it restarts.
         let running_role = first_server.and_then(|server| server.values.get("brokerRole"));
         let is_synchronous = cluster.mode == ClusterMode::MasterSlaveSync
             || running_role.is_some_and(|role| role == "SYNC_MASTER");
@@ -217,8 +226,11 @@ impl ObservedBrokerGroup {
             && self.brokers[1..].iter().all(|b| b.in_sync == Some(false));
 
         // The first broker counts as the master only if it is ready and registered, and is not a
-        // slave. It is a slave during a migration from another cluster, when it follows that
-        // cluster's master. After the migration it still runs as a slave until it restarts.
+        // slave. It can be a slave in two cases:
+        // - `follows_source`: a migration is under way, so the broker replicates from the master of
+        //   the old cluster.
+        // - `runs_as_slave`: the broker reports that it is a slave, as it does after a migration
+        //   until it restarts.
         let runs_as_slave = matches!(first_replication, Some(ReplicationStatus::Slave { .. }));
         let is_registered = first_server.is_some_and(|server| server.registered);
         if is_registered && !runs_as_slave && !cluster.broker.follows_source(self.group) {
@@ -237,43 +249,33 @@ impl ObservedBrokerGroup {
         pods: &[(i32, Option<&ObservedPod>)],
     ) {
         let members = || pods.iter().filter_map(|(_, pod)| (*pod)?.failover_status());
-        let controller_report = observed.controller().and_then(|(_, reports)| {
-            reports
+        let controller_report = observed.controller().and_then(|(_, group_reports)| {
+            group_reports
                 .iter()
                 .find(|report| report.broker_name == self.name)
         });
 
-        // The members and the controller each report a state of the group. Use the newest state. A
-        // member's state may be newer than the controller's, because the controller is queried
-        // first.
+        // The members and the controller each report a state of the group. Use the newest of these
+        // states. The controller's state is not always the newest, because the controller is
+        // queried before the members.
         let state = members()
             .filter_map(|member| member.state.as_ref())
             .chain(controller_report.and_then(|report| report.state.as_ref()))
             .max_by_key(|state| (state.epoch, state.version));
-        // A master that was replaced may still claim to be the master. So accept that claim only
-        // from a member that has seen the newest epoch.
+
+        // A master that was replaced may still claim to be the master. Each election starts a new
+        // *epoch*, so accept the claim only from a member that has seen the newest epoch.
         let master = members().find(|member| {
             member.is_master && state.is_some_and(|state| state.epoch == member.report.seen_epoch)
         });
 
         let mut pods_by_replica_id = BTreeMap::new();
         for (ordinal, pod) in pods {
-            let mut broker = self.replica_state(cluster, *ordinal);
+            let mut broker = self.replica_with_unknown_state(cluster, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
             let status = pod.and_then(ObservedPod::failover_status);
 
-            // Map the broker's replica id to its pod. The id is normally the ordinal plus one. But
-            // a store that was moved here keeps its old id, so an id that the broker reports takes
-            // precedence. A reported id of 0 means that the broker has no id yet.
-            let reported_id = status.map(|status| status.report.id).filter(|id| *id != 0);
-            if let Some(id) = reported_id {
-                pods_by_replica_id.insert(id, broker.pod.clone());
-            } else {
-                let id = ReplicaId::from(ordinal.unsigned_abs()) + 1;
-                pods_by_replica_id
-                    .entry(id)
-                    .or_insert_with(|| broker.pod.clone());
-            }
+            map_replica_id_to_pod(&mut pods_by_replica_id, &broker, status);
 
             // Without a master, the broker's role and lag stay unknown.
             if let Some((master, state)) = master.zip(state) {
@@ -313,26 +315,14 @@ impl ObservedBrokerGroup {
             .max_by_key(|member| member.term);
 
         for (ordinal, pod) in pods {
-            let mut broker = self.replica_state(cluster, *ordinal);
+            let mut broker = self.replica_with_unknown_state(cluster, *ordinal);
             broker.broker_id = pod.and_then(|pod| pod.server.as_ref()?.broker_id);
 
             if let Some(leader) = leader {
                 let id = names::member_id(*ordinal);
-                let is_leader = leader.id == id;
-                let peer = leader.peers.iter().find(|peer| peer.id == id);
-                let role = if is_leader {
-                    BrokerStatusRole::Master
-                } else {
-                    BrokerStatusRole::Slave
-                };
-
-                // A member gets a role only if the member itself has responded. Its lag, sync state
-                // and voter flag come from the leader's report.
-                broker.role = raft_report(*pod).is_some().then_some(role);
-                broker.lag_bytes = peer.map(|peer| if is_leader { 0 } else { peer.lag_bytes });
-                broker.in_sync = Some(peer.is_some_and(|peer| is_leader || peer.caught_up()));
-                broker.voter = Some(peer.is_some_and(|peer| peer.voter));
-                if is_leader {
+                let has_responded = raft_report(*pod).is_some();
+                broker.compare_with_raft_leader(&id, has_responded, leader);
+                if leader.id == id {
                     self.master = Some(broker.pod.clone());
                 }
             }
@@ -340,6 +330,27 @@ impl ObservedBrokerGroup {
         }
 
         self.raft = leader.map(ObservedRaftGroup::from_leader);
+    }
+}
+
+/// Maps the replica id of `broker` to its pod. `status` is the broker's own report.
+///
+/// The replica id is normally the pod's ordinal plus one. But a store that was moved into this pod
+/// keeps its old id. So if the broker reports an id, the reported id takes precedence.
+fn map_replica_id_to_pod(
+    pods_by_replica_id: &mut BTreeMap<ReplicaId, String>,
+    broker: &ObservedReplica,
+    status: Option<&ReplicaFailoverStatus>,
+) {
+    // A reported id of 0 means that the broker has no id yet.
+    let reported_id = status.map(|status| status.report.id).filter(|id| *id != 0);
+    if let Some(id) = reported_id {
+        pods_by_replica_id.insert(id, broker.pod.clone());
+    } else {
+        let id = ReplicaId::from(broker.ordinal.unsigned_abs()) + 1;
+        pods_by_replica_id
+            .entry(id)
+            .or_insert_with(|| broker.pod.clone());
     }
 }
 
@@ -372,15 +383,37 @@ impl ObservedReplica {
         }
         let has_caught_up = self.lag_bytes.is_some_and(|lag| lag <= MAX_LAG_BYTES);
 
-        // If the master does not list this slave's IP address, it may be seeing the slave under the
-        // address of a proxy. In that case, the slave's own readiness decides whether it is in
-        // sync.
+        // A slave that connects through a proxy appears to the master under the proxy's address. So
+        // if the master does not list this slave's IP address, use the readiness of the slave's pod
+        // to decide whether the slave is in sync.
         let ip = pod.and_then(|pod| pod.ip.as_deref());
         let follows = match slaves.iter().find(|slave| Some(slave.ip.as_str()) == ip) {
             Some(slave) => slave.in_sync,
             None => pod.is_some_and(|pod| pod.ready),
         };
         self.in_sync = Some(has_caught_up && follows);
+    }
+
+    /// Sets the lag, sync state and voter flag of the dledger member `id` from the leader's report.
+    /// The member gets a role only if the member itself has responded.
+    fn compare_with_raft_leader(
+        &mut self,
+        id: &str,
+        has_responded: bool,
+        leader: &ObservedRaftMember,
+    ) {
+        let is_leader = leader.id == id;
+        let role = if is_leader {
+            BrokerStatusRole::Master
+        } else {
+            BrokerStatusRole::Slave
+        };
+        self.role = has_responded.then_some(role);
+
+        let peer = leader.peers.iter().find(|peer| peer.id == id);
+        self.lag_bytes = peer.map(|peer| if is_leader { 0 } else { peer.lag_bytes });
+        self.in_sync = Some(peer.is_some_and(|peer| is_leader || peer.caught_up()));
+        self.voter = Some(peer.is_some_and(|peer| peer.voter));
     }
 
     /// Sets this broker's role, lag and `in_sync` flag by comparing it with the elected `master`.
@@ -400,8 +433,9 @@ impl ObservedReplica {
         let is_master = report.id == master.report.id;
 
         // A slave is in sync if the controller lists it as in sync, and the slave's own report
-        // agrees: the slave follows the master of the current epoch, and is sure to have everything
-        // that it has acknowledged (`is_trusted`).
+        // agrees. The report must say that the slave follows the master of the current epoch. It
+        // must also say that the slave is sure to have lost nothing that it has acknowledged
+        // (`is_trusted`).
         let is_in_sync_slave = group_state.in_sync.contains(&report.id)
             && report.activity == ReplicaActivityInEpoch::Following
             && report.is_trusted

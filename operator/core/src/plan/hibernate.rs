@@ -11,7 +11,7 @@ pub(super) fn keep_sizes(cluster: &mut ValidatedClusterSpec, observed: &Observed
     for group in cluster.broker.group_numbers() {
         let set = names::broker_group(&cluster.name, group);
         if let Some(size) = observed.size_before_resize(&set, cluster.broker.replicas_per_group) {
-            cluster.broker.staged.insert(group, size);
+            cluster.broker.interim_group_sizes.insert(group, size);
         }
     }
 }

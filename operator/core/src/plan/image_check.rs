@@ -1,9 +1,12 @@
 //! Checks a new image before any StatefulSet gets it: a separate pod pulls and runs the image.
 //!
-//! Until all check pods have succeeded, a StatefulSet with pods keeps its recorded template, and a
-//! StatefulSet without pods keeps only its recorded images. A new group gets the images of the
-//! other groups, and a recreated cluster gets the images recorded on its volumes. So no server pod
-//! gets an unchecked image, no matter why the pod is created.
+//! Until all check pods have succeeded, the old settings stay in use:
+//! - A StatefulSet with pods keeps its recorded template.
+//! - A StatefulSet without pods keeps only its recorded images.
+//! - A new group gets the images of the other groups.
+//! - A recreated cluster gets the images that are recorded on its volumes.
+//!
+//! So no server pod gets an unchecked image, no matter why the pod is created.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +38,8 @@ pub(super) struct ImageCheckPlan {
     pub(super) refusal: Option<RejectedSpecChange>,
 }
 
-/// Returns the refusal to report when Kubernetes rejects the check pod after a rollback. That pod
-/// would check whether the cause of the rollback is gone.
+/// After a rollback, the operator creates a pod that checks whether the cause of the rollback is
+/// gone. This function returns the refusal to report if Kubernetes rejects that pod.
 pub fn start_check_refused(pod: &Pod, why: &str) -> RejectedSpecChange {
     RejectedSpecChange {
         reason: RefusalReason::RolledBack,
@@ -60,8 +63,11 @@ pub fn image_check_failed(pod: &Pod, why: &str) -> RejectedSpecChange {
     }
 }
 
-/// Decides which new images must be tried in a check pod first, and which StatefulSets have to wait
-/// for these checks. A failed check is reported as a refusal.
+/// Protects running pods from an image that does not start. A new image is first tried in a
+/// separate *check pod*, and the StatefulSets keep their old settings until all checks have passed.
+///
+/// Returns the check pods to run and the StatefulSets to hold back. If a check has failed, the plan
+/// also refuses the spec change.
 ///
 /// `has_worked_before` says whether an image is known to work. Such an image needs no check.
 pub(super) fn decide(
@@ -74,8 +80,9 @@ pub(super) fn decide(
         return plan;
     }
 
-    // Find the StatefulSets whose new images need a check. They are held, which means that they
-    // keep their old settings for now.
+    // Find the StatefulSets whose new images need a check, and note their old settings in
+    // `plan.held`. `objects` is what the operator would apply without the checks, and
+    // `objects.records` has the pod settings of each StatefulSet.
     let mut check_pods = Vec::new();
     let (mut objects, _) = build_effective(cluster, observed);
     for stateful_set in objects.stateful_sets {
@@ -178,8 +185,8 @@ fn settings_to_hold(
     Some(new_settings.clone().with_images_of(&old_version))
 }
 
-/// Whether the change from `old` to `new` needs an image check. It does if it adds the tools, or
-/// uses an image that is not yet known to work.
+/// Whether the change from `old` to `new` needs an image check. A check is needed if the change
+/// adds backup or restore containers, or uses an image that is not yet known to work.
 fn needs_check(
     old: &AppliedPodSettings,
     new: &AppliedPodSettings,
@@ -211,8 +218,9 @@ impl ImageCheckPlan {
                 set.spec.get_or_insert_default().template = held.template.clone();
                 record.applied = held.clone();
 
-                // Keep a pending operator update if the held settings are the ones in use. If the
-                // user reverts the spec change, the operator update must still be pending.
+                // If the StatefulSet is already running with the held settings, keep any operator
+                // update that is pending in its record. That update must still be pending if the
+                // user reverts the spec change.
                 let unchanged_record = observed
                     .records
                     .get(&name)

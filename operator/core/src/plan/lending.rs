@@ -1,5 +1,5 @@
-//! Lends the Service of a broker that is down to the other brokers of its group, so that the
-//! Service routes to them. This is done only in groups that elect their master. Stock clients keep
+//! While a broker is down, *lends* its Service to the other brokers of its group: the Service then
+//! routes to those brokers. This is done only in groups that elect their master. Stock clients keep
 //! using a broker's address for up to 30 s. Lending keeps that address working, because every
 //! member forwards requests to the master.
 //!
@@ -51,16 +51,18 @@ fn is_silent(pod: &ObservedPod) -> bool {
     pod.ready && !pod.terminating && pod.server.is_none()
 }
 
-/// Lends the Services of each broker that is down or about to restart to the other brokers of its
-/// group, so that clients that use the broker's address reach one of them. This changes the
-/// Services' selectors in the plan. Local clusters have no Services to lend.
+/// Keeps the address of a broker working while the broker is down or about to restart.
+///
+/// Each broker has its own Services, and clients keep using them for a while. So this function
+/// *lends* these Services to the other brokers of the group, by changing their selectors in `plan`.
+/// A local cluster (one without Kubernetes) has no Services to lend.
 pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
     let restarting_pods = Vec::from_iter(plan.restarts().iter().map(|restart| restart.pod.clone()));
-    let serving_pod = |name: &str| {
-        observed.pod(name).filter(|pod| {
-            !pod.terminating && pod.server.is_some() && !restarting_pods.contains(&pod.name)
-        })
+    let is_serving = |pod: &ObservedPod| {
+        let has_responded = pod.server.is_some();
+        has_responded && !pod.terminating && !restarting_pods.contains(&pod.name)
     };
+    let serving_pod = |name: &str| observed.pod(name).filter(|pod| is_serving(pod));
 
     for group in lending_groups(&plan.cluster, observed) {
         let pod_names = || group.brokers.iter().map(|broker| &broker.pod);
@@ -71,30 +73,37 @@ pub fn lend_services(plan: &mut ReconcilePlan, observed: &ObservedCluster) {
         }
 
         for absent_pod in pod_names().filter(|name| serving_pod(name).is_none()) {
-            // Normally the lent Services select all ready pods of the group, which a `target` of
-            // `None` stands for. A silent pod does not respond, but Kubernetes still considers it
-            // ready, so it would be selected too. The Services of a silent pod therefore select
-            // only the master.
+            // Normally the lent Services select all ready pods of the group. But the absent pod may
+            // be *silent*: it does not respond, yet Kubernetes still considers it ready. Selecting
+            // all ready pods would include a silent pod, so in that case select only the master.
             let target = if observed.pod(absent_pod).is_some_and(is_silent) {
                 let Some(master) = &group.master else {
                     continue;
                 };
-                Some(master.as_str())
+                ServiceTarget::Pod(master)
             } else {
-                None
+                ServiceTarget::ReadyPodsOfGroup
             };
             redirect_services(&plan.cluster, &mut plan.objects, absent_pod, target);
         }
     }
 }
 
-/// Changes the selectors of all Services of `pod`, so that they select the pod `target`. If
-/// `target` is `None`, they select all ready pods of `pod`'s broker group.
+/// The pods that a lent Service selects.
+#[derive(Clone, Copy)]
+enum ServiceTarget<'a> {
+    /// The pod with this name.
+    Pod(&'a str),
+    ReadyPodsOfGroup,
+}
+
+/// Changes the selectors of all Services of the broker `pod`, so that they lead to `target`
+/// instead. A broker has one Service with the name of its pod, and one for each external listener.
 fn redirect_services(
     cluster: &ValidatedClusterSpec,
     objects: &mut DesiredKubeObjects,
     pod: &str,
-    target: Option<&str>,
+    target: ServiceTarget<'_>,
 ) {
     let mut service_names = vec![pod.to_owned()];
     for listener in &cluster.listeners {
@@ -114,21 +123,24 @@ fn redirect_services(
         .filter_map(|service| service.spec.as_mut());
     for spec in specs {
         let selector = spec.selector.get_or_insert_default();
-        if let Some(target) = target {
-            selector.insert(LABEL_POD_NAME.to_owned(), target.to_owned());
-        } else {
-            // Without the pod name, the selector matches the whole group.
-            selector.remove(LABEL_POD_NAME);
-
-            // Only ready pods may receive the connections.
-            spec.publish_not_ready_addresses = None;
+        match target {
+            ServiceTarget::Pod(name) => {
+                selector.insert(LABEL_POD_NAME.to_owned(), name.to_owned());
+            }
+            ServiceTarget::ReadyPodsOfGroup => {
+                // Without the pod name, the selector matches the whole group. Of those pods, only
+                // the ready ones may get connections.
+                selector.remove(LABEL_POD_NAME);
+                spec.publish_not_ready_addresses = None;
+            }
         }
     }
 }
 
-/// The brokers of one group that the operator polls between two reconciles, to learn whether the
-/// group has elected a new master. No Kubernetes object changes when a node is lost, so only the
-/// brokers themselves can report an election in time.
+/// The brokers of one group that the operator polls between two reconciles. The polls tell the
+/// operator whether the group has elected a new master. They are needed because no Kubernetes
+/// object changes at the moment when a node is lost. Only the brokers themselves can report the
+/// resulting election in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectionWatch {
     pub candidates: Vec<ElectionCandidate>,
@@ -193,9 +205,9 @@ pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec
     let watch_of = |group: ObservedBrokerGroup| {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
 
-        // The Services of the current master and of unresponsive pods will be redirected to the
-        // winner of the election. The other pods are the candidates. Each Service has the same name
-        // as its pod.
+        // Split the pods into two sets. The first set has the current master and the unresponsive
+        // pods. Their Services will be redirected to the winner of the election. The second set has
+        // the candidates. Each Service has the same name as its pod.
         let (replaceable_pods, other_pods): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
         let candidates = other_pods

@@ -10,12 +10,14 @@
 //! 3. When the group's first broker has copied the whole log, the topics and the offsets, the
 //!    source gets the id [`RETIRED_ID`]. Then the first broker restarts as master.
 //!
-//! A replica that has deleted its oldest files can never again be a complete copy of the source.
-//! The replica's group then does not take over, and a takeover that has begun is cancelled.
+//! A replica that has deleted its oldest log files can never again be a complete copy of the
+//! source. Its group then does not take over. If the takeover has already begun, it is cancelled.
 //!
 //! Invariant: the group never has two brokers that accept messages, and the new master has every
-//! message of the old one. The original values of the source's keys are saved in the group's record
-//! before any of them is changed. All other progress is read from the source.
+//! message of the old one.
+//!
+//! Before the operator changes any key of the source, it saves the original values in the group's
+//! record. The rest of the takeover's progress is not saved, but read from the source.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +41,8 @@ pub const SOURCE_KEYS: [&str; 3] = [ID, ROLE, PERMISSION];
 /// The keys that are set in an old master (the source) before it is closed to messages.
 ///
 /// `brokerPermission` makes producers leave the source. `slaveReadEnable` lets consumers keep
-/// reading from the source once it is a slave. Without `timerEnableRetryUntilSuccess`, the source's
-/// timer (since 5.3.2) would drop the messages that it cannot append
+/// reading from the source once it is a slave. `timerEnableRetryUntilSuccess` keeps the source from
+/// dropping the timer messages that it cannot append, which it would otherwise do since 5.3.2
 /// (`TimerMessageStore.TimerDequeuePutMessageService`).
 const DRAIN_KEYS: [(&str, &str); 3] = [
     (PERMISSION, PERM_READ_ONLY),
@@ -57,13 +59,14 @@ const DEFAULT_DRAIN_SECONDS: i64 = 35;
 /// The Apache broker that is, or was, the master of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedSourceBroker {
-    /// Its address, as `host:port`.
+    /// The source's address, as `host:port`.
     pub address: String,
-    /// The values of [`SOURCE_KEYS`].
+    /// The values that the config keys [`SOURCE_KEYS`] have in the source.
     pub keys: BTreeMap<String, String>,
-    /// The position of the oldest byte in its log.
+    /// The position of the oldest byte in the source's log.
     pub start: i64,
-    /// The end of the source's log. It is read after `keys`.
+    /// The position at which the source's log ends. The operator reads this value after it has read
+    /// `keys`.
     pub end: i64,
     /// The result of comparing the source's topics and consumer offsets with those of the group's
     /// first broker. An error says what the first broker lacks. The comparison is made only while
@@ -111,9 +114,9 @@ impl MigrationPlan {
     }
 }
 
-/// Returns the migration stage of an existing group. The role in the config file of the group's
-/// first broker takes precedence over the group's record, because the operator applies config files
-/// before records.
+/// Returns the migration stage of an existing group. There are two sources for the stage: the
+/// group's record, and the role in the config file of the group's first broker. The config file
+/// takes precedence, because the operator applies config files before records.
 fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Option<MigrationStage> {
     let set = names::broker_group(cluster, group);
     let stage_in_record = observed
@@ -129,9 +132,10 @@ fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Opti
 
 /// Reads the recorded migration stage of each group, and stores it in `cluster`.
 ///
-/// Refuses a spec from which the migration was removed while a group has not taken over yet. That
-/// group's first broker would become a second master, with only a part of the log.
-pub fn recall(
+/// Refuses the spec if the user has removed the migration from it before all groups have taken
+/// over. In a group that has not taken over, the first broker would otherwise become a second
+/// master, with only a part of the log.
+pub fn restore_progress(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> Option<RejectedSpecChange> {
@@ -155,8 +159,11 @@ pub fn recall(
     })
 }
 
-/// Takes the next migration step of each broker group, and stores the groups' new stages in
-/// `cluster`. Problems that only the user can solve are added to `refusals`.
+/// Advances the migration from another cluster. In a migration, each broker group first copies the
+/// log of its old master. The group then replaces that master in a *takeover*.
+///
+/// Takes the next step of each group, and stores the groups' new stages in `cluster`. Problems that
+/// only the user can solve are added to `refusals`.
 ///
 /// If `may_act` is false, no step is taken: the function only reports the status and the refusals.
 pub(super) fn advance(
@@ -177,35 +184,28 @@ pub(super) fn advance(
             spec: &migration.spec,
             group,
             name: cluster.broker.name(group),
-            pod: names::broker_pod(&cluster.name, group, 0),
+            first_broker_pod: names::broker_pod(&cluster.name, group, 0),
         };
         let stage = migration.stages.get(&group).cloned().unwrap_or_default();
         let decision = planner.decide(stage);
 
-        // A group that still replicates from its old master (the source) may take over only if the
-        // source is closed, and the group has copied the source's whole log.
         debug_assert!(
-            decision.stage != MigrationStage::TakenOver
-                || !cluster.broker.follows_source(group)
-                || observed.source(group).is_ok_and(|source| {
-                    let end = observed.slave_end(&planner.pod);
-                    source.is_closed() && end.is_ok_and(|end| end >= source.end)
-                }),
+            decision.stage != MigrationStage::TakenOver || planner.is_takeover_safe(),
             "group {group} takes over from a master that is open or has more messages"
         );
 
+        // Collect the problems that the user must solve.
         refusals.extend(planner.reject_second_master());
         refusals.extend(planner.reject_incomplete_copy());
-        // A group stays pending in the stage `Created` if `takeOver` in the spec already listed the
-        // group before the group existed. That request may have been meant for an earlier cluster,
-        // so it is refused until the user removes it.
-        if decision.stage == MigrationStage::Created && decision.is_pending {
+        if decision.is_request_older_than_group() {
             refusals.push(RejectedSpecChange {
                 reason: RefusalReason::TakeoverRefused,
                 message: format!("{}: {}", planner.name, decision.message),
             });
         }
 
+        // Report the group's status. `plan.waiting` names the first group that has not yet reached
+        // the stage that the spec asks for.
         if may_act && decision.is_pending {
             plan.waiting
                 .get_or_insert_with(|| format!("{}: {}", planner.name, decision.message));
@@ -240,41 +240,44 @@ pub(super) fn promotion(
     // There is nothing to promote unless a migration is configured.
     cluster.broker.migration.as_ref()?;
 
-    let mut taken_over_groups = cluster
-        .broker
-        .groups
-        .keys()
-        .copied()
-        .filter(|g| !cluster.broker.follows_source(*g));
-    taken_over_groups.find_map(|group| {
-        let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
-        let is_slave = matches!(
-            pod.server.as_ref()?.replication,
-            ReplicationStatus::Slave { .. }
-        );
+    let groups = cluster.broker.groups.keys().copied();
+    let mut taken_over_groups = groups.filter(|group| !cluster.broker.follows_source(*group));
+    taken_over_groups.find_map(|group| promotion_in_group(cluster, observed, outdated, group))
+}
 
-        let stateful_set = names::broker_group(&cluster.name, group);
-        let revision = target_revision(observed.stateful_set(&stateful_set))?;
+/// Returns the restart that makes the first broker of `group` the group's master. Call this after
+/// the group has taken over from its old master in a migration. Returns `None` unless the first
+/// broker still runs as a slave and may restart now.
+fn promotion_in_group(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    outdated: &[OutdatedPod],
+    group: i32,
+) -> Option<PodRestart> {
+    let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
+    let is_slave = matches!(
+        pod.server.as_ref()?.replication,
+        ReplicationStatus::Slave { .. }
+    );
 
-        // Skip the group if it is not safe to stop its pods now.
-        let gate = SafetyGate::new(cluster, observed);
-        gate.check(GatedStep::StopPods(&stateful_set)).ok()?;
+    // The takeover has changed the broker's config to that of a master. A restart helps only if the
+    // pod is outdated, that is, still runs with the old config.
+    let is_outdated = outdated
+        .iter()
+        .any(|outdated_pod| outdated_pod.pod == pod.name);
 
-        // Only an outdated pod gets a new config by restarting, and the new config makes it a
-        // master.
-        let is_outdated = || {
-            outdated
-                .iter()
-                .any(|outdated_pod| outdated_pod.pod == pod.name)
-        };
-        (is_slave && is_outdated()).then(|| PodRestart {
-            pod: pod.name.clone(),
-            evict: false,
-            uid: pod.uid.clone(),
-            why: "it takes over from the old master".to_owned(),
-            stateful_set,
-            revision,
-        })
+    let stateful_set = names::broker_group(&cluster.name, group);
+    let revision = target_revision(observed.stateful_set(&stateful_set))?;
+    let gate = SafetyGate::new(cluster, observed);
+    let may_stop_pods = gate.check(GatedStep::StopPods(&stateful_set)).is_ok();
+
+    (is_slave && is_outdated && may_stop_pods).then(|| PodRestart {
+        pod: pod.name.clone(),
+        evict: false,
+        uid: pod.uid.clone(),
+        why: "it takes over from the old master".to_owned(),
+        stateful_set,
+        revision,
     })
 }
 
@@ -300,6 +303,13 @@ impl GroupMigrationStep {
             message: message.into(),
             is_pending: true,
         }
+    }
+
+    /// Whether the spec listed the group in `takeOver` before the group was created. Such a
+    /// takeover request may have been meant for an earlier cluster. So the request is refused until
+    /// the user removes it from the spec.
+    fn is_request_older_than_group(&self) -> bool {
+        self.stage == MigrationStage::Created && self.is_pending
     }
 
     /// Adds an update that sets these keys in the source.
@@ -331,72 +341,87 @@ struct GroupMigrationPlanner<'a> {
     /// The `brokerName` of the group.
     name: String,
     /// The pod of the group's first broker.
-    pod: String,
+    first_broker_pod: String,
 }
 
 impl GroupMigrationPlanner<'_> {
-    fn check(&self, step: GatedStep<'_>) -> Result<(), String> {
+    /// Whether it is safe for the group to be in the stage `TakenOver`. If the group still
+    /// replicates from its source, two conditions must hold: the source is closed, and the group
+    /// has copied the source's whole log.
+    fn is_takeover_safe(&self) -> bool {
+        if !self.cluster.broker.follows_source(self.group) {
+            return true;
+        }
+        self.observed.source(self.group).is_ok_and(|source| {
+            let end = self.observed.slave_end(&self.first_broker_pod);
+            source.is_closed() && end.is_ok_and(|end| end >= source.end)
+        })
+    }
+
+    fn check_gate(&self, step: GatedStep<'_>) -> Result<(), String> {
         let passed = SafetyGate::new(self.cluster, self.observed).check(step);
         passed.map_err(|blocker| blocker.why)
     }
 
-    /// Returns the next step of the group, which is currently in `stage`.
+    /// Returns the next migration step of this broker group, which is currently in `stage`.
     ///
-    /// A group replicates from its old master, the source, until the user requests the takeover.
-    /// Then the source is closed, and the group's first broker becomes the master. A takeover that
-    /// has begun is cancelled if the user withdraws the request, or if the group's copy of the log
-    /// loses its oldest messages.
+    /// The group is being migrated from another cluster. The *source* is the group's old master in
+    /// that cluster. The group replicates from the source until the user requests the *takeover*.
+    /// In the takeover, the source is closed to new messages, and the group's first broker becomes
+    /// the master.
     fn decide(&self, stage: MigrationStage) -> GroupMigrationStep {
         let is_requested = self.spec.take_over.contains(&self.name);
         let source = self.observed.source(self.group);
 
         match &stage {
-            // The takeover was requested before the group was created, so the request may have been
-            // meant for an earlier cluster. The group keeps replicating as if there were no
-            // request.
+            // A group stays in the stage `Created` while `takeOver` has listed it ever since its
+            // creation. Such a request may have been meant for an earlier cluster. So the group
+            // keeps replicating as if there were no request.
             MigrationStage::Created if is_requested => {
                 let message = format!(
                     "the group is newer than its entry in spec.bootstrap.migration.takeOver: to take over from the old master, remove {} there and add it again",
                     self.name
                 );
-                let is_requested = false;
+                let counts_as_requested = false;
                 GroupMigrationStep {
                     stage,
                     message,
                     is_pending: true,
-                    ..self.follow(source, is_requested)
+                    ..self.follow(source, counts_as_requested)
                 }
             }
             MigrationStage::Created | MigrationStage::Following => {
                 self.follow(source, is_requested)
             }
+
+            // The takeover has begun. It is cancelled if the user withdraws the request, or if the
+            // group's copy of the log loses its oldest messages.
             MigrationStage::Closing {
-                since,
+                since: drain_started_at,
                 before: original_keys,
-            } => match source {
-                Err(why) => GroupMigrationStep::taking_over(stage, why),
-                // The takeover continues while it is requested and the group still has the source's
-                // oldest messages.
-                Ok(source)
-                    if is_requested
-                        && self.observed.keeps_log_start(self.group, source).is_ok() =>
-                {
-                    self.close(source, *since, original_keys)
+            } => {
+                let source = match source {
+                    Ok(source) => source,
+                    Err(why) => return GroupMigrationStep::taking_over(stage, why),
+                };
+                let may_continue = is_requested
+                    && self
+                        .observed
+                        .check_oldest_messages_kept(self.group, source)
+                        .is_ok();
+                if may_continue {
+                    self.continue_takeover(source, *drain_started_at, original_keys)
+                } else {
+                    Self::cancel_takeover(&stage, source, original_keys)
                 }
-                // Otherwise the takeover is cancelled. The cancellation is complete once the
-                // source's config keys have their original values again. Until then, the next arm
-                // restores those values.
-                Ok(source) if source.keys == *original_keys => GroupMigrationStep::taking_over(
-                    MigrationStage::Following,
-                    "the takeover is cancelled",
-                ),
-                Ok(source) => {
-                    GroupMigrationStep::taking_over(stage.clone(), "the old master is opened again")
-                        .with_source_update(source, original_keys)
-                }
-            },
-            MigrationStage::TakenOver if !self.observed.runs_master(&self.pod) => {
-                GroupMigrationStep::taking_over(stage, format!("{} starts as master", self.pod))
+            }
+
+            // The takeover is decided, but the first broker has yet to restart as the master.
+            MigrationStage::TakenOver if !self.observed.runs_master(&self.first_broker_pod) => {
+                GroupMigrationStep::taking_over(
+                    stage,
+                    format!("{} starts as master", self.first_broker_pod),
+                )
             }
             MigrationStage::TakenOver => GroupMigrationStep {
                 stage,
@@ -404,23 +429,44 @@ impl GroupMigrationPlanner<'_> {
                 step: MigrationStep::TakenOver,
                 message: format!(
                     "{} is the master: stop the old brokers of this group",
-                    self.pod
+                    self.first_broker_pod
                 ),
                 is_pending: false,
             },
         }
     }
 
-    /// Returns the next step of a broker group that replicates from its old master, the `source`.
-    /// The takeover begins once three conditions hold: the user has requested it (`is_requested`),
-    /// the group's first broker has caught up, and the safety gate allows it.
+    /// Returns the next step of cancelling a takeover. The group stays in `closing_stage` until the
+    /// source's config keys have their original values again.
+    fn cancel_takeover(
+        closing_stage: &MigrationStage,
+        source: &ObservedSourceBroker,
+        original_keys: &BTreeMap<String, String>,
+    ) -> GroupMigrationStep {
+        if source.keys == *original_keys {
+            GroupMigrationStep::taking_over(MigrationStage::Following, "the takeover is cancelled")
+        } else {
+            GroupMigrationStep::taking_over(closing_stage.clone(), "the old master is opened again")
+                .with_source_update(source, original_keys)
+        }
+    }
+
+    /// Returns the next migration step of a broker group that replicates from its old master, the
+    /// `source`. In a *takeover*, the group's first broker replaces the source as the master. The
+    /// takeover begins once three conditions hold: the user has requested it (`is_requested`), the
+    /// first broker has caught up, and the operator's safety checks allow the source to stop
+    /// accepting messages.
+    ///
+    /// `source` is an error if the old master could not be observed.
     fn follow(
         &self,
         source: Result<&ObservedSourceBroker, String>,
         is_requested: bool,
     ) -> GroupMigrationStep {
-        let keep_following = |step, message| GroupMigrationStep {
-            step,
+        // Builds a result that keeps the group in the stage `Following`. `status_step` is the step
+        // that the status shows. The constructor `taking_over` only supplies the remaining fields.
+        let keep_following = |status_step, message| GroupMigrationStep {
+            step: status_step,
             is_pending: is_requested,
             ..GroupMigrationStep::taking_over(MigrationStage::Following, message)
         };
@@ -428,8 +474,10 @@ impl GroupMigrationPlanner<'_> {
         // The group is in sync only if it has the source's oldest messages and has almost caught up
         // with the source. Otherwise report that it is still copying.
         let source_if_in_sync = source.and_then(|source| {
-            self.observed.keeps_log_start(self.group, source)?;
-            self.observed.follows(&self.pod, source)?;
+            self.observed
+                .check_oldest_messages_kept(self.group, source)?;
+            self.observed
+                .check_caught_up(&self.first_broker_pod, source)?;
             Ok(source)
         });
         let source = match source_if_in_sync {
@@ -440,17 +488,17 @@ impl GroupMigrationPlanner<'_> {
         if !is_requested {
             let message = format!(
                 "{} follows {}; it takes over when spec.bootstrap.migration.takeOver names it",
-                self.pod, source.address
+                self.first_broker_pod, source.address
             );
             return keep_following(MigrationStep::InSync, message);
         }
-        if let Err(why) = self.check(GatedStep::CloseSource(self.group)) {
+        if let Err(why) = self.check_gate(GatedStep::CloseSource(self.group)) {
             return keep_following(MigrationStep::InSync, why);
         }
 
         // The takeover will change some config keys of the source. Record their original values in
-        // the stage, so that a cancelled takeover can restore them. Only the next reconcile changes
-        // the source, so the stage is saved by then.
+        // the stage, so that a cancelled takeover can restore them. The keys are not changed before
+        // the next reconcile, so the original values are saved first.
         let stage = MigrationStage::Closing {
             since: self.observed.now.as_second(),
             before: source.keys.clone(),
@@ -458,8 +506,9 @@ impl GroupMigrationPlanner<'_> {
         GroupMigrationStep::taking_over(stage, "the takeover begins")
     }
 
-    /// Returns the next step of a takeover that has begun. The old master (`source`) goes through
-    /// three steps, and its current config keys tell which step is next:
+    /// Returns the next step of a takeover that has begun. In a takeover, this broker group
+    /// replaces its old master (`source`), a broker of the cluster that is being migrated. The
+    /// source goes through three steps, and its current config keys tell which step is next:
     /// 1. It is drained: it becomes read-only, so that producers move to other groups.
     /// 2. It is closed: its store rejects messages.
     /// 3. It is retired: it gives up the master's broker id.
@@ -468,7 +517,7 @@ impl GroupMigrationPlanner<'_> {
     ///
     /// `drain_started_at` is in seconds since 1970. `original_keys` holds the values that the
     /// source's config keys had before the takeover.
-    fn close(
+    fn continue_takeover(
         &self,
         source: &ObservedSourceBroker,
         drain_started_at: i64,
@@ -483,7 +532,8 @@ impl GroupMigrationPlanner<'_> {
             GroupMigrationStep::taking_over(stage, message)
         };
 
-        // Drain: take the source out of the producers' routes. The drain period starts now.
+        // Drain: make the source read-only with `DRAIN_KEYS`, which takes it out of the producers'
+        // routes. The drain period starts now.
         if !source.has(PERMISSION, PERM_READ_ONLY) {
             return keep_closing(
                 now,
@@ -497,9 +547,10 @@ impl GroupMigrationPlanner<'_> {
             if now - drain_started_at < self.drain_seconds() {
                 return keep_closing(drain_started_at, "producers move to other groups");
             }
-            return match self.check(GatedStep::CloseSource(self.group)) {
-                // Set `DRAIN_KEYS` here too, because the drain step is skipped if the user had
-                // already made the source read-only.
+            return match self.check_gate(GatedStep::CloseSource(self.group)) {
+                // Give the source the role of a slave, because a slave rejects messages. Also set
+                // `DRAIN_KEYS`, because the drain step above is skipped if the user had already
+                // made the source read-only.
                 Ok(()) => keep_closing(drain_started_at, "the old master stops taking messages")
                     .with_source_update(source, DRAIN_KEYS.into_iter().chain([(ROLE, SLAVE)])),
                 Err(why) => keep_closing(drain_started_at, &why),
@@ -507,15 +558,16 @@ impl GroupMigrationPlanner<'_> {
         }
 
         // Retire: the safety gate allows this step once the first broker has all messages and
-        // metadata of the source. When the source has retired, the first broker takes over.
-        match self.check(GatedStep::TakeOver(self.group)) {
+        // metadata of the source. The source then gets another broker id. A later reconcile sees
+        // that the source has retired, and lets the first broker take over.
+        match self.check_gate(GatedStep::TakeOver(self.group)) {
             Err(why) => keep_closing(drain_started_at, &why),
             Ok(()) if source.is_retired() => GroupMigrationStep::taking_over(
                 MigrationStage::TakenOver,
-                format!("{} becomes the master", self.pod),
+                format!("{} becomes the master", self.first_broker_pod),
             ),
-            // The permission is set again only because that makes the source register with the name
-            // servers at once, under its new broker id.
+            // Change the source's broker id. The permission is already read-only, but setting it
+            // again makes the source register with the name servers at once, under the new id.
             Ok(()) => keep_closing(drain_started_at, "the old master becomes a slave")
                 .with_source_update(
                     source,
@@ -527,8 +579,8 @@ impl GroupMigrationPlanner<'_> {
         }
     }
 
-    /// How long producers are given to leave the source. If there is no other group that they could
-    /// move to, the default is 0.
+    /// How long producers are given to leave the source. The default is 0 if the producers have no
+    /// other broker group to move to.
     fn drain_seconds(&self) -> i64 {
         match self.spec.drain_period {
             Some(period) => DurationSpec::as_secs(period),
@@ -538,16 +590,20 @@ impl GroupMigrationPlanner<'_> {
     }
 
     /// Returns a refusal if a replica lacks the oldest messages of the source, or is about to
-    /// delete them. Waiting cannot repair such a replica, so the user has to learn of the problem
-    /// before requesting the takeover.
+    /// delete them. Such a replica never becomes complete by itself, so the refusal is reported
+    /// even before the user requests the takeover.
     fn reject_incomplete_copy(&self) -> Option<RejectedSpecChange> {
-        // After the takeover, retention applies as in any cluster.
+        // After the takeover there is nothing to check, because retention may then delete old
+        // messages as in any cluster.
         if !self.cluster.broker.follows_source(self.group) {
             return None;
         }
 
         let source = self.observed.source(self.group).ok()?;
-        let why = self.observed.keeps_log_start(self.group, source).err()?;
+        let why = self
+            .observed
+            .check_oldest_messages_kept(self.group, source)
+            .err()?;
         Some(RejectedSpecChange {
             reason: RefusalReason::CopyIncomplete,
             message: format!("{} cannot take over: {why}", self.name),
@@ -566,7 +622,7 @@ impl GroupMigrationPlanner<'_> {
             reason: RefusalReason::TwoMasters,
             message: format!(
                 "{} runs as a second master of {}: stop it at once. {} lacks the messages that it accepts",
-                source.address, self.name, self.pod
+                source.address, self.name, self.first_broker_pod
             ),
         })
     }
@@ -586,9 +642,9 @@ fn deletes_for_space(server: &ObservedServerStatus) -> bool {
     is_full && value("cleanFileForciblyEnable") != Some("false")
 }
 
-/// Whether the source has lost part of its log, so that the log ends before that of its copy. A
-/// small difference is tolerated: the two ends are read one after the other, so the copy may seem
-/// to be slightly ahead.
+/// Whether the source has lost part of its log, so that its log ends before the log of the replica
+/// `copy`. A small difference is tolerated. The two end positions are not read at the same time, so
+/// the replica may seem to be slightly ahead.
 fn has_lost_log(source: &ObservedSourceBroker, copy: &ObservedServerStatus) -> bool {
     let is_copy_ahead = match copy.replication {
         ReplicationStatus::Slave { end } => end - source.end > super::MAX_LAG_BYTES,
@@ -623,17 +679,18 @@ impl ObservedCluster {
         }
     }
 
-    /// Checks that the brokers of a group have the oldest messages of their old master (`source`),
-    /// and enough disk space to keep those messages. The error tells the user what to do.
+    /// During a migration, the brokers of a group copy the log of their old master (`source`).
+    /// Checks that these brokers have the source's oldest messages, and enough disk space to keep
+    /// those messages. The error tells the user what to do.
     ///
-    /// The first broker (ordinal 0) is always checked. The other brokers are checked because they
-    /// may become the master later, unless the user has marked them as ignored.
-    pub(super) fn keeps_log_start(
+    /// The first broker (ordinal 0) is always checked. The other brokers may become the master
+    /// later, so they are checked too. The exception is a pod that the user has marked as ignored.
+    pub(super) fn check_oldest_messages_kept(
         &self,
         group: i32,
         source: &ObservedSourceBroker,
     ) -> Result<(), String> {
-        let mut truncated_pods = Vec::new();
+        let mut pods_without_oldest_messages = Vec::new();
         let mut full_pod = None;
         for pod in &self.pods {
             let is_ignored_slave = pod.ignored && names::ordinal_of(&pod.name) != Some(0);
@@ -652,18 +709,19 @@ impl ObservedCluster {
                             source.address, pod.name
                         ));
                     }
-                    truncated_pods.push(pod.name.as_str());
+                    pods_without_oldest_messages.push(pod.name.as_str());
                 }
+                // This broker's disk is so full that retention is about to delete the oldest file.
                 Some(server) if deletes_for_space(server) => full_pod = Some(&pod.name),
                 _ => {}
             }
         }
 
-        if !truncated_pods.is_empty() {
+        if !pods_without_oldest_messages.is_empty() {
             return Err(format!(
                 "the oldest messages of {} were deleted from the copy: raise storage.size, or fileReservedTime if the old master keeps its files longer. Then `kubectl annotate pod {} {ANNOTATION_REBUILD}=true` copies the log again",
                 source.address,
-                truncated_pods.join(" ")
+                pods_without_oldest_messages.join(" ")
             ));
         }
         match full_pod {
@@ -674,10 +732,14 @@ impl ObservedCluster {
         }
     }
 
-    /// Whether the broker in `pod` is a truncated copy of the source that it still follows. That
-    /// is, the source has all of the broker's messages, and older ones too. Deleting the volume of
-    /// such a broker loses nothing.
-    pub(super) fn is_truncated_copy(&self, cluster: &ValidatedClusterSpec, pod: &str) -> bool {
+    /// Whether the broker in `pod` still replicates from its source, but lacks the source's oldest
+    /// messages. The source must have all of the broker's messages, so deleting the volume of such
+    /// a broker loses nothing.
+    pub(super) fn is_partial_copy_of_source(
+        &self,
+        cluster: &ValidatedClusterSpec,
+        pod: &str,
+    ) -> bool {
         let group = names::group_of(pod).filter(|group| cluster.broker.follows_source(*group));
         let source = group.and_then(|group| self.source(group).ok());
         let server = self.pod(pod).and_then(|pod| pod.server.as_ref());
@@ -690,7 +752,11 @@ impl ObservedCluster {
     /// Checks that the pod `name` is connected to the source and has almost caught up. The
     /// connection is not required if the source has retired, because a retired source accepts no
     /// slaves.
-    pub(super) fn follows(&self, name: &str, source: &ObservedSourceBroker) -> Result<(), String> {
+    pub(super) fn check_caught_up(
+        &self,
+        name: &str,
+        source: &ObservedSourceBroker,
+    ) -> Result<(), String> {
         let lag = source.end - self.slave_end(name)?;
         let pod = self.pod(name);
         let not_ready_reason = pod.and_then(|pod| pod.server.as_ref()?.not_ready.as_deref());

@@ -31,19 +31,19 @@ pub struct ObservedCluster {
     pub listeners: BTreeMap<String, ListenerAddresses>,
     /// StatefulSets of this cluster, including those that are no longer wanted.
     pub stateful_sets: Vec<StatefulSet>,
-    /// The StatefulSet records that the last plan has written. A record is included even if
+    /// The state that the last plan has recorded for each StatefulSet. A record is included even if
     /// somebody has deleted its StatefulSet.
     pub records: StatefulSetRecords,
-    /// The broker groups on which the topic controller has placed each ordered topic. A group that
-    /// starts with an empty volume lacks its topics until they are recreated.
+    /// For each ordered topic, the broker groups on which the topic controller has placed it. A
+    /// group that starts with an empty volume does not have these topics until they are recreated.
     pub topic_placements: TopicPlacements,
     pub pods: Vec<ObservedPod>,
     /// The pods that check images, by name.
     pub image_checks: BTreeMap<String, ObservedImageCheck>,
     /// The console, if its Deployment exists.
     pub console: Option<ObservedConsole>,
-    /// During a migration, the master from which each broker group migrates, or the reason why that
-    /// master is not known.
+    /// During a migration, the source master of each broker group, by group number. An `Err` says
+    /// why the source master is not known.
     pub sources: BTreeMap<i32, Result<super::migration::ObservedSourceBroker, String>>,
     /// ClusterIP of the name servers' client Service.
     pub name_server_ip: Option<String>,
@@ -56,12 +56,13 @@ pub struct ObservedCluster {
     pub unusable_tls_secret: Option<String>,
     /// The configuration files in each ConfigMap.
     pub config_files: BTreeMap<String, BTreeMap<String, String>>,
-    /// Whether it is this cluster's turn to receive the changes that come with the running version
-    /// of the operator.
+    /// Whether it is this cluster's turn to receive an operator update. An operator update consists
+    /// of the changes that a new version of the operator makes to a cluster.
     pub may_apply_update: bool,
     /// Whether the status says that a rolling restart is in progress.
     pub is_rolling: bool,
-    /// The last Kubernetes event about each pod that is not created or does not start, by pod name.
+    /// For each pod that cannot be created or does not start, the last Kubernetes event about it.
+    /// The key is the pod's name.
     pub events: BTreeMap<String, String>,
 }
 
@@ -70,9 +71,10 @@ impl ObservedCluster {
         self.pods.iter().find(|pod| pod.name == name)
     }
 
-    /// The pods to which a change must be applied. An ignored pod that is stuck terminating, for
-    /// example on a lost node, is left out, because its replacement will be created with the latest
-    /// settings anyway.
+    /// Returns the pods to which a change of settings must be applied.
+    ///
+    /// A pod is left out if it is marked as ignored and is stuck terminating, for example on a lost
+    /// node. The replacement of such a pod will be created with the latest settings anyway.
     pub(super) fn staying_pods(&self) -> impl Iterator<Item = &ObservedPod> + Clone {
         self.pods
             .iter()
@@ -92,14 +94,14 @@ impl ObservedCluster {
             .find(|set| set.metadata.name.as_deref() == Some(name))
     }
 
-    /// The record of a broker group.
+    /// Returns the state that the operator has recorded for the StatefulSet of a broker group.
     pub(super) fn group_record(&self, cluster: &str, group: i32) -> Option<&StatefulSetRecord> {
         self.records.get(&names::broker_group(cluster, group))
     }
 
-    /// Returns the version for a StatefulSet that has no record yet. A broker group inherits the
-    /// version of another group, if there is one. Otherwise, the version comes from the record on
-    /// the retained claims.
+    /// Returns the images and the operator version for a StatefulSet that has no record yet. A
+    /// broker group inherits them from another group, if there is one. Otherwise, they come from
+    /// the `ClaimRecord` on the retained volume claims.
     pub(super) fn inherited_version(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -120,13 +122,14 @@ impl ObservedCluster {
         })
     }
 
-    /// Returns the record of an arbitrary retained claim. Use the result only for facts that apply
-    /// to the whole cluster.
+    /// Returns the `ClaimRecord` of an arbitrary retained volume claim. The claim may belong to any
+    /// broker group, so use the result only for facts that apply to the whole cluster.
     pub(super) fn kept_claim_record(&self) -> Option<ClaimRecord> {
         self.claims.values().find_map(ObservedClaim::kept_record)
     }
 
-    /// The record on the retained claims of a broker group, if the group has no record of its own.
+    /// Returns the `ClaimRecord` that is stored on the retained volume claims of a broker group.
+    /// Returns `None` if the group still has a `StatefulSetRecord`.
     pub(super) fn claim_record(&self, stateful_set: &str) -> Option<ClaimRecord> {
         if self.records.contains_key(stateful_set) {
             return None;
@@ -135,7 +138,8 @@ impl ObservedCluster {
             .find_map(|(_, claim)| claim.kept_record())
     }
 
-    /// The recorded number of pods of a StatefulSet, even if somebody has scaled it since.
+    /// Returns the number of pods that the operator has recorded for a StatefulSet. The number does
+    /// not change if somebody else scales the StatefulSet.
     fn replicas_of(&self, stateful_set: &str) -> Option<i32> {
         Some(self.records.get(stateful_set)?.replicas)
     }
@@ -156,12 +160,12 @@ impl ObservedCluster {
         })
     }
 
-    /// Returns the size from which a StatefulSet must be resized to `desired_size`. Returns `None`
-    /// if the StatefulSet can be set to `desired_size` immediately.
+    /// Returns the current size of a StatefulSet that must be resized to `desired_size`. Returns
+    /// `None` if the StatefulSet can be set to `desired_size` immediately.
     ///
-    /// If the StatefulSet's record is lost, the size is derived from the existing pods and claims,
-    /// but is used only if it exceeds `desired_size`. Without this fallback, the surplus pods would
-    /// all be stopped at once.
+    /// If the StatefulSet's record is lost, the current size is derived from the existing pods and
+    /// claims. Without this fallback, the surplus pods would all be stopped at once. The derived
+    /// size is used only if it exceeds `desired_size`.
     pub(super) fn size_before_resize(&self, stateful_set: &str, desired_size: i32) -> Option<i32> {
         let surplus = || {
             self.running_size(stateful_set)
@@ -198,8 +202,9 @@ impl ObservedCluster {
         &'a self,
         stateful_set: &str,
     ) -> impl Iterator<Item = (&'a String, &'a ObservedClaim)> + use<'a> {
-        self.all_claims_of(stateful_set)
-            .filter(|(pod, claim)| !claim.is_terminating() || self.claim_holder(pod).is_some())
+        self.all_claims_of(stateful_set).filter(|(pod, claim)| {
+            !claim.is_terminating() || self.holder_of_terminating_claim(pod).is_some()
+        })
     }
 
     /// Whether this pod has a claim that has never had a volume.
@@ -211,7 +216,7 @@ impl ObservedCluster {
 
     /// If the claim of `pod` is being deleted, and only that pod keeps the claim alive, returns the
     /// pod and the name of its PersistentVolume. A pod without a node does not keep a claim alive.
-    pub(super) fn claim_holder(&self, pod: &str) -> Option<(&ObservedPod, &str)> {
+    pub(super) fn holder_of_terminating_claim(&self, pod: &str) -> Option<(&ObservedPod, &str)> {
         let claim = self.claims.get(pod).filter(|c| c.is_terminating())?;
         let pod = self
             .pod(pod)
@@ -219,7 +224,8 @@ impl ObservedCluster {
         pod.zip(claim.volume.as_deref())
     }
 
-    /// Whether a broker has started on this pod's volume since the volume was last released.
+    /// Whether a broker has started on this pod's volume. Starts before the volume was last
+    /// released do not count. A volume is released when its broker group is removed.
     pub(super) fn has_used_volume(&self, pod: &str) -> bool {
         self.claims.get(pod).is_some_and(|claim| {
             ClaimRecord::exists(&claim.metadata)
@@ -227,8 +233,9 @@ impl ObservedCluster {
         })
     }
 
-    /// The numbers of the broker groups that have a StatefulSet or pods. A StatefulSet that is
-    /// being recreated is missing for a moment, while its pods keep running.
+    /// Returns the numbers of the broker groups that have a StatefulSet or pods. Pods count too,
+    /// because a StatefulSet that is being recreated is missing for a moment while its pods keep
+    /// running.
     pub fn groups(&self) -> impl Iterator<Item = i32> {
         let set_groups = self.stateful_sets.iter().filter_map(|set| {
             let labels = set.metadata.labels.as_ref()?;
@@ -313,7 +320,8 @@ pub struct ObservedPod {
     /// Whether a user has requested a rebuild of this broker. A rebuilt broker gets an empty volume
     /// and replicates all data again.
     pub rebuild: bool,
-    /// Whether the user accepts a rebuild even if no master has the messages of this broker.
+    /// Whether the user allows this broker to be rebuilt even if that loses messages, because no
+    /// master has a copy of them.
     pub accepts_loss: bool,
     /// The TLS settings with which the pod was created.
     pub tls: Option<ValidatedTlsSpec>,
@@ -330,8 +338,9 @@ pub struct ObservedPod {
     pub server: Option<ObservedServerStatus>,
 }
 
-/// The phrases with which different versions of the scheduler say that a pod cannot reach its
-/// volume. The scheduler has no reason code for that.
+/// The phrases with which different versions of the Kubernetes scheduler say that a pod cannot
+/// reach its volume. The text must be matched, because the scheduler has no reason code for this
+/// case.
 const VOLUME_OUT_OF_REACH: [&str; 4] = [
     "volume node affinity conflict",
     "PersistentVolume's node affinity",
@@ -385,8 +394,8 @@ pub enum PodRestartUrgency {
     Now,
 }
 
-/// What a name server or broker reports about itself, and what the name servers report about the
-/// broker.
+/// What a name server or broker reports about itself. For a broker, this also includes what the
+/// name servers report about that broker.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedServerStatus {
     /// The hash of the configuration file with which the server started.
@@ -414,8 +423,8 @@ pub struct ObservedServerStatus {
     /// Whether the other brokers of the group reach this broker at its pod IP rather than through
     /// its Service.
     pub uses_pod_ip: bool,
-    /// The topics and consumer groups of a master, if they were requested
-    /// ([`super::scaling::required_reports`]).
+    /// The topics and consumer groups of a master, if the operator has asked for them (see
+    /// [`super::scaling::required_reports`]).
     pub inventory: Option<Arc<BrokerMetadataInventory>>,
     /// The unread messages on a master, if the operator has asked for them.
     pub unread: Option<UnreadMessages>,
@@ -429,7 +438,7 @@ pub struct ObservedServerStatus {
     pub controller: Option<Vec<BrokerGroupFailoverStatus>>,
 }
 
-/// What a broker's sidecar says about itself, in response to `GET /backups`.
+/// What a broker's backup sidecar reports in response to `GET /backups`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupAgentReport {
@@ -500,8 +509,8 @@ pub struct ObservedRaftPeer {
     pub voter: bool,
     /// Whether the leader has heard from this member recently.
     pub active: bool,
-    /// Whether the member has all entries that it has ever acknowledged. Only such a member may
-    /// vote and acknowledge new entries.
+    /// Whether the member still has all log entries that it has ever acknowledged. A member may
+    /// vote and acknowledge new entries only if this is true.
     pub recovered: bool,
 }
 
@@ -526,7 +535,7 @@ pub struct ListenerAddresses {
     pub grpc_bootstrap: Option<String>,
     /// `host:port;host:port` of the name servers.
     pub name_servers: Option<String>,
-    /// A sentence that says which address is still missing.
+    /// If an address of the listener is still missing, a sentence that says which one.
     pub missing: Option<String>,
 }
 

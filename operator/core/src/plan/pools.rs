@@ -58,23 +58,24 @@ impl ObservedClaim {
     }
 }
 
-/// Stores in `cluster` all broker groups that exist, the pool that each group uses for now, and the
-/// volumes to replace.
+/// A *pool* holds the pod and storage settings that several broker groups share. This function
+/// stores three things in `cluster`: the broker groups that exist, the pool that each group uses
+/// for now, and the volumes to replace.
 ///
-/// A group normally gets the pool that the spec assigns to it. If that pool has another storage
-/// class, the group has to *move*: its volumes are replaced. Until the move can begin, the group
-/// keeps its recorded pool.
+/// A group normally gets the pool that the spec assigns to it. But if that pool has a different
+/// storage class than the group's volumes, the group has to *move*: its volumes are replaced. Until
+/// the move can begin, the group keeps its previous pool, which the operator has recorded.
 ///
-/// The returned plan gives the first reason why a move waits or is refused.
-pub(super) fn recall(
+/// If any move has to wait or is refused, the returned plan gives the first reason.
+pub(super) fn restore_progress(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> PoolChangePlan {
     let mut plan = PoolChangePlan::default();
 
-    // Only one group moves at a time. If a pod of a moving group restarts before its volume is
-    // replaced, it may be unable to reach its old volume.
-    let mut group_in_motion = moving_group(cluster, observed);
+    // Only one group moves at a time, because a move is risky: a pod that restarts before its
+    // volume is replaced may be unable to reach its old volume.
+    let mut current_moving_group = moving_group(cluster, observed);
     for group in scaling::existing_groups(cluster, observed) {
         let previous_pool = recorded_pool(cluster, observed, group);
         if !cluster.broker.desired_groups.contains(&group) {
@@ -82,72 +83,102 @@ pub(super) fn recall(
             continue;
         }
 
-        let mut pool = cluster.broker.pool(group);
-        let wanted_class = pool.storage_class_name.clone();
-        let volumes = GroupVolumes::observe(cluster, observed, group, wanted_class.as_deref());
-        let group_name = cluster.broker.name(group);
-
-        // The group is committed to the wanted class in two cases:
-        // - Its recorded pool has that class, because the move has begun or no move is needed.
-        // - It has volumes of both classes, for example after the spec was reverted during a move.
-        //
-        // A committed group cannot go back to its recorded pool.
-        let is_class_recorded = previous_pool
-            .as_ref()
-            .is_none_or(|previous_pool| previous_pool.storage_class_name == wanted_class);
-        let is_committed_to_class = is_class_recorded || volumes.is_mixed();
-
-        // New volumes must be as large as those they replace: a replica on a smaller volume would
-        // delete unread messages, and still count as in sync. `min_size` is the size of the largest
-        // replaced volume, but only if the spec asks for less.
-        let desired_size = cluster.broker.storage_of(group).size;
-        let min_size = volumes
-            .largest_replaced_size()
-            .filter(|size| size_bytes(size) > size_bytes(&desired_size));
-
-        // A move is refused in three cases: the volumes would shrink, a claim that the operator has
-        // not created would be deleted, or the master cannot hand over its role.
-        let refusal = if let Some(min_size) = min_size {
-            Arc::make_mut(&mut pool).size = Some(min_size.clone());
-            Some(size_refusal(&group_name, min_size))
-        } else if !is_committed_to_class
-            && let Some(pod) = volumes.foreign_claim(wanted_class.as_deref())
-        {
-            Some(foreign_claim_refusal(&group_name, pod))
-        } else if volumes.has_to_move() {
-            obstacle(cluster)
-                .map(|remedy| class_refusal(&group_name, "its master cannot hand over", remedy))
-        } else {
-            None
-        };
-
-        // The group keeps its recorded pool until its move can begin.
-        let is_this_groups_turn = group_in_motion.is_none_or(|moving| moving == group);
-        let may_begin = refusal.is_none()
-            && (!volumes.has_to_move()
-                || (is_this_groups_turn && elects_now(cluster, observed, group)));
-        if !is_committed_to_class
-            && !may_begin
-            && let Some(previous_pool) = previous_pool
-        {
-            if refusal.is_none() && !cluster.hibernated {
-                plan.waiting.get_or_insert(format!(
-                    "{group_name} changes its storage class when it has an elected master, and no other group is moving"
-                ));
-            }
-            pool = Arc::new(previous_pool.into_owned());
-        }
+        let is_this_groups_turn =
+            current_moving_group.is_none() || current_moving_group == Some(group);
+        let pool = choose_pool(
+            cluster,
+            observed,
+            group,
+            previous_pool,
+            is_this_groups_turn,
+            &mut plan,
+        );
 
         // Mark the volumes to replace. If any of them holds messages, this group is moving, and the
         // groups after it have to wait.
         cluster.broker.groups.insert(group, pool);
         let has_messages_to_move = mark_volumes(cluster, observed, group);
         if has_messages_to_move {
-            group_in_motion.get_or_insert(group);
+            current_moving_group.get_or_insert(group);
         }
-        plan.refusal = plan.refusal.or(refusal);
     }
     plan
+}
+
+/// Returns the pool that a broker group uses for now. A *pool* holds the pod and storage settings
+/// that several groups share.
+///
+/// The result is normally the *wanted* pool, which the spec assigns to the group. If the group's
+/// volumes do not have the storage class of the wanted pool, the group has to *move*: the operator
+/// replaces the volumes. Only one group moves at a time, and `is_this_groups_turn` is true if no
+/// other group is moving.
+///
+/// While the move is refused or has to wait, the group keeps `previous_pool`, the pool that the
+/// operator has recorded for it. The reason goes into `plan.refusal` or `plan.waiting`, unless that
+/// field is already set.
+fn choose_pool(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+    previous_pool: Option<Cow<'_, BrokerPool>>,
+    is_this_groups_turn: bool,
+    plan: &mut PoolChangePlan,
+) -> Arc<BrokerPool> {
+    let mut wanted_pool = cluster.broker.pool(group);
+    let wanted_class = wanted_pool.storage_class_name.clone();
+    let volumes = GroupVolumes::observe(cluster, observed, group, wanted_class.as_deref());
+    let group_name = cluster.broker.name(group);
+
+    // The group can fall back on its previous pool only until the move begins. Either of two signs
+    // shows that it has begun: the previous pool already has the wanted class, or the group has
+    // volumes of both classes. The latter happens, for example, if the spec was reverted during a
+    // move.
+    let fallback_pool =
+        previous_pool.filter(|pool| pool.storage_class_name != wanted_class && !volumes.is_mixed());
+
+    // New volumes must be as large as the volumes that they replace: a replica on a smaller volume
+    // would delete unread messages, and still count as in sync. If the spec asks for less, the move
+    // is refused below. But a group without a fallback pool gets the wanted pool even then, so give
+    // that pool the old size.
+    let desired_size = cluster.broker.storage_of(group).size;
+    let larger_old_size = volumes
+        .largest_replaced_size()
+        .filter(|size| size_bytes(size) > size_bytes(&desired_size));
+    if let Some(size) = larger_old_size {
+        Arc::make_mut(&mut wanted_pool).size = Some(size.clone());
+    }
+
+    // A move is refused in three cases: the volumes would shrink, a claim that the operator has not
+    // created would be deleted, or the master cannot hand over its role.
+    let refusal = if let Some(size) = larger_old_size {
+        Some(size_refusal(&group_name, size))
+    } else if fallback_pool.is_some()
+        && let Some(pod) = volumes.foreign_claim(wanted_class.as_deref())
+    {
+        Some(foreign_claim_refusal(&group_name, pod))
+    } else if volumes.has_to_move() {
+        // `remedy_for_handover` returns `None` if the master can hand over.
+        remedy_for_handover(cluster)
+            .map(|remedy| class_refusal(&group_name, "its master cannot hand over", remedy))
+    } else {
+        None
+    };
+    if let Some(refusal) = refusal {
+        plan.refusal.get_or_insert(refusal);
+        return fallback_pool.map_or(wanted_pool, |pool| Arc::new(pool.into_owned()));
+    }
+
+    let can_move_now = is_this_groups_turn && has_running_elections(cluster, observed, group);
+    let must_wait = volumes.has_to_move() && !can_move_now;
+    if must_wait && let Some(fallback_pool) = fallback_pool {
+        if !cluster.hibernated {
+            plan.waiting.get_or_insert(format!(
+                "{group_name} changes its storage class when it has an elected master, and no other group is moving"
+            ));
+        }
+        return Arc::new(fallback_pool.into_owned());
+    }
+    wanted_pool
 }
 
 /// Adds to `cluster` a group that still exists although it was removed from the spec.
@@ -213,8 +244,8 @@ fn class_refusal(group: &str, cause: &str, remedy: &str) -> RejectedSpecChange {
     }
 }
 
-/// Returns the pool that is recorded for a group. If the group has no record, returns the pool that
-/// is recorded on the group's retained claims.
+/// Returns the pool that the operator has recorded for a broker group. If the group has no record
+/// of its own, the pool is read from the group's retained volume claims.
 fn recorded_pool<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -248,9 +279,9 @@ pub(super) fn moving_group(
     })
 }
 
-/// Looks up a recorded pool in the spec, and returns the spec's current version of it. If the spec
-/// no longer has the pool, returns the recorded pool. Preferring the spec lets the user edit the
-/// pool to repair a group that is being drained.
+/// Returns the spec's current version of the `recorded` pool, or `recorded` itself if the spec no
+/// longer has that pool. The spec is preferred so that the user can repair a group that is being
+/// drained by editing the group's pool.
 fn current_version(cluster: &ValidatedClusterSpec, recorded: &BrokerPool) -> Arc<BrokerPool> {
     let pool_in_spec = cluster.broker.pools.iter().find(|pool| {
         (&pool.name, pool.first_group) == (&recorded.name, recorded.first_group)
@@ -328,7 +359,7 @@ impl<'a> GroupVolumes<'a> {
 
 /// Returns what the user has to change so that a master can permanently hand over its role to
 /// another broker. Returns `None` if nothing has to change.
-pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
+pub(super) fn remedy_for_handover(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     let preferred = cluster.broker.config.get(PREFERRED_LEADER);
     match cluster.mode {
         ClusterMode::DLedger => preferred
@@ -344,9 +375,9 @@ pub(super) fn obstacle(cluster: &ValidatedClusterSpec) -> Option<&'static str> {
     }
 }
 
-/// Whether the group is configured to elect its master. Once true, the result stays true until the
-/// group's move to another storage class has finished, because failover is not turned off while
-/// pods are outdated.
+/// Whether the group is configured to elect its master. A result of true stays valid during the
+/// group's whole move to another storage class. The reason is that the move leaves pods outdated,
+/// and the operator does not turn failover off while pods are outdated.
 fn is_configured_to_elect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -358,7 +389,11 @@ fn is_configured_to_elect(
 
 /// Whether the group already elects its master: the group is running, and none of its brokers still
 /// needs a restart to turn failover on.
-fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
+fn has_running_elections(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: i32,
+) -> bool {
     let pods = || {
         observed
             .pods
@@ -376,18 +411,18 @@ fn elects_now(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group:
 
 /// Whether the next restart of this pod should replace its volume. No volume is replaced during a
 /// rollback, because the new volume would be created on a node that the pool does not ask for.
-pub(super) fn replaces_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod) -> bool {
+pub(super) fn should_replace_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod) -> bool {
     cluster.broker.replaced_volumes.contains(&pod.name)
         && !cluster.rollout.is_rolled_back
         && pod.restart != Some(PodRestartUrgency::Now)
 }
 
-/// Looks for a restart in `restarts` whose pod needs a new volume, and for which the safety gate
-/// allows the replacement. Returns the step to take instead of the restarts.
+/// Looks in `restarts` for a pod that needs a new volume, and whose volume the safety gate allows
+/// to be replaced. If there is such a pod, returns the step to take instead of the restarts.
 ///
 /// That step is a rebuild of the pod. If the pod is still the master, the step is a handover of its
 /// role.
-pub(super) fn replacement(
+pub(super) fn plan_volume_replacement(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     restarts: &[PodRestart],
@@ -395,7 +430,7 @@ pub(super) fn replacement(
     restarts.iter().find_map(|restart| {
         let pod = observed
             .pod(&restart.pod)
-            .filter(|pod| replaces_volume(cluster, pod))?;
+            .filter(|pod| should_replace_volume(cluster, pod))?;
         let desired_pod = desired_pods(cluster)
             .into_iter()
             .find(|candidate| candidate.pod == pod.name)?;
@@ -409,22 +444,32 @@ pub(super) fn replacement(
         }
 
         // The master hands over its role first, and gets its new volume later, as a slave.
-        let why = format!("{} gets a volume of another storage class", pod.name);
-        let is_dledger_group = group.raft.is_some();
-        let step = if is_dledger_group {
-            let successor = failover::successor(cluster, observed, &group)?;
-            PlannedMembershipStep {
-                change: PlannedMembershipChange::Transfer {
-                    to: names::member_id(successor.ordinal),
-                },
-                group: group.name,
-                leader: pod.name.clone(),
-                why,
-            }
-        } else {
-            // With failover, the controller promotes the successor.
-            failover::switchover(cluster, observed, &group, &why)?
-        };
-        Some(DisruptivePlanStep::ChangeMembers(step))
+        plan_handover(cluster, observed, group, &pod.name).map(DisruptivePlanStep::ChangeMembers)
+    })
+}
+
+/// Returns the step by which `master_pod` hands over its role before it gets a new volume, or
+/// `None` if no broker can take over now.
+fn plan_handover(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    group: ObservedBrokerGroup,
+    master_pod: &str,
+) -> Option<PlannedMembershipStep> {
+    let why = format!("{master_pod} gets a volume of another storage class");
+    let is_dledger_group = group.raft.is_some();
+    if !is_dledger_group {
+        // With failover, the controller promotes the successor.
+        return failover::switchover(cluster, observed, &group, &why);
+    }
+
+    let successor = failover::successor(cluster, observed, &group)?;
+    Some(PlannedMembershipStep {
+        change: PlannedMembershipChange::Transfer {
+            to: names::member_id(successor.ordinal),
+        },
+        group: group.name,
+        leader: master_pod.to_owned(),
+        why,
     })
 }

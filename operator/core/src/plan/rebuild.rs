@@ -1,13 +1,14 @@
 //! Gives a broker an empty volume when a user requests a rebuild. The broker then copies everything
 //! from its master or leader.
 //!
-//! A broker's volume is deleted only while all other brokers of the group are healthy and have
-//! every message, and while no other change is in progress. The request is an annotation on the
-//! pod. The annotation disappears with the pod, so the request is carried out only once.
+//! A broker's volume is deleted only if all other brokers of the group are healthy and have every
+//! message, and if no other change is in progress. The user requests a rebuild with an annotation
+//! on the pod. The annotation disappears with the pod, so the request is carried out only once.
 //!
-//! A pod is *stranded* if its volume is unreachable. Such a pod serves no client and blocks other
-//! changes, so its rebuild does not wait for those changes. A stranded name server can be rebuilt
-//! too. If no master has the messages of a stranded broker, the user has to accept their loss.
+//! A pod is *stranded* if its volume is unreachable. A stranded pod serves no client and blocks
+//! other changes to the cluster, so its rebuild does not wait for those changes. A stranded name
+//! server can be rebuilt too. If no master has the messages of a stranded broker, the user has to
+//! accept the loss of those messages.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +62,7 @@ pub(super) fn decide(
             continue;
         };
 
-        let obstacle = match safety_gate.check(GatedStep::DeleteVolume(&desired, pod)) {
+        let blocking_reason = match safety_gate.check(GatedStep::DeleteVolume(&desired, pod)) {
             Err(blocker) => Some(blocker.why),
             // A stranded pod cannot be scheduled, because its volume is out of reach. Other changes
             // may be waiting for that pod, so its rebuild must not wait for those changes.
@@ -70,7 +71,7 @@ pub(super) fn decide(
                 .map(str::to_owned)
                 .or_else(|| rolling_restart_blocker(rolling_restart, name)),
         };
-        if let Some(why) = obstacle {
+        if let Some(why) = blocking_reason {
             rebuilds.refusals.push(RejectedSpecChange {
                 reason: RefusalReason::RebuildRefused,
                 message: format!(
@@ -83,9 +84,9 @@ pub(super) fn decide(
         // Only one pod is rebuilt at a time. The rebuild needs the target revision of the pod's
         // StatefulSet, which is unknown while Kubernetes is still processing a change of the
         // StatefulSet.
-        let set = observed.stateful_set(&desired.stateful_set);
+        let stateful_set = observed.stateful_set(&desired.stateful_set);
         if rebuilds.next.is_none()
-            && let Some(revision) = target_revision(set)
+            && let Some(revision) = target_revision(stateful_set)
         {
             rebuilds.next = Some(PodRestart {
                 pod: name.clone(),

@@ -14,10 +14,10 @@ pub enum RefusalReason {
     ClaimTerminating,
     /// A running broker rejects a config key.
     ConfigRefused,
-    /// Kubernetes refuses an object of the console.
+    /// Kubernetes refuses one of the objects that run the web console.
     ConsoleRefused,
-    /// During a migration, the copy of an old master's log lacks the oldest messages of that log,
-    /// or is about to delete them.
+    /// During a migration, the new broker copies the log of an old master. The copy lacks the
+    /// oldest messages of that log, or these messages are about to be deleted from the copy.
     CopyIncomplete,
     /// A new image cannot be pulled or run.
     ImageCheckFailed,
@@ -28,14 +28,16 @@ pub enum RefusalReason {
     ModeChangeRefused,
     /// The number of name servers cannot change while they elect the masters.
     NameServerChangeRefused,
-    /// Kubernetes refuses an object that the name servers and brokers do not need in order to run.
+    /// Kubernetes refuses one of the cluster's objects, but the name servers and brokers can run
+    /// without that object.
     ObjectRefused,
     /// A step would leave a dledger group without a majority.
     QuorumAtRisk,
     /// A user asked for a broker to be rebuilt on an empty volume, but the broker keeps its current
     /// volume.
     RebuildRefused,
-    /// A pod fails after a change that must not be undone.
+    /// A pod fails after a change of the spec, but the change is not rolled back because it may be
+    /// irreversible.
     RollbackRefused,
     /// Pods were rolled back, and have the last good settings instead of those of the spec.
     RolledBack,

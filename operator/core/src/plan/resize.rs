@@ -1,16 +1,16 @@
 //! Changes the size of broker groups step by step. For a dledger group, this includes changing its
 //! Raft membership.
 //!
-//! New slaves are added all at once. Slaves are removed one at a time, and only when the master
-//! runs with the current settings and the remaining slaves have caught up. In a group with
-//! failover, the master may itself be fenced or due for removal. It then hands its role over to a
-//! slave first.
+//! New slaves are added all at once. Slaves are removed one at a time. A slave is removed only when
+//! the master runs with the current settings and the remaining slaves have caught up. In a group
+//! with failover, the master may itself be fenced or due for removal. In that case, the master
+//! first hands its role over to a slave.
 //!
 //! Members of a dledger group are added and removed one at a time, because each change alters which
 //! members form a majority. A new member is started and then added to the group. It must catch up
-//! before the next change. Before a member is stopped, it transfers its leadership if it is the
-//! leader, and the leader removes the member from the group. A member that has lost its volume
-//! stays in the group, and catches up by itself.
+//! before the next change. A member is stopped only after the leader has removed it from the group.
+//! If the member to remove is the leader, it first transfers the leadership. A member that has lost
+//! its volume stays in the group, and catches up by itself.
 
 use super::gate::{GatedStep, SafetyGate, StepBlocker};
 use super::group::{ObservedBrokerGroup, ObservedRaftGroup};
@@ -24,7 +24,7 @@ use crate::names;
 use crate::validate::{FailoverStage, ValidatedClusterSpec};
 
 /// The next step in resizing the broker groups. The new group sizes are not part of this plan,
-/// because [`plan_resize`] stores them directly in the cluster.
+/// because [`plan_resize`] writes them directly into the validated cluster spec.
 #[derive(Default)]
 pub(super) struct BrokerGroupResizePlan {
     pub(super) step: Option<PlannedMembershipStep>,
@@ -34,7 +34,7 @@ pub(super) struct BrokerGroupResizePlan {
 
 impl BrokerGroupResizePlan {
     /// Records why the resize is waiting. If a reason is already recorded, that reason is kept.
-    fn wait(&mut self, why: String) {
+    fn record_wait_reason(&mut self, why: String) {
         self.waiting.get_or_insert(why);
     }
 }
@@ -42,8 +42,8 @@ impl BrokerGroupResizePlan {
 /// Decides how many brokers each group should have at this step of a resize. Returns the membership
 /// change to make, and the reasons for waiting.
 ///
-/// The sizes are stored in `cluster.broker.staged`. That map has an entry only for the groups that
-/// have not reached the desired size.
+/// The sizes are stored in `cluster.broker.interim_group_sizes`. That map has an entry only for the
+/// groups that have not reached the desired size.
 pub(super) fn plan_resize(
     cluster: &mut ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -65,20 +65,26 @@ pub(super) fn plan_resize(
             && let Err(blocker) =
                 SafetyGate::new(cluster, observed).check(GatedStep::StopPods(&stateful_set))
         {
-            cluster.broker.staged.insert(group, current_size);
+            cluster
+                .broker
+                .interim_group_sizes
+                .insert(group, current_size);
             let name = cluster.broker.name(group);
-            plan.wait(format!("{name} keeps its size: {}", blocker.why));
+            plan.record_wait_reason(format!("{name} keeps its size: {}", blocker.why));
             continue;
         }
 
-        // Store the current size before calling `next_size`, so that `next_size` sees all pods that
-        // exist now.
-        cluster.broker.staged.insert(group, current_size);
+        // `next_size` derives the group's pods from `cluster`. So store the current size first,
+        // which makes it see all pods that exist now.
+        cluster
+            .broker
+            .interim_group_sizes
+            .insert(group, current_size);
         let new_size = next_size(cluster, observed, group, current_size, &mut plan);
         if new_size == desired_size {
-            cluster.broker.staged.remove(&group);
+            cluster.broker.interim_group_sizes.remove(&group);
         } else {
-            cluster.broker.staged.insert(group, new_size);
+            cluster.broker.interim_group_sizes.insert(group, new_size);
         }
     }
     plan
@@ -113,7 +119,7 @@ fn next_size(
     // An earlier step may have scaled the group down. Wait until the removed pod is gone.
     if let Some(pod) = surplus_pod(cluster, observed, group, current_size) {
         if current_size != desired_size {
-            plan.wait(format!("{pod} is being removed"));
+            plan.record_wait_reason(format!("{pod} is being removed"));
         }
         return current_size;
     }
@@ -134,6 +140,18 @@ fn next_size(
     }
 }
 
+/// What a pod of a dledger group still needs before the group's size can change further. This
+/// applies only to pods that remain in the group after the resize.
+enum StayingPodNeed {
+    /// The leader has to add the pod as a member.
+    Membership {
+        change: PlannedMembershipChange,
+        why: String,
+    },
+    /// The pod needs time to join, to catch up or to become a voter.
+    Time { wait_reason: String },
+}
+
 /// Returns a pod that still exists although its StatefulSet was already scaled down to `size` pods.
 fn surplus_pod(
     cluster: &ValidatedClusterSpec,
@@ -146,8 +164,8 @@ fn surplus_pod(
         .find(|pod| observed.pod(pod).is_some())
 }
 
-/// Decides the next resize step for one broker group. It is used for groups that have to shrink,
-/// and for groups that elect their master.
+/// Decides the next resize step for one broker group. A resizer is needed only for a group that has
+/// to shrink, or that elects its master.
 struct BrokerGroupResizer<'a> {
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -167,12 +185,12 @@ impl BrokerGroupResizer<'_> {
         SafetyGate::new(self.cluster, self.observed).check(step)
     }
 
-    /// Removes one slave if it is not needed any more. Returns the number of pods that should exist
-    /// now.
+    /// Removes one slave if the group no longer needs that slave. Returns the number of pods that
+    /// should exist now.
     fn scale_in_slaves(&self, plan: &mut BrokerGroupResizePlan) -> i32 {
         match self.check(GatedStep::RemoveSlave(&self.group)) {
             Err(StepBlocker { why, .. }) => {
-                plan.wait(format!(
+                plan.record_wait_reason(format!(
                     "{} is removed when {why}",
                     self.pod(self.current_size - 1)
                 ));
@@ -226,7 +244,7 @@ impl BrokerGroupResizer<'_> {
         let Some(raft) = &self.group.raft else {
             if size != self.desired_size {
                 let name = &self.group.name;
-                plan.wait(format!(
+                plan.record_wait_reason(format!(
                     "{name} changes its size when it has a leader; if it never had one, all {size} members must run"
                 ));
             }
@@ -239,10 +257,19 @@ impl BrokerGroupResizer<'_> {
             return size;
         }
 
-        // Plan the first change that applies: add a member (or wait for one), move the leadership
-        // away from a fenced leader, or remove a member.
-        let are_members_ready = self.admit_members(raft, plan);
-        if !are_members_ready {
+        // Do the first of these things that applies:
+        // - Add a pod that stays in the group as a Raft member, or wait until such a pod has caught
+        //   up and votes.
+        // - Move the leadership away from a *fenced* leader, which the spec forbids to accept new
+        //   messages.
+        // - Remove a member.
+        if let Some(need) = self.first_need_of_staying_pods(raft) {
+            match need {
+                StayingPodNeed::Membership { change, why } => {
+                    plan.step = self.leader_request(change, why)
+                }
+                StayingPodNeed::Time { wait_reason } => plan.record_wait_reason(wait_reason),
+            }
             return size;
         }
         if let Some((change, why)) = self.transfer_from_fenced_leader(raft) {
@@ -262,12 +289,12 @@ impl BrokerGroupResizer<'_> {
         }
     }
 
-    /// Checks that every pod that stays in the group is a Raft member and is ready for the resize.
-    /// Returns true if so.
+    /// Checks whether the pods that stay in a dledger group are prepared for a change of the
+    /// group's size. Returns what the first unprepared pod needs: either to be added as a Raft
+    /// member, or more time. Returns `None` if all staying pods are prepared.
     ///
-    /// Otherwise returns false, and records in `plan` what the first other pod needs: either to be
-    /// added as a member, or time to catch up or to become a voter.
-    fn admit_members(&self, raft: &ObservedRaftGroup, plan: &mut BrokerGroupResizePlan) -> bool {
+    /// A pod that responds but is not a member is added even if the size does not change.
+    fn first_need_of_staying_pods(&self, raft: &ObservedRaftGroup) -> Option<StayingPodNeed> {
         let name = &self.group.name;
         let is_growing = self.current_size < self.desired_size;
         let is_shrinking = self.current_size > self.desired_size;
@@ -292,33 +319,36 @@ impl BrokerGroupResizer<'_> {
             if responds && !raft.members.contains(&id) {
                 let address = raft_address(self.cluster, self.group.group, ordinal);
                 let change = PlannedMembershipChange::Add { id, address };
-                plan.step = self.leader_request(change, format!("{} joins", broker.pod));
-                return false;
+                let why = format!("{} joins", broker.pod);
+                return Some(StayingPodNeed::Membership { change, why });
             }
 
             // The group grows only when all existing brokers are in sync.
             if is_growing && broker.in_sync != Some(true) {
                 // The leader reports a lag only for brokers that are members.
-                let condition = broker.lag_bytes.map_or("is a member", |_| "has caught up");
-                plan.wait(format!(
-                    "{name} grows further when {} {condition}",
-                    broker.pod
-                ));
-                return false;
+                let is_member = broker.lag_bytes.is_some();
+                let condition = if is_member {
+                    "has caught up"
+                } else {
+                    "is a member"
+                };
+                let wait_reason = format!("{name} grows further when {} {condition}", broker.pod);
+                return Some(StayingPodNeed::Time { wait_reason });
             }
 
             // A change of the size affects the majority, so it waits until all staying members are
             // voters.
             if (is_growing || is_shrinking) && broker.voter != Some(true) {
-                plan.wait(format!("{name} changes further when {} votes", broker.pod));
-                return false;
+                let wait_reason = format!("{name} changes further when {} votes", broker.pod);
+                return Some(StayingPodNeed::Time { wait_reason });
             }
         }
-        true
+        None
     }
 
-    /// If the leader is fenced, returns a transfer of the leadership to an active voter that is not
-    /// fenced, and the reason for the transfer. Returns `None` if there is no such voter.
+    /// If the leader is fenced, returns a step that transfers the leadership, together with the
+    /// reason for the transfer. The new leader must be an active voter that is not fenced. Returns
+    /// `None` if there is no such voter.
     fn transfer_from_fenced_leader(
         &self,
         raft: &ObservedRaftGroup,

@@ -1,25 +1,27 @@
 //! Decides which volumes are deleted with their StatefulSet, and which volumes belong to a group
 //! that was removed.
 //!
-//! A StatefulSet is deleted both when its cluster is deleted and when its group is removed, but it
-//! has only one retention policy for both cases. The policy is `storage.whenDeleted` until the
-//! safety gate allows the removal of the group. Then the group is *released*: the policy becomes
-//! `storage.whenScaled`, and the group's claims get [`ANNOTATION_RELEASED`]. The StatefulSet is
-//! deleted once both changes are observed.
+//! A StatefulSet is deleted in two cases: when its cluster is deleted, and when its broker group is
+//! removed. But it has only one retention policy for its volume claims. That policy follows
+//! `storage.whenDeleted` until the safety gate allows the removal of the group. Then the group is
+//! *released*: the policy changes to `storage.whenScaled`, and the group's claims get
+//! [`ANNOTATION_RELEASED`]. The operator deletes the StatefulSet once it has observed both changes.
 //!
-//! Claims without that annotation may hold unread messages, so their group is started and drained
-//! even if its StatefulSet is gone. The claims of a new group have the annotation until the group
-//! opens.
+//! A claim without that annotation may hold unread messages. So the operator starts and drains the
+//! claim's group, even if the group's StatefulSet is gone. The claims of a new group have the
+//! annotation until the group opens for messages.
 //!
 //! If a claim is to be deleted with its cluster, the cluster becomes the claim's second owner. The
 //! claim then survives when somebody deletes only the StatefulSet.
 //!
-//! A StatefulSet has a separate policy for the claim of a pod that is scaled away. That policy is
-//! `storage.whenScaled` only while the operator removes a pod. If it always applied,
-//! `kubectl scale` on a StatefulSet would delete volumes.
+//! A StatefulSet has a separate policy for the claims of pods that are removed by scaling down.
+//! That policy follows `storage.whenScaled` only while the operator itself removes a pod. If
+//! `storage.whenScaled` always applied, running `kubectl scale` on a StatefulSet could delete
+//! volumes.
 //!
-//! Kubernetes implements the policy with owner references, but updates them only on claims whose
-//! pods exist. The operator removes the stale references from the other claims.
+//! Kubernetes implements retention policies with owner references on the claims. But it updates the
+//! references only on claims whose pods exist. The operator removes the stale references from the
+//! other claims.
 
 use std::collections::BTreeSet;
 
@@ -77,16 +79,18 @@ impl ObservedClaim {
 
     /// Whether the claim will be deleted together with an owner other than this cluster. That owner
     /// is a StatefulSet, or a former cluster of the same name.
-    fn follows_owner(&self, cluster: &ValidatedClusterSpec) -> bool {
+    fn is_deleted_with_other_owner(&self, cluster: &ValidatedClusterSpec) -> bool {
         (self.is_owned_by(STATEFUL_SET) || self.is_owned_by(CLUSTER))
             && !self.owners().any(|owner| is_cluster(owner, cluster))
     }
 
-    /// Returns the owner references that this volume claim needs in order to follow the retention
-    /// policy of the desired StatefulSet `set`.
+    /// Returns the owner references that this volume claim should have. Kubernetes deletes a claim
+    /// once all its owners are gone, so the owners must match the retention policy of `set`. `set`
+    /// is the desired StatefulSet, whereas the *live* StatefulSet is the one that exists now.
     ///
-    /// `is_scaled_in` says that a scale-in is removing the claim. The RocketCluster then must not
-    /// own the claim, because it would keep the claim alive.
+    /// `is_scaled_in` is true if a scale-in is removing the claim's group, or is deleting the claim
+    /// together with its pod. The RocketCluster must then not own the claim, because this owner
+    /// would prevent the claim's deletion.
     fn desired_owners(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -108,9 +112,13 @@ impl ObservedClaim {
             .collect();
 
         // If the policy deletes the claims, add the RocketCluster as a second owner. The claim then
-        // survives if somebody deletes only the StatefulSet. But do not adopt a claim that is about
-        // to be deleted with a former StatefulSet or RocketCluster.
-        let may_adopt = self.owners().any(is_live_set) || !self.follows_owner(cluster);
+        // survives if somebody deletes only the StatefulSet.
+        //
+        // The exception is a claim that still belongs to a former StatefulSet or RocketCluster, and
+        // not to the live StatefulSet. Such a claim is about to be deleted with its former owner,
+        // and must not be adopted.
+        let may_adopt =
+            self.owners().any(is_live_set) || !self.is_deleted_with_other_owner(cluster);
         if deletes_claims(set)
             && !is_scaled_in
             && may_adopt
@@ -124,6 +132,31 @@ impl ObservedClaim {
             });
         }
         owners
+    }
+
+    /// Returns the update that gives this claim the desired `owners`, release annotation and
+    /// `record`. The claim belongs to `pod`. Returns `None` if the claim is already up to date.
+    fn required_update(
+        &self,
+        pod: &str,
+        owners: Vec<OwnerReference>,
+        is_released: bool,
+        record: Option<&ClaimRecord>,
+    ) -> Option<ClaimUpdate> {
+        let is_up_to_date = self.has_exactly_owners(&owners)
+            && self.is_released() == is_released
+            && ClaimRecord::read(&self.metadata).as_ref() == record;
+        if is_up_to_date {
+            return None;
+        }
+
+        Some(ClaimUpdate {
+            name: format!("{CLAIM}-{pod}"),
+            resource_version: self.metadata.resource_version.clone(),
+            is_released,
+            record: record.and_then(|record| serde_json::to_string(record).ok()),
+            owners,
+        })
     }
 
     /// Returns the record that is stored on a retained claim. Returns `None` if the claim is being
@@ -160,14 +193,16 @@ fn is_stateful_set(owner: &OwnerReference, set: &StatefulSet) -> bool {
     set.metadata.uid.as_ref() == Some(&owner.uid)
 }
 
-/// Returns the group of each claim that is retained and was not released.
+/// Returns the broker group of each volume claim that is retained and is not marked as released.
 pub(super) fn kept_groups<'a>(
     cluster: &'a ValidatedClusterSpec,
     observed: &'a ObservedCluster,
 ) -> impl Iterator<Item = i32> + 'a {
     let kept_claims = observed.claims.iter().filter(|(_, claim)| {
         // The claims of a deleted StatefulSet are deleted a moment later, so they do not count.
-        !claim.is_terminating() && !claim.is_released() && !claim.follows_owner(cluster)
+        !claim.is_terminating()
+            && !claim.is_released()
+            && !claim.is_deleted_with_other_owner(cluster)
     });
     kept_claims.filter_map(|(pod, _)| names::group_of(pod))
 }
@@ -198,8 +233,9 @@ pub(super) fn has_released_claim(
         .any(|(_, claim)| claim.is_released())
 }
 
-/// Whether applying `set` scales its StatefulSet down: `set` has fewer replicas than the running
-/// StatefulSet, or does not cover all existing pods.
+/// Whether applying the desired StatefulSet `set` would scale down the running one. That is the
+/// case if `set` has fewer replicas than the running StatefulSet, or too few replicas to include an
+/// existing pod.
 fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
     let name = set.name_any();
     let replicas = set.spec.as_ref().and_then(|s| s.replicas);
@@ -211,8 +247,10 @@ fn shrinks(observed: &ObservedCluster, set: &StatefulSet) -> bool {
         || pods.any(|pod| names::ordinal_of(&pod.name) >= replicas)
 }
 
-/// Whether a group is released: if its StatefulSet were deleted now, its claims would be kept or
-/// deleted according to `storage.whenScaled`.
+/// Whether a broker group that is being removed is *released*, which means that its StatefulSet may
+/// be deleted now. Deleting the StatefulSet must delete or retain the group's volume claims as
+/// `storage.whenScaled` specifies. So the StatefulSet's retention policy and the owners of the
+/// claims must already match that setting.
 pub(super) fn is_released(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -227,14 +265,18 @@ pub(super) fn is_released(
     if deletes_claims(set) != should_delete {
         return false;
     }
-    // Kubernetes must have processed the policy, and made the StatefulSet the owner of the claims.
+    // If the claims are to be deleted, the StatefulSet must own them. It becomes their owner only
+    // when Kubernetes has processed the new retention policy. Until then, `target_revision` returns
+    // `None`.
     if should_delete && target_revision(Some(set)).is_none() {
         return false;
     }
 
-    // All claims must be marked as released, and none may have an owner that overrides the policy.
-    // If the cluster owned a claim, the claim would not be deleted. If the StatefulSet owned a
-    // claim that is to be retained, the claim would be deleted.
+    // Each claim must have the annotation `ANNOTATION_RELEASED`, and must have no owner that
+    // overrides the retention policy. There are two such owners:
+    //
+    // - The RocketCluster, which would prevent the deletion of the claim.
+    // - The StatefulSet, if the claim is to be retained. The claim would be deleted with it.
     let overrides_policy = |owner: &OwnerReference| {
         is_cluster(owner, cluster) || (!should_delete && is_stateful_set(owner, set))
     };
@@ -243,16 +285,18 @@ pub(super) fn is_released(
         .all(|(_, claim)| claim.is_released() && !claim.owners().any(overrides_policy))
 }
 
-/// Sets the volume retention policy of each StatefulSet in `objects`, and records the volumes of
-/// each broker group. Returns an update for each volume claim that needs other owners, another
-/// release mark or another `ClaimRecord`. The release mark says that a claim holds no messages that
-/// must be kept.
+/// Decides which volumes outlive their pods. Sets the volume retention policy of each StatefulSet
+/// in `objects`, and notes the volumes of each broker group in `objects.records`.
 ///
-/// `removed_group` is the broker group that is being removed now, if any. The policy
-/// `storage.whenScaled` applies to that group and to the StatefulSets that shrink.
+/// Returns an update for each volume claim on which one of these must change:
 ///
-/// `last_good` holds the last good versions of the name servers and of the brokers. These versions
-/// are recorded on the claims.
+/// - The owners, whose deletion also deletes the claim.
+/// - The *released* mark, which says that the claim holds no messages that must be kept.
+/// - The `ClaimRecord`, from which a recreated cluster resumes the claim's broker group.
+///
+/// `removed_group` is the broker group that is being removed now, if any. `last_good` holds the
+/// last versions of the name servers and of the brokers that are known to work. These versions go
+/// into the `ClaimRecord`.
 pub(super) fn apply(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -276,7 +320,9 @@ pub(super) fn apply(
         let is_group_removed = group.is_some() && group == removed_group;
         let removes_pods = !cluster.hibernated && shrinks(observed, set);
 
-        // `storage.whenScaled` applies only while the operator itself removes the group or a pod.
+        // The StatefulSet normally keeps the retention policy with which it was built. The policy
+        // follows `storage.whenScaled` only while the operator itself removes the group or a pod.
+        // Otherwise a manual `kubectl scale` could delete volumes.
         let spec = set.spec.get_or_insert_default();
         let policy = spec
             .persistent_volume_claim_retention_policy
@@ -294,15 +340,16 @@ pub(super) fn apply(
             record_volumes(cluster, observed, &name, group, record);
         }
 
-        // The claims of a removed group are marked as released. So are the claims of a new group,
-        // because they hold no messages yet.
+        // The claims of a removed group are marked as released. The claims of a new group are
+        // marked too, as long as that group is still closed to producers and so has no messages.
         let close_reason = group.and_then(|group| cluster.broker.closed.get(&group));
-        let is_released = is_group_removed || close_reason == Some(&BrokerGroupCloseReason::New);
+        let is_group_new = close_reason == Some(&BrokerGroupCloseReason::New);
+        let is_released = is_group_removed || is_group_new;
 
-        // A recreated cluster resumes a group from the `ClaimRecord` on its claims. Only a group
-        // that has run and is not released needs such a record.
+        // A `ClaimRecord` serves to resume a group. So a group gets a record only if it has been
+        // ready at some time, and if its claims are not released.
         let claim_record = match group {
-            Some(group) if !is_released && has_run(observed, &name, group) => {
+            Some(group) if !is_released && has_ever_been_ready(observed, &name, group) => {
                 desired_claim_record(cluster, &objects.records, &name, group, last_good)
             }
             _ => None,
@@ -321,31 +368,17 @@ pub(super) fn apply(
                 None
             };
 
-            // The claim of a pod that is being scaled in is deleted with that pod, if the policy
-            // says so.
+            // A pod is *surplus* if its ordinal is beyond the desired replicas. Under the policy
+            // `Delete`, the claim of a surplus pod is deleted with that pod. If the pod is already
+            // gone, this applies only to a claim that still names the pod as an owner.
+            let is_surplus_pod = names::ordinal_of(pod).is_some_and(|ordinal| ordinal >= replicas);
             let is_deleted_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
-                && names::ordinal_of(pod) >= Some(replicas)
+                && is_surplus_pod
                 && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
-            let owners = claim.desired_owners(
-                cluster,
-                observed,
-                set,
-                is_group_removed || is_deleted_with_pod,
-            );
+            let is_scaled_in = is_group_removed || is_deleted_with_pod;
 
-            let is_up_to_date = claim.has_exactly_owners(&owners)
-                && claim.is_released() == is_released
-                && ClaimRecord::read(&claim.metadata).as_ref() == desired_record;
-            if !is_up_to_date {
-                updates.push(ClaimUpdate {
-                    name: format!("{CLAIM}-{pod}"),
-                    resource_version: claim.metadata.resource_version.clone(),
-                    is_released,
-                    record: desired_record
-                        .and_then(|desired_record| serde_json::to_string(desired_record).ok()),
-                    owners,
-                });
-            }
+            let owners = claim.desired_owners(cluster, observed, set, is_scaled_in);
+            updates.extend(claim.required_update(pod, owners, is_released, desired_record));
         }
     }
     updates
@@ -360,7 +393,7 @@ fn record_volumes(
     group: i32,
     record: &mut StatefulSetRecord,
 ) {
-    record.awaits_first_start = !has_run(observed, stateful_set, group)
+    record.awaits_first_start = !has_ever_been_ready(observed, stateful_set, group)
         && !cluster.broker.closed.contains_key(&group)
         && awaits_first_start(cluster, observed, stateful_set);
 
@@ -368,11 +401,15 @@ fn record_volumes(
     record.volumes = known_volumes(observed, stateful_set, has_topics);
 }
 
-/// Returns the record to store on the volume claims of a broker group. A recreated cluster reads
-/// this record to resume the group on those volumes. Returns `None` if `records` lacks the
-/// StatefulSet of the name servers or of the group.
+/// Returns the record to store on the volume claims of a broker group. The claims can outlive a
+/// deleted RocketCluster. A recreated cluster reads this record to resume the group on those
+/// volumes.
 ///
-/// `last_good` holds the last good versions of the name servers and of the brokers, in this order.
+/// `records` holds what the operator remembers about each StatefulSet. Returns `None` if `records`
+/// lacks the StatefulSet of the name servers or of the group.
+///
+/// `last_good` holds the last versions that are known to work: first that of the name servers, then
+/// that of the brokers.
 fn desired_claim_record(
     cluster: &ValidatedClusterSpec,
     records: &StatefulSetRecords,
@@ -404,9 +441,9 @@ fn desired_claim_record(
     })
 }
 
-/// Whether a broker of the group has ever been ready. Until then, the group can start on its
-/// volumes with any number of brokers.
-fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
+/// Whether a broker of the group has ever been ready. A group that has never had a ready broker can
+/// start on its volumes with any number of brokers.
+fn has_ever_been_ready(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
     let mut claims = observed.claims_of(stateful_set);
     claims.any(|(_, claim)| ClaimRecord::exists(&claim.metadata))
         || observed
@@ -415,7 +452,8 @@ fn has_run(observed: &ObservedCluster, stateful_set: &str, group: i32) -> bool {
             .any(|pod| pod.ready && names::group_of(&pod.name) == Some(group))
 }
 
-/// Whether a group was created without volumes, and no earlier plan has seen one of its pods ready.
+/// Whether a group still awaits its first start. That is the case if the group was created without
+/// volumes, and no earlier reconcile has seen one of its pods ready.
 fn awaits_first_start(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -423,8 +461,9 @@ fn awaits_first_start(
 ) -> bool {
     match observed.records.get(stateful_set) {
         Some(record) => record.awaits_first_start,
-        // Missing claims indicate a new group only in Kubernetes. A local cluster, which has no
-        // uid, never has claims, even if its stores have data.
+        // In Kubernetes, a group without claims is new. That does not hold for a local cluster,
+        // which never has claims even if its stores have data. A local cluster is recognized by its
+        // missing uid.
         None => cluster.uid.is_some() && observed.all_claims_of(stateful_set).next().is_none(),
     }
 }
@@ -453,40 +492,43 @@ pub(super) fn emptied_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
 ) -> BTreeSet<i32> {
-    // During a migration no group needs that copy, because each group gets its topics from the old
-    // master that it replaces.
+    // During a migration no group needs a copy of the topics from the other groups. Each group gets
+    // its topics from the Apache master that it replaces.
     if cluster.broker.migration.is_some() {
         return BTreeSet::new();
     }
 
-    let is_emptied = |group: &i32| {
-        let name = names::broker_group(&cluster.name, *group);
-        let claims = || member_claims(observed, &name).map(|(_, claim)| claim);
-
-        // The operator stores a `ClaimRecord` on the volume claims of a group. If a member's claim
-        // still has its record, the group has not lost that volume, and the record says whether the
-        // group still lacks the topics.
-        if let Some(claim_record) = claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
-            return claim_record.lacks_metadata;
-        }
-
-        // No claim has a record. That does not prove a loss, because a recreated claim may still be
-        // bound to its old volume. So compare the claims' volumes with the volumes that were
-        // recorded for the StatefulSet. The group is emptied if none of the recorded volumes is
-        // left.
-        observed.records.get(&name).is_some_and(|set_record| {
-            let mut volumes = claims().filter_map(|claim| claim.volume.as_ref());
-            !set_record.volumes.is_empty()
-                && !volumes.any(|volume| set_record.volumes.contains(volume))
-        })
-    };
     existing_groups(cluster, observed)
         .into_iter()
-        .filter(is_emptied)
+        .filter(|group| is_emptied(observed, &names::broker_group(&cluster.name, *group)))
         .collect()
 }
 
-/// The claims of a StatefulSet, without those that removed members have left behind.
+/// Whether the broker group of this StatefulSet is emptied; see [`emptied_groups`].
+fn is_emptied(observed: &ObservedCluster, stateful_set: &str) -> bool {
+    let claims = || member_claims(observed, stateful_set).map(|(_, claim)| claim);
+
+    // The operator stores a `ClaimRecord` on the volume claims of a group. If a member's claim
+    // still has its record, the group has not lost that volume, and the record says whether the
+    // group still lacks the topics.
+    if let Some(claim_record) = claims().find_map(|claim| ClaimRecord::read(&claim.metadata)) {
+        return claim_record.lacks_metadata;
+    }
+
+    // No claim has a record. That does not prove a loss, because a recreated claim may still be
+    // bound to its old volume. So compare with the volumes that were recorded for the StatefulSet.
+    let Some(set_record) = observed.records.get(stateful_set) else {
+        return false;
+    };
+    let had_volumes = !set_record.volumes.is_empty();
+    let has_recorded_volume_left = claims()
+        .filter_map(|claim| claim.volume.as_ref())
+        .any(|volume| set_record.volumes.contains(volume));
+    had_volumes && !has_recorded_volume_left
+}
+
+/// The volume claims of a StatefulSet's current members. Claims that removed members have left
+/// behind are excluded.
 fn member_claims<'a>(
     observed: &'a ObservedCluster,
     stateful_set: &str,
@@ -497,8 +539,8 @@ fn member_claims<'a>(
         .filter(move |(pod, _)| names::ordinal_of(pod) < size)
 }
 
-/// Returns the new value of [`StatefulSetRecord::volumes`]. This is the group's current volumes, if
-/// it has any and they hold its topics (`has_topics`). Otherwise the recorded value is kept.
+/// Returns the new value of [`StatefulSetRecord::volumes`]. If the group has volumes and they hold
+/// the group's topics (`has_topics`), returns those volumes. Otherwise returns the recorded value.
 fn known_volumes(
     observed: &ObservedCluster,
     stateful_set: &str,
@@ -529,8 +571,8 @@ pub(super) fn resumes_all_groups(
 }
 
 /// Asserts in debug builds that a plan does not remove or release a group that may have unread
-/// messages. Those messages would be lost if the plan left out the group's StatefulSet, or gave it
-/// a policy other than `storage.whenDeleted`.
+/// messages. Those messages would be lost if the plan omitted the group's StatefulSet, or gave that
+/// StatefulSet a retention policy other than `storage.whenDeleted`.
 pub(super) fn assert_drained(plan: &ReconcilePlan, observed: &ObservedCluster) {
     let cluster = &plan.cluster;
     let broker = &plan.cluster.broker;

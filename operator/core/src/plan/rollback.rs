@@ -1,15 +1,15 @@
 //! If pods cannot run with new settings, this module rolls them back to the last good settings
 //! (`docs/bad-changes.md`).
 //!
-//! A rollback is planned like a normal change, but from a modified spec. That spec has the image,
-//! config keys, resources and pod settings with which all pods of the component were last healthy.
-//! Everything else is as the user asks. A rollback therefore passes the same safety checks as any
-//! change. The [`RolloutRecord`] notes the rollback before the first object changes. The rollback
-//! ends with the next generation of the spec.
+//! A rollback is planned like a normal change, but from a modified spec. The modified spec has the
+//! image, config keys, resources and pod settings with which all pods of the component were last
+//! healthy. All other fields come from the user's spec. A rollback therefore passes the same safety
+//! checks as any change. The [`RolloutRecord`] notes the rollback before the first object changes.
+//! The rollback ends with the next generation of the spec.
 //!
-//! If the server never started, the spec may be correct, and the pod may only have been waiting for
-//! a Secret or for quota. In that case a separate pod, the *start check*, detects when this cause
-//! is gone. The spec is then tried once more.
+//! If the server in a failed pod never started, the spec may be correct. The pod may only have been
+//! waiting for a Secret or for quota. In that case a separate pod, the *start check*, detects when
+//! this cause is gone. The user's spec is then tried once more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use super::{
 };
 use crate::api::PodOverrides;
 use crate::build::{
-    ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, config_hash, start_check_pod,
+    ClusterComponent, DesiredKubeObjects, LABEL_COMPONENT, build, build_start_check_pod,
+    config_hash,
 };
 use crate::record::{
     AppliedPodSettings, AppliedVersion, ComponentRolloutRecord, RevertiblePool, RevertibleSettings,
@@ -35,15 +36,18 @@ use crate::upgrade_queue::PendingUpgrade;
 use crate::validate::{PoolPodSettings, ValidatedClusterSpec};
 use crate::{keys, names};
 
-/// The maximum size of the recorded settings; larger settings are not recorded. All annotations of
-/// an object together may have at most 256 KiB.
+/// The maximum size of the last good settings in the rollout record. Larger settings are not
+/// recorded, because the record is an annotation, and Kubernetes limits the annotations of an
+/// object to 256 KiB in total.
 const MAX_SETTINGS_BYTES: usize = 48 * 1024;
-/// A pod may wait this long for a node or a volume; an autoscaler needs minutes to add a node.
+/// How long a pod may wait for a node or a volume before it counts as failed. An autoscaler needs
+/// minutes to add a node.
 const START_DEADLINE_SECONDS: i64 = 300;
-/// A healthy group may fail its send check for this long.
+/// The grace period for a broker group whose pods are healthy, but which fails its send check. A
+/// send check sends a test message through the group.
 const SEND_DEADLINE_SECONDS: i64 = 60;
-/// Kubernetes reasons that say nothing about whether a container can run: the pod has no node, or
-/// its node has rejected or stopped it. `OutOf` is the prefix of several reasons.
+/// The reasons in a Kubernetes pod status that do not indicate a crash: the pod has no node, or its
+/// node has rejected or stopped the pod. `OutOf` is the prefix of several reasons.
 const NOT_CRASHES: [&str; 10] = [
     "Unschedulable",
     "SchedulingGated",
@@ -107,10 +111,13 @@ impl RevertibleSettings {
         }
     }
 
-    /// Rolls a component back: replaces its settings in `cluster` with `self`.
+    /// Rolls a component back: replaces its settings in `cluster` with `self`, the last good
+    /// settings.
     fn restore(self, cluster: &mut ValidatedClusterSpec, component: ClusterComponent) {
-        // Change the spec's hash too. If the pods changed while the hash stayed the same, the
-        // rollback would look like an operator update, and would have to wait in the upgrade queue.
+        // A rollback changes the pods, so it must change the hash of the spec too. Otherwise the
+        // operator would attribute the changed pods to a new operator version. The changes of a new
+        // version reach the clusters one after another, so the rollback would have to wait for this
+        // cluster's turn.
         let mark_rolled_back = |spec_hash: &mut String| {
             *spec_hash = config_hash(format!("{spec_hash} back").as_bytes())
         };
@@ -150,8 +157,9 @@ impl RevertibleSettings {
         broker.pod = self.pod;
     }
 
-    /// Returns the pod settings of a broker group. If the group is new, returns the settings of the
-    /// pool to which it now belongs. Returns `None` if both the group and the pool are new.
+    /// Returns the pod settings that `self` has for a broker group. If `self` does not know the
+    /// group, returns the settings of `pool`, to which the group now belongs. Returns `None` if
+    /// `self` knows neither the group nor the pool.
     fn pool_settings(&self, group: i32, pool: &str) -> Option<&PoolPodSettings> {
         let by_group = self
             .pools
@@ -215,8 +223,9 @@ impl RevertibleSettings {
         }
     }
 
-    /// Checks whether the change from `self` to `new` must not be rolled back. If so, returns what
-    /// the change concerns, such as "security", for use in status messages.
+    /// Checks whether a rollback from the `new` settings to `self`, the last good settings, is
+    /// forbidden. If so, returns the name of the setting that forbids it, such as "security", for
+    /// use in status messages. Returns `None` if the rollback is allowed.
     ///
     /// `has_run_other_image` says whether a server has already run with an image other than
     /// `self.image`.
@@ -282,8 +291,8 @@ fn irreversible_fingerprints(
         BTreeMap::from_iter(config.iter().filter(|(key, _)| is_match(key)))
     };
 
-    // Environment variables count as security settings too if their values mention a security key.
-    // For example, `JAVA_OPT` may contain options for TLS or permissions.
+    // An environment variable also counts as a security setting if its value contains one of the
+    // `SECURITY_KEYS`. For example, `JAVA_OPT` may contain options for TLS or permissions.
     let security_variables = Vec::from_iter(pod.env.iter().filter(|env| {
         let value = env.value.as_deref().unwrap_or_default().to_lowercase();
         SECURITY_KEYS.iter().any(|part| value.contains(part))
@@ -339,7 +348,7 @@ struct PodFailure<'a> {
     pod: Option<&'a ObservedPod>,
     why: String,
     /// How long the pod may take to recover, in seconds.
-    deadline: i64,
+    grace_seconds: i64,
     /// Whether the server never started, for example for lack of a Secret, of quota or of a node.
     has_external_cause: bool,
 }
@@ -361,33 +370,41 @@ impl PodFailure<'_> {
 pub(super) struct RolloutGuard {
     record: RolloutRecord,
     /// A fingerprint of the RocketCluster and its generation. A rollback is valid only while this
-    /// fingerprint stays the same. Local clusters have no generation, so the fingerprints of the
-    /// spec are included too.
+    /// fingerprint stays the same. Local clusters have no generation, so this fingerprint also
+    /// covers the hashes of the spec.
     scope: String,
     /// See [`Rollback::images`].
     images: String,
     /// The settings of the spec, in the order of [`COMPONENTS`].
     desired: [RevertibleSettings; 2],
-    /// The fingerprint of the brokers' spec, which is recorded with each passed send check.
-    brokers_spec: String,
+    /// The fingerprint of the brokers' spec. It is recorded for each group that passes its send
+    /// check, which sends a test message through the group.
+    broker_spec_hash: String,
     /// The start check pods. Such a pod succeeds once the cause of the rollback is gone.
     start_checks: Vec<Pod>,
 }
 
 impl RolloutGuard {
-    /// Creates the guard from the stored rollout record, and ends the rollbacks that no longer
-    /// apply. For each component that is still rolled back, the last good settings then replace the
-    /// settings in `cluster`.
-    pub(super) fn recall(cluster: &mut ValidatedClusterSpec, observed: &ObservedCluster) -> Self {
+    /// Creates the *guard*, the object that rolls a component back to its last good settings if
+    /// pods fail with newer settings. The guard's state comes from the *rollout record*, which
+    /// earlier reconciles have stored.
+    ///
+    /// This function also ends the rollbacks that no longer apply. For each rollback that remains,
+    /// it replaces the component's settings in `cluster` with the last good settings.
+    pub(super) fn restore_progress(
+        cluster: &mut ValidatedClusterSpec,
+        observed: &ObservedCluster,
+    ) -> Self {
         // The rollout record is stored with the name servers' StatefulSet. A recreated cluster has
         // only the part of the record that its retained volume claims have kept.
         let record = match observed.records.get(&names::name_server(&cluster.name)) {
             Some(name_servers) => name_servers.rollout.clone(),
-            None => kept_rollout(observed),
+            None => rollout_record_from_claims(observed),
         };
 
-        // A rollback applies only to the images and the spec (its "scope") that have failed, so
-        // compute the current fingerprints of both.
+        // A rollback applies only as long as the images and the spec are those that have failed. To
+        // detect a change, compute the current fingerprints: `images` for the images, and `scope`
+        // for the spec.
         let desired = COMPONENTS.map(|component| RevertibleSettings::of(cluster, component));
         let [name_server, broker] = &desired;
         let images = config_hash(format!("{} {}", name_server.image, broker.image).as_bytes());
@@ -403,7 +420,7 @@ impl RolloutGuard {
             scope,
             images,
             desired,
-            brokers_spec: String::new(),
+            broker_spec_hash: String::new(),
             start_checks: Vec::new(),
         };
 
@@ -411,23 +428,28 @@ impl RolloutGuard {
         guard.retry_if_cause_is_gone(cluster, observed);
         guard.apply_rollbacks(cluster);
 
-        // Each passed send check is recorded with the fingerprint of the brokers' spec. A rollback
-        // changes that fingerprint, so evaluate the send checks only after the rollbacks have been
-        // applied.
+        // A *send check* sends a test message through a broker group. Evaluating the send checks
+        // needs the hash of the brokers' spec. A rollback changes that hash, so evaluate the checks
+        // and save the hash only after the rollbacks have been applied.
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &guard.record);
         guard
-            .brokers_spec
+            .broker_spec_hash
             .clone_from(&cluster.pod_spec_hashes.broker);
         guard
     }
 
-    /// Ends each rollback that is superseded: either the spec has changed since the rollback
-    /// started, or a new operator version has other images than those that failed.
+    /// Ends each rollback that is superseded.
+    ///
+    /// A *rollback* keeps a component on its last good settings, because newer settings have
+    /// failed. The rollback is *superseded* when there is something new to try: either the spec has
+    /// changed, or a new operator version brings other images than those that failed.
     fn end_superseded_rollbacks(&mut self, observed: &ObservedCluster) {
         let components = self.record.components.iter_mut().zip(COMPONENTS);
         for ((record, component), desired) in components.zip(&self.desired) {
-            // New images must wait for the cluster's turn to be updated. The exception is a return
-            // to the last good settings, because that changes no pod.
+            // A new operator version updates its clusters one after another, so its images
+            // supersede a rollback only when this cluster's turn has come (`may_apply_update`).
+            // There is no need to wait for that turn if the desired settings equal the last good
+            // settings, because the pods already run with them.
             let desires_last_good = || {
                 record
                     .last_good
@@ -436,8 +458,8 @@ impl RolloutGuard {
             };
             let may_update = observed.may_apply_update || desires_last_good();
             let is_superseded = record.rollback.as_ref().is_some_and(|rollback| {
-                // The scope identifies the spec. If only the images differ, they come from a new
-                // operator version.
+                // `scope` is a fingerprint of the spec. If the images have changed but the spec has
+                // not, the images come from a new operator version.
                 let has_new_spec = rollback.scope != self.scope;
                 let has_new_images = rollback.images != self.images;
                 has_new_spec || (has_new_images && may_update)
@@ -447,9 +469,9 @@ impl RolloutGuard {
             }
             record.rollback = None;
 
-            // A pod may still be crashing from the superseded settings. Its crash must not start
-            // another rollback before the pod has tried the new settings. So forget the last good
-            // settings, without which no rollback can start.
+            // A pod may still be crashing from the superseded settings. That crash would be blamed
+            // on the new settings, and start another rollback at once. Prevent this by forgetting
+            // the last good settings, because no rollback can start without them.
             let mut pods = observed
                 .pods
                 .iter()
@@ -459,15 +481,15 @@ impl RolloutGuard {
             }
         }
 
-        // Each spec is retried at most once after a rollback. If the recorded retry was that of an
-        // earlier spec, forget it.
+        // The operator may retry a failed spec once. `retried_scope` holds the fingerprint of the
+        // spec that has used up its retry. Clear that field if the spec has changed since.
         self.record
             .retried_scope
             .take_if(|scope| *scope != self.scope);
     }
 
-    /// Ends all rollbacks if their start checks have passed, so that the spec is tried once more.
-    /// Otherwise keeps the start checks that have to run.
+    /// If all start checks have passed, ends all rollbacks, so that the user's spec is tried once
+    /// more. Otherwise stores the start check pods that must run in `self.start_checks`.
     fn retry_if_cause_is_gone(
         &mut self,
         cluster: &ValidatedClusterSpec,
@@ -505,8 +527,8 @@ impl RolloutGuard {
         }
     }
 
-    /// Returns the operator update that would end a rollback. There is such an update if this
-    /// operator version has other images than those that failed.
+    /// Returns the pending operator update that would end a rollback. Such an update exists if this
+    /// operator version would use different images from the ones that caused the rollback.
     pub(super) fn pending_update(&self, cluster: &ValidatedClusterSpec) -> Option<PendingUpgrade> {
         let mut rollbacks = self
             .record
@@ -546,7 +568,8 @@ impl RolloutGuard {
         })
     }
 
-    /// Records which settings work and which have failed, and starts rollbacks.
+    /// Judges each component's current settings by the state of its pods. Records the settings as
+    /// good if they work, and starts a rollback to the last good settings if they fail.
     ///
     /// Returns the refusals to show to the user: one for each rollback, and one for each failure
     /// that cannot be rolled back.
@@ -557,20 +580,23 @@ impl RolloutGuard {
         objects: &DesiredKubeObjects,
         roll: &RollingRestartPlan,
     ) -> Vec<RejectedSpecChange> {
-        // For each broker group that has passed its send check, record the current spec. If the
-        // group later fails the check with another spec, the spec change is to blame.
+        // A *send check* sends a test message through a broker group. For each group that has
+        // passed the check, record the hash of the current spec. If the group later fails the check
+        // while the hash is different, the change of the spec is to blame.
         let passed_groups =
-            send_check::passed(observed).map(|group| (group, self.brokers_spec.clone()));
+            send_check::passed(observed).map(|group| (group, self.broker_spec_hash.clone()));
         self.record.passed.extend(passed_groups);
 
+        // Choose the advice for the refusals. A *start check* is a test pod that detects when a
+        // server could start with the failed settings after all. If start checks are running, the
+        // user may also remove the cause instead of changing the spec.
         let remedy = if self.start_checks.is_empty() {
             "correct the spec; each change of it is tried once"
         } else {
             "correct the spec, or remove the cause; the spec is tried again when it changes, or when a pod with its settings can start beside the servers"
         };
 
-        // The loop reviews the name servers first, and then the brokers. `name_server_rollback`
-        // passes the result of the first iteration to the second.
+        // The name servers are reviewed first, and then the brokers.
         let mut refusals = Vec::new();
         let mut name_server_rollback: Option<Rollback> = None;
         let components = self.record.components.iter_mut().zip(COMPONENTS);
@@ -582,22 +608,28 @@ impl RolloutGuard {
                 component,
             };
 
-            // The pods can be judged only once Kubernetes has the settings of this plan.
+            // `applied_settings` returns `None` until the planned settings have been applied to
+            // Kubernetes. Before that, the state of the pods says nothing about these settings.
             if let Some(applied) = state.applied_settings(objects) {
-                // Passed send checks are remembered only for the duration of a rolling restart.
+                // The record of passed send checks matters only during a rolling restart. The
+                // restart is over once the brokers have *settled*: they have the current settings,
+                // and the cluster works.
                 if component == ClusterComponent::Broker && state.is_settled() {
                     self.record.passed.clear();
                 }
 
                 let current = desired.with_applied_images(applied);
 
-                // If the name servers are rolled back, roll back the brokers too, instead of trying
-                // the brokers' part of the same change.
+                // If the name servers are rolled back, roll the brokers back too, instead of trying
+                // the brokers' part of the same change. For the name servers themselves, this does
+                // nothing, because `name_server_rollback` is still `None` when they are reviewed.
                 if record.rollback.is_none() && record.can_roll_back(&current) {
                     record.rollback.clone_from(&name_server_rollback);
                 }
+
+                // Unless the component is now rolled back, judge its settings.
                 if record.rollback.is_none() {
-                    refusals.extend(record.review(
+                    refusals.extend(record.record_good_or_roll_back(
                         &state,
                         current,
                         applied,
@@ -620,14 +652,16 @@ impl RolloutGuard {
                     ),
                 });
             }
-            name_server_rollback.clone_from(&record.rollback);
+            if component == ClusterComponent::NameServer {
+                name_server_rollback.clone_from(&record.rollback);
+            }
         }
         refusals
     }
 
     /// Adds the rollout record to `objects`, and returns the start check pods, which detect whether
-    /// the cause of a rollback is gone. The start checks are created only once the servers run,
-    /// because the checks might otherwise take the resources that the servers need.
+    /// the cause of a rollback is gone. No start check pods are returned until the servers run,
+    /// because these pods might take resources that the servers need.
     pub(super) fn finish(
         self,
         cluster: &ValidatedClusterSpec,
@@ -647,7 +681,7 @@ impl RolloutGuard {
 
 /// Returns the rollout record of a recreated cluster. The record has only the last good versions,
 /// which are read from the cluster's retained volume claims.
-fn kept_rollout(observed: &ObservedCluster) -> RolloutRecord {
+fn rollout_record_from_claims(observed: &ObservedCluster) -> RolloutRecord {
     let mut record = RolloutRecord::default();
     if let Some(claim_record) = observed.kept_claim_record() {
         for (component, versions) in record.components.iter_mut().zip(claim_record.versions) {
@@ -678,62 +712,65 @@ fn start_checks(
         if !rollback.has_external_cause {
             return None;
         }
-        pods.push(start_check(cluster, good, settings)?);
+        pods.push(plan_start_check(cluster, good, settings)?);
     }
     Some(pods)
 }
 
-/// Returns a pod that checks whether a server can start with the `desired` settings. `good` are the
-/// last good settings, to which the servers were rolled back.
+/// Returns a test pod that shows whether a server could start with the `desired` settings now.
 ///
-/// For brokers, the pod is modeled on the first group whose pool settings have changed. If there is
-/// no such group, it is modeled on the first group.
-fn start_check(
+/// The servers have failed to start with `desired`, and were rolled back to the `good` settings.
+/// The test is worthwhile because the cause may have been temporary, such as a missing Secret.
+///
+/// For brokers, the test pod is modeled on one broker group. A group takes some settings from its
+/// *pool*, so the model is the first group whose pool settings differ between `good` and `desired`.
+/// If there is no such group, the model is the first group of the first pool.
+fn plan_start_check(
     cluster: &ValidatedClusterSpec,
     good: &RevertibleSettings,
     desired: &RevertibleSettings,
 ) -> Option<Pod> {
-    // Choose a broker group, together with its old and its new pool settings. For the fallback,
-    // the desired pool settings serve as both.
-    let first_group = || {
-        let pool = desired.pools.first()?;
-        Some((*pool.groups.first()?, [&pool.settings, &pool.settings]))
+    let settings_in_group = |group, good_pool: &PoolPodSettings, desired_pool: &PoolPodSettings| {
+        let stateful_set_name = names::broker_group(&cluster.name, group);
+        (
+            stateful_set_name,
+            good.in_pool(good_pool),
+            desired.in_pool(desired_pool),
+        )
     };
-    let model_group = good.changed_group(desired).or_else(first_group);
 
-    let (stateful_set_name, old_settings, new_settings) = match model_group {
-        Some((group, [old_pool, new_pool])) => {
-            let stateful_set_name = names::broker_group(&cluster.name, group);
+    let (stateful_set_name, good_settings, desired_settings) =
+        if let Some((group, [good_pool, desired_pool])) = good.changed_group(desired) {
+            settings_in_group(group, good_pool, desired_pool)
+        } else if let Some(pool) = desired.pools.first()
+            && let Some(&first_group) = pool.groups.first()
+        {
+            settings_in_group(first_group, &pool.settings, &pool.settings)
+        } else {
+            // Settings without any pool are those of the name servers.
             (
-                stateful_set_name,
-                good.in_pool(old_pool),
-                desired.in_pool(new_pool),
+                names::name_server(&cluster.name),
+                good.clone(),
+                desired.clone(),
             )
-        }
-        // Settings without any pool are those of the name servers.
-        None => (
-            names::name_server(&cluster.name),
-            good.clone(),
-            desired.clone(),
-        ),
-    };
+        };
 
     let template = build(cluster)
         .records
         .remove(&stateful_set_name)?
         .applied
         .template;
-    Some(start_check_pod(
+    Some(build_start_check_pod(
         cluster,
         &template,
-        &new_settings,
-        &old_settings,
+        &desired_settings,
+        &good_settings,
     ))
 }
 
 impl ComponentRolloutRecord {
-    /// Whether there are last good settings that differ from `current`, and to which a rollback may
-    /// return.
+    /// Whether a rollback is possible. This requires last good settings that differ from `current`,
+    /// and a return to those settings must be allowed.
     fn can_roll_back(&self, current: &RevertibleSettings) -> bool {
         self.last_good.as_ref().is_some_and(|good| {
             !good.is_same_as(current)
@@ -743,15 +780,18 @@ impl ComponentRolloutRecord {
         })
     }
 
-    /// Records the `current` settings as good if the component works with them, or starts a
-    /// rollback if a pod fails because of them.
+    /// Judges the `current` settings of a component by the state of its pods. If the component has
+    /// *settled*, that is, its pods run with these settings and are healthy, records the settings
+    /// as good. If a pod fails because of these settings, starts a rollback to the last good
+    /// settings.
     ///
     /// Returns a refusal if a pod fails but the change must not be rolled back. Returns `None` in
     /// all other cases, even if a rollback was started.
     ///
-    /// `scope` and `images` are the fingerprints of the current spec and images, which a new
-    /// [`Rollback`] records.
-    fn review(
+    /// `applied` holds the pod settings and images that Kubernetes has for the component. `scope`
+    /// is the fingerprint of the current spec, and `images` that of the current images. A new
+    /// [`Rollback`] records both fingerprints.
+    fn record_good_or_roll_back(
         &mut self,
         state: &ComponentState<'_>,
         current: RevertibleSettings,
@@ -759,6 +799,8 @@ impl ComponentRolloutRecord {
         scope: &str,
         images: &str,
     ) -> Option<RejectedSpecChange> {
+        // `self.suspect` remembers across reconciles which pod is failing, and since when. It is
+        // set again below if a failing pod is still being given time to recover.
         let previous_suspect = self.suspect.take();
         if state.is_settled() {
             self.record_as_good(current, applied);
@@ -770,15 +812,16 @@ impl ComponentRolloutRecord {
         let pods = state.pods();
         let good_version = self.last_good_version.as_ref()?;
         let has_other_image = good_version.image.as_deref() != applied.image();
-        let mut updated_pods = pods.iter().filter_map(|desired| state.current_pod(desired));
-        self.has_run_other_image |= has_other_image && updated_pods.any(|pod| pod.server.is_some());
+        if has_other_image && state.has_responding_updated_pod(&pods) {
+            self.has_run_other_image = true;
+        }
 
         // A rollback needs settings to return to, and a pod that fails.
         let good = self.last_good.as_ref()?;
         let may_affect_scheduling = good.resources != current.resources
             || good.pod != current.pod
             || good.changed_group(&current).is_some();
-        let failure = state.failure(&pods, may_affect_scheduling)?;
+        let failure = state.most_urgent_failure(&pods, may_affect_scheduling)?;
 
         // If the image cannot be pulled, a rollback helps only if it changes the image or the pod
         // settings, which include the pull secrets.
@@ -797,17 +840,16 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // Give the pod `failure.deadline` seconds to recover. `self.suspect` remembers across
-        // reconciles which pod is failing, and since when.
+        // Give the pod `grace_seconds` to recover, counted from when it was first seen failing.
         let now = state.observed.now.as_second();
         let failing_since = match previous_suspect {
             Some((name, since)) if name == failure.name => since,
             _ => now,
         };
-        if failure.deadline > 0 {
+        if failure.grace_seconds > 0 {
             self.suspect = Some((failure.name, failing_since));
         }
-        if now - failing_since < failure.deadline {
+        if now - failing_since < failure.grace_seconds {
             return None;
         }
 
@@ -821,9 +863,11 @@ impl ComponentRolloutRecord {
             });
         }
 
-        // Start the rollback. If the pull secrets have changed, a pull failure may only mean that
-        // the new Secret does not exist yet, which is an external cause.
-        let lacks_pull_secret =
+        // Start the rollback. The rollback records whether the failure has an *external cause*, a
+        // cause outside the server, because the spec is tried again once such a cause is gone. A
+        // pull failure counts as external if the pull secrets have changed, because the new Secret
+        // may not exist yet.
+        let may_lack_pull_secret =
             is_pull_failure && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
         self.suspect = None;
         self.rollback = Some(Rollback {
@@ -831,13 +875,13 @@ impl ComponentRolloutRecord {
             images: images.to_owned(),
             uid: failure.pod.map(|pod| pod.uid.clone()),
             why: failure.why,
-            has_external_cause: failure.has_external_cause || lacks_pull_secret,
+            has_external_cause: failure.has_external_cause || may_lack_pull_secret,
         });
         None
     }
 
-    /// Resets the record, with `settings` as the last good settings unless they are too large to
-    /// store.
+    /// Resets the record, and stores `settings` as the last good settings. Settings that are too
+    /// large are not stored.
     fn record_as_good(&mut self, settings: RevertibleSettings, applied: &AppliedPodSettings) {
         let fits =
             serde_json::to_string(&settings).is_ok_and(|text| text.len() <= MAX_SETTINGS_BYTES);
@@ -891,9 +935,9 @@ impl<'a> ComponentState<'a> {
         pods
     }
 
-    /// Returns the settings of the component's first StatefulSet, if Kubernetes already has the
-    /// templates and config files of this plan. Before that, the state of the pods says nothing
-    /// about these settings.
+    /// Returns the applied settings of the component's first StatefulSet. Returns `None` until
+    /// Kubernetes has the templates and config files of this plan, because until then the state of
+    /// the pods says nothing about the planned settings.
     fn applied_settings<'b>(
         &self,
         objects: &'b DesiredKubeObjects,
@@ -956,20 +1000,33 @@ impl<'a> ComponentState<'a> {
     }
 
     /// Returns the clearest sign that the current settings do not work, which is the failure with
-    /// the shortest deadline.
+    /// the shortest grace period.
     ///
-    /// A pod that stays pending is a failure only if the change `may_affect_scheduling`.
-    fn failure(&self, pods: &[DesiredPod], may_affect_scheduling: bool) -> Option<PodFailure<'a>> {
+    /// A pod that stays pending counts as a failure only if `may_affect_scheduling` is true, which
+    /// means that the change may have affected the pod's scheduling.
+    fn most_urgent_failure(
+        &self,
+        pods: &[DesiredPod],
+        may_affect_scheduling: bool,
+    ) -> Option<PodFailure<'a>> {
         pods.iter()
             .filter_map(|desired| self.pod_failure(desired, may_affect_scheduling))
-            .min_by_key(|failure| failure.deadline)
+            .min_by_key(|failure| failure.grace_seconds)
+    }
+
+    /// Whether one of `pods` already has the current settings, and its server responds.
+    fn has_responding_updated_pod(&self, pods: &[DesiredPod]) -> bool {
+        pods.iter()
+            .filter_map(|desired| self.current_pod(desired))
+            .any(|pod| pod.server.is_some())
     }
 
     /// Checks whether a pod fails with the current settings, and returns the failure if so. A pod
-    /// fails if it crashes, stays pending, or belongs to a broker group that fails its send check.
+    /// fails if it crashes, if it stays pending, or if its broker group fails the *send check*,
+    /// which sends a test message through the group.
     ///
-    /// A pending pod counts as failing only if `may_affect_scheduling` says that the change of
-    /// settings could be the cause.
+    /// `may_affect_scheduling` says whether the change of settings could keep a pod from being
+    /// scheduled. Only then does a pending pod count as failing.
     fn pod_failure(
         &self,
         desired: &DesiredPod,
@@ -991,14 +1048,14 @@ impl<'a> ComponentState<'a> {
                 pod,
                 why: format!("{name} cannot run with the new settings{detail}"),
                 // A crashing pod gets no time to recover.
-                deadline: 0,
+                grace_seconds: 0,
                 has_external_cause: failure_reason
                     .is_some_and(|failure_reason| failure_reason.starts_with(CONFIG_ERROR)),
             });
         }
 
         // A pod is pending if it has not been created yet, or if it has the current settings but no
-        // IP address yet.
+        // IP address yet. Pods that are terminating or marked as ignored do not count.
         let is_missing = self.observed.pod(name).is_none();
         let waits_for_ip =
             pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);
@@ -1008,13 +1065,14 @@ impl<'a> ComponentState<'a> {
                 name: name.clone(),
                 pod,
                 why: format!("{name} does not start with the new settings{detail}"),
-                deadline: START_DEADLINE_SECONDS,
+                grace_seconds: START_DEADLINE_SECONDS,
                 has_external_cause: true,
             });
         }
 
-        // A failed send check is blamed only on brokers that already have the current settings.
-        if self.component != ClusterComponent::Broker || pod.is_none() {
+        // A failed send check is blamed only on a broker that already has the current settings.
+        let is_updated_broker = self.component == ClusterComponent::Broker && pod.is_some();
+        if !is_updated_broker {
             return None;
         }
         let send_failure = self.cluster.rollout.send_failures.get(&desired.group)?;
@@ -1022,7 +1080,7 @@ impl<'a> ComponentState<'a> {
             name: name.clone(),
             pod,
             why: send_failure.why.clone(),
-            deadline: SEND_DEADLINE_SECONDS,
+            grace_seconds: SEND_DEADLINE_SECONDS,
             has_external_cause: false,
         })
     }

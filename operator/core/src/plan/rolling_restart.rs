@@ -3,15 +3,15 @@
 //!
 //! Order of a rolling restart:
 //! 1. Pods that are outdated and not ready. They serve no client, and the new settings may repair
-//!    them. But if a pod of the same kind is unhealthy *with* the new settings, no other pod
-//!    restarts, so that a bad change affects only one pod. A broker that is not ready also waits
-//!    until the name servers are healthy, because a broker without a name server is not ready but
-//!    still serves clients.
+//!    them. There are two exceptions. First, if a pod is unhealthy *with* the new settings, no
+//!    other pod of its kind (broker or name server) restarts, so that a bad change affects only one
+//!    pod. Second, a broker that is not ready waits until the name servers are healthy. Such a
+//!    broker may be unready only because it has no name server, and may still serve clients.
 //! 2. Name servers, then one broker group after the other. Within a group, brokers that lag behind
 //!    come first, then slaves and followers from the highest ordinal down, and the master last. An
 //!    elected leader is last even if it is not ready.
 //!
-//! A ready pod restarts only in the order above, because it may serve clients even if it does not
+//! A ready pod never restarts out of this order, because it may serve clients even if it does not
 //! respond to the operator. A broker counts as healthy when it is registered and has caught up with
 //! its master. So a master restarts only when the other brokers of its group have all its messages.
 //! With failover, a master hands over its role before it restarts. Several brokers of a group
@@ -62,7 +62,8 @@ struct ClassifiedPod<'a> {
     desired: DesiredPod,
     pod: Option<&'a ObservedPod>,
     group: Option<&'a ObservedBrokerGroup>,
-    /// Why the pod is unhealthy. A pod that is ignored counts as healthy.
+    /// Why the pod is unhealthy, or `None` if it is healthy. A pod that is marked as ignored counts
+    /// as healthy.
     unhealthy: Option<UnhealthyPod>,
     is_master: bool,
     state: PodRestartState,
@@ -77,7 +78,8 @@ impl ClassifiedPod<'_> {
         Some(self.unhealthy.as_ref()?.availability)
     }
 
-    /// Returns the pod as an outdated pod, if it has to restart.
+    /// If the pod has to restart, returns an `OutdatedPod` with the pod's name and the reason for
+    /// the restart.
     fn as_outdated(&self) -> Option<OutdatedPod> {
         match &self.state {
             PodRestartState::Blocked(restart, _)
@@ -92,7 +94,7 @@ impl ClassifiedPod<'_> {
 
     /// Returns the pod's restart if the restart is due and the pod serves no client. Such a restart
     /// may repair the pod.
-    fn repair(&self) -> Option<&PodRestart> {
+    fn repair_restart(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
             (PodRestartState::Due(restart), Some(PodAvailability::NotServing)) => Some(restart),
             _ => None,
@@ -101,8 +103,8 @@ impl ClassifiedPod<'_> {
 
     /// Returns the pod's restart if the restart is due and the pod is working.
     ///
-    /// A pod that does not respond gets neither a repair nor a regular restart: it may still serve
-    /// clients, and the state of its group is unknown.
+    /// A pod that does not respond to the operator is restarted neither as a repair nor as a
+    /// regular restart. Such a pod may still serve clients, and the state of its group is unknown.
     fn regular_restart(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
             (PodRestartState::Due(restart), None | Some(PodAvailability::Lagging)) => Some(restart),
@@ -110,16 +112,17 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// Whether the pod restarts after all others. This applies to a pod that is marked as ignored
-    /// and is not ready. The pod that replaces it would not have the mark, and would block the
-    /// other restarts.
+    /// Whether the pod restarts after all other pods. This applies to a pod that is marked as
+    /// ignored and is not ready. A restart replaces the pod with a new pod that lacks the mark. If
+    /// the new pod were not ready either, it would block the other restarts.
     fn restarts_last(&self) -> bool {
         self.pod
             .is_some_and(|pod| pod.ignored && !pod.ready && pod.restart.is_none())
     }
 
-    /// Describes a step that has begun for this pod. No other pod restarts until that step has
-    /// finished.
+    /// Describes what is still in progress for this pod: either the pod is missing or stopping, or
+    /// Kubernetes has not yet processed a change of its StatefulSet. No other pod restarts while
+    /// such a step is in progress.
     fn unfinished_step(&self) -> Option<String> {
         match self.state {
             PodRestartState::Away => Some(self.unhealthy.as_ref()?.why.clone()),
@@ -130,13 +133,13 @@ impl ClassifiedPod<'_> {
         }
     }
 
-    /// If this pod is unhealthy, returns the reason why the restarts of working pods have to wait
-    /// for it.
+    /// If this pod is unhealthy and the restarts of working pods have to wait for it, returns the
+    /// reason.
     ///
-    /// A pod that is away, or whose revision is pending, is reported by [`Self::unfinished_step`]
-    /// instead. A broker that lags behind serves no client, so if it has to restart anyway, the
-    /// others need not wait for it.
-    fn delays_others(&self) -> Option<&String> {
+    /// Returns `None` in the states `Away` and `RevisionPending`, which [`Self::unfinished_step`]
+    /// reports instead. Also returns `None` for a broker that lags behind and has to restart
+    /// anyway. Such a broker serves no client, so the other pods need not wait for it.
+    fn reason_to_delay_others(&self) -> Option<&String> {
         let unhealthy = self.unhealthy.as_ref()?;
         let delays = match self.state {
             PodRestartState::Away | PodRestartState::RevisionPending => false,
@@ -151,7 +154,7 @@ impl ClassifiedPod<'_> {
     /// servers to restart.
     fn delays_name_servers(&self) -> bool {
         let status = self.pod.and_then(ObservedPod::failover_status);
-        self.delays_others().is_some()
+        self.reason_to_delay_others().is_some()
             && status.is_none_or(|status_report| status_report.has_controller)
     }
 }
@@ -169,10 +172,11 @@ fn restart_order(
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
 
-    // A surplus broker is about to be removed, so it normally does not restart. The exception is a
-    // broker with a stale address, which stays unhealthy until it restarts. That could block its
-    // removal: before a group shrinks, failover is turned off, which requires all brokers of the
-    // group to be healthy.
+    // A *surplus* broker is one that is about to be removed from its group. It normally needs no
+    // restart. But a surplus broker that advertises a stale address must restart, because it stays
+    // unhealthy otherwise. An unhealthy broker can block its own removal: the group shrinks only
+    // after failover is turned off, and failover is turned off only when all brokers of the group
+    // are healthy.
     let has_stale_address = |desired: &DesiredPod| {
         observed
             .pod(&desired.pod)
@@ -215,8 +219,9 @@ fn restart_reason(
     pod: &ObservedPod,
     revision: &str,
 ) -> Option<String> {
-    // Restart a pod whose failure has caused a rollback. Without this restart, the container would
-    // still read the restored config file, but only after Kubernetes' growing crash back-off.
+    // If this pod's failure has caused a rollback, restart the pod now. The container would also
+    // read the restored config file at its next automatic restart, but Kubernetes delays that
+    // restart with a growing crash back-off.
     if pod.failure_reason.is_some() && cluster.rollout.failed_pods.contains(&pod.uid) {
         return Some("it returns to the last good settings".to_owned());
     }
@@ -235,7 +240,8 @@ fn restart_reason(
     })
 }
 
-/// Decides whether a pod has to restart, and whether the safety gate allows the restart now.
+/// Decides whether a pod has to restart, and whether `gate`, which holds the safety rules, allows
+/// the restart now.
 fn restart_state(
     cluster: &ValidatedClusterSpec,
     objects: &DesiredKubeObjects,
@@ -250,20 +256,24 @@ fn restart_state(
         return PodRestartState::RevisionPending;
     };
 
-    // A pod restarts either for an ordinary `reason`, or to replace its volume. If the volume is to
-    // be replaced, `replacement_verdict` says whether the gate allows the replacement.
-    let reason = restart_reason(cluster, objects, observed, pod, &revision);
-    let replacement_verdict = pools::replaces_volume(cluster, pod)
-        .then(|| gate.check(GatedStep::ReplaceVolume(desired, pod)));
-    let (why, volume_verdict) = match (reason, replacement_verdict) {
-        (None, None) => return PodRestartState::UpToDate,
-        (Some(why), None) => (why, Ok(())),
-        // The volume cannot be replaced yet, and the pod is not ready. Restart the pod with its old
-        // volume, because that may repair the pod and its group.
-        (Some(why), Some(Err(_))) if !pod.ready => (why, Ok(())),
-        // In all other cases the replacement takes precedence over the ordinary reason, and the
-        // restart waits until the gate allows the replacement.
-        (_, Some(verdict)) => (pools::RESTART_REASON.to_owned(), verdict),
+    // A pod restarts either to get a new volume, or for an ordinary reason such as changed
+    // settings. `why` is the reason to report. `volume_verdict` is an error if the restart has to
+    // wait because of the volume.
+    let ordinary_reason = restart_reason(cluster, objects, observed, pod, &revision);
+    let (why, volume_verdict) = if pools::should_replace_volume(cluster, pod) {
+        let replacement_verdict = gate.check(GatedStep::ReplaceVolume(desired, pod));
+        match ordinary_reason {
+            // The volume cannot be replaced yet, but the pod also has an ordinary reason to
+            // restart, and is not ready. Restart the pod with its old volume, because that may
+            // repair the pod and its group.
+            Some(why) if replacement_verdict.is_err() && !pod.ready => (why, Ok(())),
+            // Otherwise the restart waits until the gate allows the replacement.
+            _ => (pools::RESTART_REASON.to_owned(), replacement_verdict),
+        }
+    } else if let Some(why) = ordinary_reason {
+        (why, Ok(()))
+    } else {
+        return PodRestartState::UpToDate;
     };
 
     let is_forced = pod.restart == Some(PodRestartUrgency::Now);
@@ -293,65 +303,80 @@ fn restart_state(
 /// Returns `None` if there is no such pod, or if the pod has to wait. `pods` must be in restart
 /// order.
 ///
-/// The least harmful restart comes first:
-/// 1. A server that cannot run. Restarting it interrupts nothing.
-/// 2. A server that runs while its sidecar fails, if [`may_repair`] allows it.
-/// 3. A server that has no failure but is not ready or not reachable, if [`may_repair`] allows it.
+/// The candidates are tried in this order, which puts the least harmful restart first:
+/// 1. A pod whose server cannot run. Restarting it interrupts nothing.
+/// 2. A pod whose server runs while a sidecar fails.
+/// 3. A pod that has no failure but is not ready or not reachable.
 ///
-/// In the third case, working brokers of the pod's group may have to restart first. The result is
-/// then the restart of such a broker.
+/// In cases 2 and 3 the server may still be running, so `may_restart_out_of_turn` must allow the
+/// restart. In case 3, a working broker of the same group may have to restart first. The result is
+/// then the restart of that broker.
 fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
     let first_repairable = |has_symptom: fn(&ObservedPod) -> bool| {
         pods.iter()
-            .find(|entry| entry.repair().is_some() && entry.pod.is_some_and(has_symptom))
+            .find(|entry| entry.repair_restart().is_some() && entry.pod.is_some_and(has_symptom))
     };
 
     // Kubernetes reports a failure, and the server does not respond.
     let cannot_run = |pod: &ObservedPod| pod.failure_reason.is_some() && pod.server.is_none();
     if let Some(candidate) = first_repairable(cannot_run) {
-        return candidate.repair();
+        return candidate.repair_restart();
     }
 
     // Kubernetes reports a failure although the server responds, so another container fails.
     let has_failing_sidecar =
         |pod: &ObservedPod| pod.failure_reason.is_some() && pod.server.is_some();
     if let Some(candidate) = first_repairable(has_failing_sidecar)
-        && may_repair(pods, candidate)
+        && may_restart_out_of_turn(pods, candidate)
     {
-        return candidate.repair();
+        return candidate.repair_restart();
     }
 
     // Kubernetes reports no failure, so the server is only not ready or not reachable.
     let has_no_failure = |pod: &ObservedPod| pod.failure_reason.is_none();
     let candidate = first_repairable(has_no_failure)?;
-    if !may_repair(pods, candidate) {
+    if !may_restart_out_of_turn(pods, candidate) {
         return None;
     }
 
-    // An elected master must restart last in its group, even if it is not ready. So two kinds of
-    // candidates wait for their turn: any member of a dledger group that has a leader, and the
-    // master of a group with failover. Any other candidate is repaired at once.
-    let waits_for_its_turn = candidate.group.is_some_and(|group| {
-        let has_dledger_leader = group.raft.is_some();
-        let is_failover_master = group.failover.is_some() && candidate.is_master;
-        has_dledger_leader || is_failover_master
-    });
-    if !waits_for_its_turn {
-        return candidate.repair();
+    // A group with elections must keep its restart order, so that the master restarts last even if
+    // it is not ready. So if a working broker before the candidate is due to restart, that broker
+    // goes first.
+    if is_bound_to_restart_order(candidate)
+        && let Some(restart) = preceding_restart_in_group(pods, candidate)
+    {
+        return Some(restart);
     }
-
-    // First restart the working brokers that precede the candidate in its group.
-    let preceding_restart = pods
-        .iter()
-        .take_while(|entry| entry.desired != candidate.desired)
-        .filter(|entry| entry.desired.stateful_set == candidate.desired.stateful_set)
-        .find_map(ClassifiedPod::regular_restart);
-    preceding_restart.or(candidate.repair())
+    candidate.repair_restart()
 }
 
-/// Whether an unhealthy pod whose server may still be running can restart ahead of its turn.
-fn may_repair(pods: &[ClassifiedPod<'_>], candidate: &ClassifiedPod<'_>) -> bool {
-    // A broker may be unready only because of the name servers, and still serve clients.
+/// Whether a pod must keep its place in its group's restart order, even if it is not ready. An
+/// elected master must always restart last in its group.
+fn is_bound_to_restart_order(pod: &ClassifiedPod<'_>) -> bool {
+    pod.group.is_some_and(|group| {
+        let has_dledger_leader = group.raft.is_some();
+        let is_failover_master = group.failover.is_some() && pod.is_master;
+        has_dledger_leader || is_failover_master
+    })
+}
+
+/// Finds a working broker that is due to restart and comes before `candidate` in the restart order
+/// of their group. Returns the restart of the first such broker.
+fn preceding_restart_in_group<'a>(
+    pods: &'a [ClassifiedPod<'_>],
+    candidate: &ClassifiedPod<'_>,
+) -> Option<&'a PodRestart> {
+    pods.iter()
+        .take_while(|entry| entry.desired != candidate.desired)
+        .filter(|entry| entry.desired.stateful_set == candidate.desired.stateful_set)
+        .find_map(ClassifiedPod::regular_restart)
+}
+
+/// Whether `candidate` may restart ahead of its turn. `candidate` is an unhealthy pod whose server
+/// may still be running.
+fn may_restart_out_of_turn(pods: &[ClassifiedPod<'_>], candidate: &ClassifiedPod<'_>) -> bool {
+    // If the name servers are unhealthy, a broker may be unready for that reason alone, and may
+    // still serve clients.
     let are_name_servers_healthy = pods
         .iter()
         .all(|entry| entry.is_broker() || entry.unhealthy.is_none());
@@ -359,8 +384,8 @@ fn may_repair(pods: &[ClassifiedPod<'_>], candidate: &ClassifiedPod<'_>) -> bool
         return false;
     }
 
-    // If a pod is unhealthy with the new settings, more restarts of its kind would spread the
-    // problem.
+    // If a pod is already unhealthy with the new settings, restarting more pods of the same kind
+    // (broker or name server) would spread the problem.
     let mut same_kind = pods
         .iter()
         .filter(|entry| entry.is_broker() == candidate.is_broker());
@@ -370,6 +395,9 @@ fn may_repair(pods: &[ClassifiedPod<'_>], candidate: &ClassifiedPod<'_>) -> bool
 
 /// Returns the restarts of working brokers that happen now: at most one for each group, and
 /// possibly for several groups in parallel.
+///
+/// This function collects the inputs of `parallel_restart::choose`: the next broker of each group,
+/// and the roles (master or slave) in which the new settings have proven to work.
 fn next_brokers(
     cluster: &ValidatedClusterSpec,
     gate: &SafetyGate<'_>,
@@ -391,7 +419,8 @@ fn next_brokers(
         }
 
         // A healthy broker that already runs with the new settings is a canary: it proves that
-        // these settings work for its role, master or slave.
+        // these settings work for its role, master or slave. A pod that the user has marked as
+        // ignored always counts as healthy, so it proves nothing.
         let proves_new_settings = matches!(broker.state, PodRestartState::UpToDate)
             && broker.unhealthy.is_none()
             && broker.pod.is_some_and(|pod| !pod.ignored);
@@ -425,43 +454,9 @@ pub(super) fn plan_rolling_restart(
     let outdated: Vec<OutdatedPod> = pods.iter().filter_map(ClassifiedPod::as_outdated).collect();
     defer_ignored_pods(&mut pods);
 
-    let forced_restart = pods.iter().find_map(|entry| match &entry.state {
-        PodRestartState::Forced(restart) => Some(restart),
-        _ => None,
-    });
     let unfinished_step = pods.iter().find_map(ClassifiedPod::unfinished_step);
-
-    // Why working pods may not restart yet, or `None` if nothing delays them.
-    let mut delay = pods.iter().find_map(ClassifiedPod::delays_others).cloned();
-
-    // The first case that applies decides:
-    // 1. A restart that a user forces happens at once.
-    // 2. While an earlier step is unfinished, nothing restarts.
-    // 3. A broken pod is repaired.
-    // 4. A working name server restarts.
-    // 5. Working brokers restart, unless they are delayed.
-    let restarts = if let Some(restart) = forced_restart {
-        vec![restart.clone()]
-    } else if unfinished_step.is_some() {
-        Vec::new()
-    } else if let Some(repair) = next_repair(&pods) {
-        vec![repair.clone()]
-    } else if let Some(restart) = next_name_server(&pods) {
-        // Not every unhealthy pod delays a name server, and `next_name_server` has already checked
-        // those that do. So discard the general `delay`: only the gate can still delay this
-        // restart.
-        let verdict = gate.check(GatedStep::RestartNameServer(&outdated));
-        delay = verdict.err().map(|blocker| blocker.why);
-        if delay.is_none() {
-            vec![restart.clone()]
-        } else {
-            Vec::new()
-        }
-    } else if delay.is_none() {
-        next_brokers(cluster, &gate, &pods)
-    } else {
-        Vec::new()
-    };
+    let (restarts, delay) =
+        choose_restarts(cluster, &gate, &pods, &outdated, unfinished_step.is_some());
 
     let waiting = explain_wait(&pods, &restarts, unfinished_step, delay);
     RollingRestartPlan {
@@ -471,7 +466,57 @@ pub(super) fn plan_rolling_restart(
     }
 }
 
-/// Determines the health of a pod and its part in the rolling restart.
+/// Returns the restarts that happen now. Also returns why working pods may not restart yet, if
+/// anything delays them.
+///
+/// The order of priority is: a restart that a user forces, the repair of a pod that serves no
+/// client, a name server, and brokers. Only a forced restart may happen while an earlier step is
+/// unfinished, for example while a pod is still missing.
+fn choose_restarts(
+    cluster: &ValidatedClusterSpec,
+    gate: &SafetyGate<'_>,
+    pods: &[ClassifiedPod<'_>],
+    outdated: &[OutdatedPod],
+    has_unfinished_step: bool,
+) -> (Vec<PodRestart>, Option<String>) {
+    // An unhealthy pod delays the restarts of working pods.
+    let delay = pods
+        .iter()
+        .find_map(ClassifiedPod::reason_to_delay_others)
+        .cloned();
+
+    let forced_restart = pods.iter().find_map(|entry| match &entry.state {
+        PodRestartState::Forced(restart) => Some(restart),
+        _ => None,
+    });
+    if let Some(restart) = forced_restart {
+        return (vec![restart.clone()], delay);
+    }
+    if has_unfinished_step {
+        return (Vec::new(), delay);
+    }
+    if let Some(repair) = next_repair(pods) {
+        return (vec![repair.clone()], delay);
+    }
+
+    // `delay` does not apply to name servers, because only some of the unhealthy pods delay them,
+    // and `next_name_server` checks for those pods itself. The gate's safety rules can still delay
+    // the restart.
+    if let Some(restart) = next_name_server(pods) {
+        return match gate.check(GatedStep::RestartNameServer(outdated)) {
+            Ok(()) => (vec![restart.clone()], None),
+            Err(blocker) => (Vec::new(), Some(blocker.why)),
+        };
+    }
+
+    if delay.is_some() {
+        return (Vec::new(), delay);
+    }
+    (next_brokers(cluster, gate, pods), None)
+}
+
+/// Determines the health of the pod that `desired` describes, whether it is a master, and whether
+/// it has to restart and may do so. `gate` holds the safety rules for restarts.
 fn classify<'a>(
     cluster: &ValidatedClusterSpec,
     objects: &DesiredKubeObjects,
@@ -483,7 +528,8 @@ fn classify<'a>(
     let pod = observed.pod(&desired.pod);
     let group = group_of(groups, &desired);
 
-    // A rolling restart does not wait for an ignored pod, so such a pod counts as healthy.
+    // A user can mark a pod as ignored. A rolling restart does not wait for such a pod, so the pod
+    // counts as healthy.
     let unhealthy = if pod.is_some_and(|pod| pod.ignored) {
         None
     } else {
@@ -509,8 +555,9 @@ fn classify<'a>(
 /// Defers the restarts of the pods that [restart last](ClassifiedPod::restarts_last), as long as
 /// another pod has to restart.
 fn defer_ignored_pods(pods: &mut [ClassifiedPod<'_>]) {
-    // If another pod's restart is waiting for a quorum, do not defer the ignored pod for it.
-    // Restarting the ignored pod may be the only way for the group to regain that quorum.
+    // An ignored pod normally lets other pods restart first. But it does not wait for a restart
+    // that is blocked by a missing quorum, because restarting the ignored pod may be the only way
+    // for the group to regain that quorum.
     let comes_first = |entry: &ClassifiedPod<'_>| match &entry.state {
         PodRestartState::Due(_) => !entry.restarts_last(),
         PodRestartState::Blocked(_, blocker) => {
@@ -529,7 +576,8 @@ fn defer_ignored_pods(pods: &mut [ClassifiedPod<'_>]) {
     }
 }
 
-/// Returns the restart of the next working name server, unless an unhealthy pod delays it.
+/// Returns the restart of the next working name server. Returns `None` if that restart has to wait
+/// for an unhealthy pod.
 fn next_name_server<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
     if pods.iter().any(ClassifiedPod::delays_name_servers) {
         return None;
@@ -545,6 +593,11 @@ fn next_name_server<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart>
 /// - `unfinished_step` describes an earlier step that has not finished, such as a pod that is still
 ///   missing.
 /// - `delay` says why working pods may not restart yet.
+///
+/// A *blocker* is the reason why a safety rule forbids the restart of a pod. If `restarts` is empty
+/// and a blocker protects a quorum, the result reports that blocker, after `unfinished_step` if
+/// there is one. Otherwise the result is the first of these that exists: `unfinished_step`,
+/// `delay`, or a blocker that is not about a quorum.
 fn explain_wait(
     pods: &[ClassifiedPod<'_>],
     restarts: &[PodRestart],
@@ -559,26 +612,22 @@ fn explain_wait(
         })
         .partition(|blocker| blocker.risk == StepRisk::Quorum);
 
-    // If nothing restarts and a pod is blocked to protect a quorum, report that blocker. Otherwise
-    // report the first of these that exists: the unfinished step, the delay, another blocker.
-    let wait = if restarts.is_empty()
-        && let Some(blocker) = quorum_blockers.first()
+    if restarts.is_empty()
+        && let Some(quorum_blocker) = quorum_blockers.first()
     {
-        match unfinished_step {
+        let (reason, message) = match unfinished_step {
             // The unfinished step may take long, for example if a pod stays missing. So append the
             // blocker's message, which says how many members of the quorum are left.
             Some(step) => (
                 WaitReason::PodsNotReady,
-                Some(format!("{step}; {}", blocker.why)),
+                format!("{step}; {}", quorum_blocker.why),
             ),
-            None => (WaitReason::QuorumAtRisk, Some(blocker.why.clone())),
-        }
-    } else {
-        let other_blocker = other_blockers.first().map(|blocker| blocker.why.clone());
-        (
-            WaitReason::PodsNotReady,
-            unfinished_step.or(delay).or(other_blocker),
-        )
-    };
-    Waits::from_iter([wait])
+            None => (WaitReason::QuorumAtRisk, quorum_blocker.why.clone()),
+        };
+        return Waits::from_iter([(reason, Some(message))]);
+    }
+
+    let other_blocker = other_blockers.first().map(|blocker| blocker.why.clone());
+    let message = unfinished_step.or(delay).or(other_blocker);
+    Waits::from_iter([(WaitReason::PodsNotReady, message)])
 }

@@ -1,10 +1,11 @@
 //! Adds and removes whole broker groups.
 //!
-//! A new group accepts no messages until it has the topics and consumer groups of the other groups.
-//! Ordered and compacted topics are not copied unless the user lists them in `rebalanceTopics`,
-//! because with more queues their message keys would map to other queues. For the same reason, a
-//! group that has such a topic is removed only if the topic is in `rebalanceTopics`. Static topics
-//! are never copied, and a group that has a queue of a static topic is not removed.
+//! A new group accepts no messages until it has the topics and consumer groups of the other broker
+//! groups. Ordered and compacted topics are not copied unless the user lists them in
+//! `rebalanceTopics`. Copying such a topic would add queues, so its message keys would map to other
+//! queues. Removing queues has the same effect, so a group that has such a topic is removed only if
+//! the topic is in `rebalanceTopics`. Static topics are never copied, and a group that has a queue
+//! of a static topic is not removed.
 //!
 //! A group that has lost all its volumes gets the same topics as a new group. Unlike a new group,
 //! it accepts messages in the meantime, because the other groups may be down.
@@ -12,15 +13,17 @@
 //! Groups that were removed from the spec are deleted one at a time, the highest number first:
 //! 1. The remaining groups get all topics and consumer groups of the leaving group, with at least
 //!    as many writable queues.
-//! 2. The group is closed: it accepts no new messages. Clients learn that with their next routes.
+//! 2. The group is closed: it accepts no new messages. Clients notice this when they next refresh
+//!    their routes.
 //! 3. When no message has arrived for a while and consumers have read everything, the group's
 //!    volumes are released (see `retention`), and the group is deleted.
 //!
 //! A broker group is also told which consumer groups read its topics. This happens before the
 //! broker group opens, and while it is drained (see `readers`).
 //!
-//! A group whose master is gone can take none of these steps. It is deleted when the user lists it
-//! in `lostBrokerGroups`. A group that has never accepted messages is deleted at once.
+//! If a leaving group has lost its master, none of these steps is possible. Such a group is deleted
+//! when the user lists it in `lostBrokerGroups`. A leaving group that has never accepted messages
+//! is deleted at once.
 //!
 //! If the user adds a leaving group back to the spec before it is deleted, the group opens again.
 //! The record of a closed group holds the reason why the group is closed, so the operator needs no
@@ -53,11 +56,11 @@ pub const QUIET_MS: i64 = 60_000;
 pub struct BrokerMetadataInventory {
     pub topics: BTreeMap<String, TopicSummary>,
     pub consumer_groups: BTreeSet<String>,
-    /// Whether each user has a password, by user name. The users are read only if
-    /// [`RequiredScalingReports::users`] is set.
+    /// Whether each user has a password, by user name. The users are fetched from the broker only
+    /// if [`RequiredScalingReports::users`] is set.
     pub users: BTreeMap<String, bool>,
-    /// The consumer groups that have offsets on this broker. They are read only if
-    /// [`RequiredScalingReports::readers`] is set.
+    /// The consumer groups that have offsets on this broker. They are fetched from the broker only
+    /// if [`RequiredScalingReports::readers`] is set.
     pub readers: TopicReaders,
 }
 
@@ -205,9 +208,9 @@ pub struct PlannedMetadataCopy {
     pub to: String,
     pub topics: BTreeSet<String>,
     pub consumer_groups: BTreeSet<String>,
-    /// The consumer groups that read each topic. On the target master, they get a consumer offset
-    /// at the oldest message of each queue. Even a broker that returns with its old volume may have
-    /// messages that these groups have not read.
+    /// The consumer groups that read each topic. On the target master, these groups get a consumer
+    /// offset at the oldest message of each queue. This also applies to a target that returns with
+    /// its old volume, because that volume may hold messages that the groups have not read.
     pub readers: TopicReaders,
 }
 
@@ -283,9 +286,13 @@ pub(super) fn recorded_close_reason(
     observed.group_record(&cluster.name, group)?.close_reason
 }
 
-/// Decides which broker groups exist for now and which of them are closed to new messages, and
-/// stores both decisions in `cluster`. Returns the metadata to copy between groups, and the
-/// progress of the group that is being removed, if any.
+/// Plans the addition and removal of broker groups. Returns the metadata to copy between groups,
+/// and the progress of the group that is being removed, if any.
+///
+/// Also updates these fields of `cluster.broker`:
+/// - `groups`: the groups that exist for now
+/// - `closed`: the groups that accept no new messages
+/// - `emptied`: the groups that have lost all their volumes
 ///
 /// If `may_act` is false, every group stays as it is, and the plan is empty.
 pub(super) fn scale(
@@ -303,8 +310,8 @@ pub(super) fn scale(
     // cluster. So nothing is copied between groups, and only a group that is already closed can be
     // removed.
     let is_migrating = cluster.broker.migration.is_some();
-    let leaving_group = next_to_leave(cluster, observed)
-        .filter(|group| !is_migrating || cluster.broker.closed.contains_key(group));
+    let may_leave = |group: &i32| !is_migrating || cluster.broker.closed.contains_key(group);
+    let leaving_group = next_to_leave(cluster, observed).filter(may_leave);
 
     let mut planner = ScalingPlanner {
         inventories: masters(cluster, observed),
@@ -315,21 +322,23 @@ pub(super) fn scale(
     };
     if !is_migrating {
         planner.reopen_groups();
-        planner.join();
-        planner.refill();
-        planner.rebalance();
+        planner.admit_joining_groups();
+        planner.refill_emptied_groups();
+        planner.spread_rebalanced_topics();
     }
     if let Some(group) = leaving_group {
-        planner.leave(group);
+        planner.advance_removal(group);
     }
     planner.scaling
 }
 
-/// Returns the broker groups that are closed to new messages before this plan takes any step, each
-/// with its reason.
+/// Returns the broker groups that are *closed*, which means that they accept no new messages, each
+/// with its reason. This is the state before this plan takes any step.
 ///
-/// A running group keeps its recorded reason. A group that has yet to start is closed as `New` if
-/// it has no data. If it restarts on retained volumes, it is either open or closed as `Joining`.
+/// A running group normally keeps the reason that an earlier plan has recorded. A group that has
+/// yet to start is normally closed until it has the topics of the other groups. The reason is then
+/// `New` if the group has no data, and `Joining` if it restarts on volumes that were retained from
+/// an earlier run.
 fn closed_groups(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -346,36 +355,34 @@ fn closed_groups(
         let is_desired = cluster.broker.desired_groups.contains(&group);
         let recorded_reason = recorded_close_reason(cluster, observed, group);
 
+        // The reason is `None` if the group is open.
         let reason = if !is_desired && has_no_own_messages(cluster, observed, group) {
-            // The group was removed from the spec before it ever started. Marking it as `New` lets
-            // it be deleted without a drain.
+            // The group was removed from the spec before it ever started. Close it as `New`,
+            // because such a group is deleted at once, without waiting for consumers.
             Some(BrokerGroupCloseReason::New)
         } else if running_groups.contains(&group) {
-            // During a migration, a group in the spec is open: it does not wait for the topics of
-            // the other groups.
+            // A running group keeps its recorded reason, except during a migration. A group in the
+            // spec is then open, because it gets its topics from the old cluster instead of waiting
+            // for the other groups.
             if is_migrating && is_desired {
                 None
             } else {
                 recorded_reason
             }
         } else if is_desired && (is_new_cluster || is_migrating) {
-            // All groups start at the same time, so no group has to wait for topics.
+            // The group has yet to start, but it need not wait for the other groups' topics. In a
+            // new cluster, all groups start together. In a migration, each group gets its topics
+            // from the old cluster.
             None
         } else if recorded_reason == Some(BrokerGroupCloseReason::New) || !has_retained_data(group)
         {
             // The group starts without messages, and waits for the topics of the others.
             Some(BrokerGroupCloseReason::New)
         } else {
-            // The group restarts on its retained volumes. If it was open, it stays open. If it was
-            // closed, even because it was leaving, it is now closed as `Joining`.
-            //
-            // If its former state is unknown, it is open only if it is in the spec and no other
-            // group has run. Only then is it certain that the group lacks no topics.
-            let have_others_run =
-                !running_groups.is_empty() || observed.kept_claim_record().is_some();
-            let must_join =
-                was_closed(cluster, observed, group).unwrap_or(have_others_run || !is_desired);
-            must_join.then_some(BrokerGroupCloseReason::Joining)
+            // The group restarts on its retained volumes. It is open at once, unless it may lack
+            // topics of the other groups.
+            let may_lack_topics = must_rejoin(cluster, observed, group);
+            may_lack_topics.then_some(BrokerGroupCloseReason::Joining)
         };
 
         if let Some(reason) = reason {
@@ -383,6 +390,21 @@ fn closed_groups(
         }
     }
     closed
+}
+
+/// Whether a group that restarts on its retained volumes must get the topics of the other groups
+/// before it opens. That is the case if the group was closed when it last ran. A group that was
+/// closed for its removal counts too.
+fn must_rejoin(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
+    if let Some(was_closed) = was_closed(cluster, observed, group) {
+        return was_closed;
+    }
+
+    // It is unknown whether the group was closed. So assume that the group lacks topics, unless it
+    // is in the spec and no other group has ever run.
+    let have_others_run =
+        observed.groups().next().is_some() || observed.kept_claim_record().is_some();
+    have_others_run || !cluster.broker.desired_groups.contains(&group)
 }
 
 /// Whether the broker group has never started, and so cannot hold the only copy of any message.
@@ -418,8 +440,12 @@ fn was_closed(
 /// The pod and the inventory of each master that has reported its topics, by group number.
 pub(super) type MasterInventories = BTreeMap<i32, (String, Arc<BrokerMetadataInventory>)>;
 
-/// The number of a group, with the pod and the inventory of its master.
-type GroupInventory = (i32, String, Arc<BrokerMetadataInventory>);
+/// The master of a broker group, with the inventory that it has reported.
+struct GroupMaster {
+    group: i32,
+    pod: String,
+    inventory: Arc<BrokerMetadataInventory>,
+}
 
 /// Collects the inventories that the masters have reported.
 pub(super) fn masters(
@@ -440,9 +466,9 @@ pub(super) fn masters(
         .collect()
 }
 
-/// Whether a topic must keep its queues, because its message keys are tied to them. It is enough
-/// that the topic is ordered in one broker group, because a change to the topic may not have
-/// reached the other groups yet.
+/// Whether a topic must keep its queues, because its message keys are tied to those queues. This is
+/// true as soon as the topic is ordered in one broker group, because a change to the topic may not
+/// have reached the other groups yet.
 pub(super) fn has_pinned_keys(
     cluster: &ValidatedClusterSpec,
     masters: &MasterInventories,
@@ -478,13 +504,17 @@ impl ScalingPlanner<'_> {
     }
 
     /// Returns the inventories of the masters of these groups. If a master has not responded,
-    /// returns an error message that names it. That is no error for a group that the user has
-    /// declared lost; such a group is left out.
-    fn masters_of(&self, groups: impl Iterator<Item = i32>) -> Result<Vec<GroupInventory>, String> {
+    /// returns an error message that names that master. As an exception, a group whose master has
+    /// not responded is skipped if the user has declared the group lost.
+    fn masters_of(&self, groups: impl Iterator<Item = i32>) -> Result<Vec<GroupMaster>, String> {
         let mut inventories = Vec::new();
         for group in groups {
             match self.master_of(group) {
-                Ok((pod, inventory)) => inventories.push((group, pod, inventory)),
+                Ok((pod, inventory)) => inventories.push(GroupMaster {
+                    group,
+                    pod,
+                    inventory,
+                }),
                 Err(_) if self.is_declared_lost(group) => {}
                 Err(why) => return Err(why),
             }
@@ -518,10 +548,15 @@ impl ScalingPlanner<'_> {
         });
     }
 
-    /// Copies the metadata of the established broker groups to each joining group, and opens the
-    /// joining groups that have all of that metadata. A group is joining while it is closed as
-    /// `New` or `Joining`. Every other running group is established.
-    fn join(&mut self) {
+    /// Prepares the joining broker groups for messages.
+    ///
+    /// A running group is *joining* if it is closed to messages until it has the metadata of the
+    /// other groups. Its close reason is `New` if it has never accepted messages, and `Joining` if
+    /// it may have data on its volumes. Every other running group is *established*.
+    ///
+    /// This function copies the metadata of the established groups to each joining group, and opens
+    /// each joining group that has all of that metadata.
+    fn admit_joining_groups(&mut self) {
         use BrokerGroupCloseReason::{Joining, New};
 
         let closed = self.cluster.broker.closed.clone();
@@ -530,8 +565,9 @@ impl ScalingPlanner<'_> {
             .groups()
             .partition(|group| matches!(closed.get(group), Some(New | Joining)));
 
-        // If no group is established, the sources are the groups that are closed as `Joining`.
-        // Unlike `New` groups, they may have data on their volumes.
+        // The established groups are the sources of the copies. If there are none, the groups with
+        // the reason `Joining` are the sources instead, because they may have data on their
+        // volumes.
         if source_groups.is_empty() {
             source_groups.extend(
                 joining_groups
@@ -551,12 +587,12 @@ impl ScalingPlanner<'_> {
             });
 
             match copies {
-                Ok(copies) if copies.is_empty() => self.open(group),
+                Ok(copies) if copies.is_empty() => self.advance_opening(group),
                 Ok(copies) => {
-                    self.wait(format!("{name} gets the topics of the other groups"));
+                    self.report_waiting(format!("{name} gets the topics of the other groups"));
                     self.scaling.copies.extend(copies);
                 }
-                Err(why) => self.wait(format!(
+                Err(why) => self.report_waiting(format!(
                     "{name} takes messages when it has the topics of all groups: {why}"
                 )),
             }
@@ -567,7 +603,7 @@ impl ScalingPlanner<'_> {
     ///
     /// The plan does not wait for a master that is down, because that wait would also block the
     /// rebuild that brings the master back.
-    fn refill(&mut self) {
+    fn refill_emptied_groups(&mut self) {
         for group in &self.cluster.broker.emptied & &self.desired_groups {
             let Ok((to, inventory)) = self.master_of(group) else {
                 continue;
@@ -579,7 +615,7 @@ impl ScalingPlanner<'_> {
             let copies = self.missing_metadata(&to, &inventory, &sources);
             if !copies.is_empty() {
                 let name = self.name(group);
-                self.wait(format!("{name} gets the topics of the other groups"));
+                self.report_waiting(format!("{name} gets the topics of the other groups"));
                 self.scaling.copies.extend(copies);
             } else if self.masters_of(self.observed.groups()).is_ok() {
                 // The group counts as refilled only once its topics have been compared with those
@@ -591,15 +627,15 @@ impl ScalingPlanner<'_> {
 
     /// Takes the next step in opening a group for messages, once the group has all topics.
     ///
-    /// A new group first becomes a joining group. It opens only when neither its record nor its
-    /// volume claims mark it as empty any more. Otherwise it could receive messages and then be
-    /// deleted without being drained.
-    fn open(&mut self, group: i32) {
+    /// A new group first changes from `New` to `Joining`. The group opens only once its record and
+    /// its volume claims no longer mark it as empty. A group that is marked as empty can be deleted
+    /// without being drained, so it must not receive messages.
+    fn advance_opening(&mut self, group: i32) {
         let is_new = self.cluster.broker.closed.get(&group) == Some(&BrokerGroupCloseReason::New);
         if is_new
             && ObservedBrokerGroup::observe(self.cluster, self.observed, group).lacks_in_sync_slave
         {
-            self.wait(format!(
+            self.report_waiting(format!(
                 "{} takes messages when it has a slave",
                 self.name(group)
             ));
@@ -608,7 +644,7 @@ impl ScalingPlanner<'_> {
                 .broker
                 .closed
                 .insert(group, BrokerGroupCloseReason::Joining);
-            self.wait(format!("{} is being opened", self.name(group)));
+            self.report_waiting(format!("{} is being opened", self.name(group)));
         } else {
             self.cluster.broker.closed.remove(&group);
         }
@@ -618,20 +654,21 @@ impl ScalingPlanner<'_> {
         SafetyGate::new(self.cluster, self.observed).check(step)
     }
 
-    fn wait(&mut self, why: String) {
+    fn report_waiting(&mut self, why: String) {
         self.scaling.waiting.get_or_insert(why);
     }
 
     /// Plans how to copy from the `sources` the metadata that the master `to` lacks. `inventory`
     /// lists the metadata that `to` has now.
     ///
-    /// Each topic and consumer group comes from the first source that has it. Once all of these are
-    /// in place, the topics' readers are copied: the consumer groups that have offsets in a topic.
+    /// A topic's *readers* are the consumer groups that have offsets in that topic. The copying
+    /// takes two rounds. First, each topic and consumer group is copied from the first source that
+    /// has it. Once all of these are in place, a later call plans to copy the readers.
     fn missing_metadata(
         &self,
         to: &str,
         inventory: &BrokerMetadataInventory,
-        sources: &[GroupInventory],
+        sources: &[GroupMaster],
     ) -> Vec<PlannedMetadataCopy> {
         // A topic or consumer group is covered if `to` has it, or if a copy from an earlier source
         // brings it.
@@ -639,33 +676,36 @@ impl ScalingPlanner<'_> {
         let mut covered_groups: BTreeSet<&String> = inventory.consumer_groups.iter().collect();
 
         let mut copies = Vec::new();
-        for (_, from, source) in sources {
+        for source in sources {
             let mut copy = PlannedMetadataCopy {
-                from: from.clone(),
+                from: source.pod.clone(),
                 to: to.to_owned(),
                 ..PlannedMetadataCopy::default()
             };
-            for (name, topic) in &source.topics {
-                // Static topics are not copied. Neither are ordered topics whose message keys must
-                // keep their queues.
+            for (name, topic) in &source.inventory.topics {
+                // Two kinds of topic are not copied. One is a static topic, which has
+                // `logical_queues`. The other is an ordered topic whose message keys must stay in
+                // their queues (*pinned keys*), because more queues would map the keys to other
+                // queues.
                 let may_spread = topic.logical_queues.is_none()
                     && !has_pinned_keys(self.cluster, &self.inventories, name);
                 if may_spread && covered_topics.insert(name) {
                     copy.topics.insert(name.clone());
                 }
             }
-            for name in &source.consumer_groups {
+            for name in &source.inventory.consumer_groups {
                 if covered_groups.insert(name) {
                     copy.consumer_groups.insert(name.clone());
                 }
             }
 
             // Executing a copy also transfers the users that `to` lacks. So if users are missing, a
-            // copy is needed even if it has no topic and no consumer group.
-            let lacks_users = source
-                .users
-                .iter()
-                .any(|(name, has_password)| *has_password && !inventory.users.contains_key(name));
+            // copy is needed even if it has no topic and no consumer group. A user without a
+            // password does not count, because such a user is never transferred.
+            let lacks_users =
+                source.inventory.users.iter().any(|(name, has_password)| {
+                    *has_password && !inventory.users.contains_key(name)
+                });
             if lacks_users || !copy.topics.is_empty() || !copy.consumer_groups.is_empty() {
                 copies.push(copy);
             }
@@ -674,16 +714,18 @@ impl ScalingPlanner<'_> {
             return copies;
         }
 
+        // `to` has all topics and consumer groups, so copy the readers now.
         let masters = sources
             .iter()
-            .map(|(_, pod, source)| (pod, source.as_ref()));
-        missing_readers(to, inventory, masters, &[])
+            .map(|source| (&source.pod, source.inventory.as_ref()));
+        let ignored_groups = [];
+        missing_readers(to, inventory, masters, &ignored_groups)
     }
 
     /// Spreads the topics that are listed in `rebalanceTopics` over all groups of the spec. Each
-    /// topic is first copied to the groups that lack it. For an order topic, the name servers' list
-    /// of queues is then updated.
-    fn rebalance(&mut self) {
+    /// topic is first copied to the groups that lack it. An *order topic* also has a list of its
+    /// queues in the name servers, and that list is then updated.
+    fn spread_rebalanced_topics(&mut self) {
         let topics = self.cluster.broker.rebalance_topics.clone();
         if topics.is_empty() {
             return;
@@ -694,26 +736,23 @@ impl ScalingPlanner<'_> {
         };
 
         for topic in topics {
-            let has_topic =
-                |inventory: &BrokerMetadataInventory| inventory.topics.contains_key(&topic);
+            let has_topic = |master: &GroupMaster| master.inventory.topics.contains_key(&topic);
 
             // Copy from the first master that has the topic.
-            let Some((_, from, source_inventory)) =
-                masters.iter().find(|(.., inventory)| has_topic(inventory))
-            else {
+            let Some(source) = masters.iter().find(|master| has_topic(master)) else {
                 continue;
             };
-            // Static topics are never copied.
-            if source_inventory.topics[&topic].logical_queues.is_some() {
+            // Static topics, which are those with `logical_queues`, are never copied.
+            if source.inventory.topics[&topic].logical_queues.is_some() {
                 continue;
             }
 
             let copies: Vec<PlannedMetadataCopy> = masters
                 .iter()
-                .filter(|(.., inventory)| !has_topic(inventory))
-                .map(|(_, to, _)| PlannedMetadataCopy {
-                    from: from.clone(),
-                    to: to.clone(),
+                .filter(|master| !has_topic(master))
+                .map(|target| PlannedMetadataCopy {
+                    from: source.pod.clone(),
+                    to: target.pod.clone(),
                     topics: BTreeSet::from([topic.clone()]),
                     ..PlannedMetadataCopy::default()
                 })
@@ -729,22 +768,19 @@ impl ScalingPlanner<'_> {
         self.scaling.copies.dedup();
     }
 
-    /// Corrects the queue list that the name servers have for an order topic, if they have one.
+    /// Corrects the queue list of an order topic in the name servers. Does nothing if the name
+    /// servers have no list for the topic.
     ///
     /// If a group is `leaving`, that group is removed from the list. Otherwise, each of `groups` is
     /// added to the list if it is open and has writable queues of the topic.
-    fn update_order_topic(
-        &mut self,
-        topic: &str,
-        leaving: Option<&str>,
-        groups: &[GroupInventory],
-    ) {
+    fn update_order_topic(&mut self, topic: &str, leaving: Option<&str>, groups: &[GroupMaster]) {
         let queues: Vec<(String, i32)> = groups
             .iter()
-            .filter_map(|(group, _, inventory)| {
-                let queue_count = inventory.topics.get(topic)?.write_queues;
-                let is_open = recorded_close_reason(self.cluster, self.observed, *group).is_none();
-                (queue_count > 0 && is_open).then(|| (self.name(*group), queue_count))
+            .filter_map(|master| {
+                let queue_count = master.inventory.topics.get(topic)?.write_queues;
+                let is_open =
+                    recorded_close_reason(self.cluster, self.observed, master.group).is_none();
+                (queue_count > 0 && is_open).then(|| (self.name(master.group), queue_count))
             })
             .collect();
 
@@ -764,14 +800,15 @@ impl ScalingPlanner<'_> {
 
     /// Takes the next step in removing a group, and reports its progress.
     ///
-    /// A group is removed without a drain if it was never open, or if the user has declared it
-    /// lost. Any other group is closed and drained first.
-    fn leave(&mut self, group: i32) {
-        let is_closed = recorded_close_reason(self.cluster, self.observed, group)
+    /// A group is normally closed to new messages and then *drained*: its removal waits until
+    /// consumers have read its messages. The drain is skipped if the group was never open, or if
+    /// the user has declared the group lost.
+    fn advance_removal(&mut self, group: i32) {
+        let is_closed_as_leaving = recorded_close_reason(self.cluster, self.observed, group)
             == Some(BrokerGroupCloseReason::Leaving);
         let mut progress = ScaleInProgress {
             group: self.name(group),
-            step: if is_closed {
+            step: if is_closed_as_leaving {
                 ScaleInStep::Draining
             } else {
                 ScaleInStep::MovingTopics
@@ -782,33 +819,40 @@ impl ScalingPlanner<'_> {
             is_refused: false,
         };
 
+        // First check whether the group may be discarded, that is, removed without a drain.
         match self.check(GatedStep::DiscardGroup(group)) {
-            // A group that was never open needs no drain, and is closed already.
+            // The group was never open, so it has no messages and is still closed.
             Ok(()) => {
-                let is_closed = true;
-                self.remove(group, is_closed, &mut progress);
+                let is_already_closed = true;
+                self.release_and_drop(group, is_already_closed, &mut progress);
             }
             // The user has declared the group lost, so its unread messages are given up.
             Err(_) if self.check(GatedStep::GiveUpGroup(group)).is_ok() => {
-                self.remove(group, is_closed, &mut progress);
+                self.release_and_drop(group, is_closed_as_leaving, &mut progress);
             }
-            // The group was never open, but its removal is blocked by something other than unread
-            // messages. Just wait. Do not start a drain, because a drain can reopen the group,
-            // which would then be open without the topics of the other groups.
+            // The group was never open, because otherwise the risk would be `UnreadMessages`.
+            // Something else blocks its removal, so just wait. Do not start a drain, because a
+            // drain can reopen the group, and this group lacks the topics of the other groups.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                 progress.waiting = Some(blocker.why);
                 progress.remedy = blocker.remedy;
             }
-            Err(_) => self.close_and_drain(group, is_closed, &mut progress),
+            // The group may have unread messages.
+            Err(_) => self.close_and_drain(group, is_closed_as_leaving, &mut progress),
         }
         self.scaling.scale_in = Some(progress);
     }
 
-    /// Takes the next step in removing a group that may have unread messages: copies its topics to
-    /// the staying groups, closes it, or waits until it is drained. `is_closed` says whether an
-    /// earlier plan has closed the group.
+    /// Takes the next step in removing a broker group that may have unread messages.
+    ///
+    /// The removal has three steps:
+    /// 1. The group *hands over*: its metadata is copied to the staying groups, and it is removed
+    ///    from the queue lists of the order topics.
+    /// 2. The group is *closed* to new messages. `is_closed` says whether an earlier plan has done
+    ///    that.
+    /// 3. The group is *drained*: consumers read its remaining messages.
     fn close_and_drain(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
-        let (from, inventory) = match self.master_of(group) {
+        let (leaving_master_pod, inventory) = match self.master_of(group) {
             Ok(master) => master,
             Err(why) => return self.report_missing_master(group, why, progress),
         };
@@ -817,58 +861,84 @@ impl ScalingPlanner<'_> {
             Err(why) => return self.report_missing_master(group, why, progress),
         };
 
-        let copies = metadata_to_migrate(self.cluster, &from, &inventory, &staying);
+        let copies = metadata_to_migrate(self.cluster, &leaving_master_pod, &inventory, &staying);
+
+        // A *blocker* is a reason why a step is unsafe now. `close_blocker` forbids closing the
+        // group. `move_blocker` forbids moving the group's queues to the staying groups.
         let close_blocker = self.check(GatedStep::CloseGroup(group)).err();
         let move_blocker = self.move_blocker(group, is_closed, &copies);
 
-        // A blocker that has a remedy does not go away until the user applies that remedy. Such a
-        // blocker stops the removal. If the group was closed for the removal, it is opened again.
+        // A blocker that has a remedy stays until the user applies that remedy, so refuse the
+        // removal instead of waiting. A `move_blocker` without a remedy is ignored.
         let mut blockers = close_blocker.iter().chain(&move_blocker);
         if let Some(refusal) = blockers.find(|blocker| blocker.remedy.is_some()) {
-            let closed = &mut self.cluster.broker.closed;
-            if closed.get(&group) == Some(&BrokerGroupCloseReason::Leaving) {
-                closed.remove(&group);
-            }
-            progress.step = ScaleInStep::MovingTopics;
-            progress.waiting = Some(refusal.why.clone());
-            progress.remedy.clone_from(&refusal.remedy);
-            progress.is_refused = true;
-            return;
+            return self.refuse_removal(group, refusal, progress);
         }
 
-        // The group has handed over its work when no metadata is left to copy, and no order topic
-        // lists the group any more. If the group is still open and something blocks closing it, the
-        // handover waits.
-        let has_handed_over = if !is_closed && let Some(blocker) = close_blocker {
-            progress.waiting = Some(blocker.why);
-            false
-        } else if copies.is_empty() {
-            self.remove_from_order_topics(&progress.group, &staying);
-            self.scaling.order_topics.is_empty()
-        } else {
-            false
-        };
-        self.scaling.copies.extend(copies);
-
-        // Close the group once it has handed over. A closed group stays closed, even if a topic is
-        // created on it later.
-        if has_handed_over || is_closed {
-            self.cluster
-                .broker
-                .closed
-                .insert(group, BrokerGroupCloseReason::Leaving);
-            progress.step = ScaleInStep::Draining;
-        }
-
-        // The drain begins only when an earlier plan has closed the group.
         if is_closed {
+            // The closed group may have received a new topic, so hand over again. The group stays
+            // closed meanwhile.
+            let has_handed_over = self.hand_over(&progress.group, copies, &staying);
+            self.close_as_leaving(group, progress);
             self.drain(group, has_handed_over, progress);
+        } else if let Some(blocker) = close_blocker {
+            // The metadata can already be copied, but the group has to stay open.
+            progress.waiting = Some(blocker.why);
+            self.scaling.copies.extend(copies);
+        } else {
+            // Close the group once it has handed over. A later plan begins the drain.
+            let has_handed_over = self.hand_over(&progress.group, copies, &staying);
+            if has_handed_over {
+                self.close_as_leaving(group, progress);
+            }
         }
+    }
+
+    /// Stops the removal of a group. If the group was closed for the removal, it is opened again.
+    fn refuse_removal(
+        &mut self,
+        group: i32,
+        refusal: &StepBlocker,
+        progress: &mut ScaleInProgress,
+    ) {
+        let closed = &mut self.cluster.broker.closed;
+        if closed.get(&group) == Some(&BrokerGroupCloseReason::Leaving) {
+            closed.remove(&group);
+        }
+        progress.step = ScaleInStep::MovingTopics;
+        progress.waiting = Some(refusal.why.clone());
+        progress.remedy.clone_from(&refusal.remedy);
+        progress.is_refused = true;
+    }
+
+    /// Takes the next step in handing the work of a leaving group to the `staying` groups. First
+    /// the `copies` are made. Then the leaving group is removed from the queue lists of the order
+    /// topics. Returns true once both steps are done.
+    fn hand_over(
+        &mut self,
+        broker_name: &str,
+        copies: Vec<PlannedMetadataCopy>,
+        staying: &[GroupMaster],
+    ) -> bool {
+        if !copies.is_empty() {
+            self.scaling.copies.extend(copies);
+            return false;
+        }
+        self.remove_from_order_topics(broker_name, staying);
+        self.scaling.order_topics.is_empty()
+    }
+
+    fn close_as_leaving(&mut self, group: i32, progress: &mut ScaleInProgress) {
+        self.cluster
+            .broker
+            .closed
+            .insert(group, BrokerGroupCloseReason::Leaving);
+        progress.step = ScaleInStep::Draining;
     }
 
     /// Returns the inventories of the broker groups that are not being removed. Fails if there is
     /// no such group.
-    fn staying_masters(&self) -> Result<Vec<GroupInventory>, String> {
+    fn staying_masters(&self) -> Result<Vec<GroupMaster>, String> {
         let staying = self.masters_of(self.desired_groups.iter().copied())?;
         if staying.is_empty() {
             return Err("none of the remaining groups responds".to_owned());
@@ -876,9 +946,9 @@ impl ScalingPlanner<'_> {
         Ok(staying)
     }
 
-    /// Reports that the removal of `group` is waiting for a master, with `why` as the reason. If it
-    /// is the master of `group` itself that is missing, the report also tells the user how to give
-    /// up the group.
+    /// Reports that the removal of `group` is waiting for a master, with `why` as the reason. If
+    /// the missing master belongs to `group`, the report also tells the user how to declare the
+    /// group lost.
     fn report_missing_master(&self, group: i32, why: String, progress: &mut ScaleInProgress) {
         if lost::absent_since(self.cluster, self.observed, group).is_none() {
             progress.waiting = Some(why);
@@ -916,7 +986,7 @@ impl ScalingPlanner<'_> {
     }
 
     /// Removes the group with this broker name from the queue lists of all order topics.
-    fn remove_from_order_topics(&mut self, broker_name: &str, staying: &[GroupInventory]) {
+    fn remove_from_order_topics(&mut self, broker_name: &str, staying: &[GroupMaster]) {
         let topics: BTreeSet<String> = self
             .observed
             .pods
@@ -929,9 +999,9 @@ impl ScalingPlanner<'_> {
         }
     }
 
-    /// Reports the backlog of a closed group, and removes the group once it is drained.
-    /// `has_handed_over` says whether the other groups have all its topics, which the removal also
-    /// requires.
+    /// Reports the backlog of a closed group, and removes the group once it is drained. The removal
+    /// also requires `has_handed_over`, which says that the other groups have all topics of the
+    /// closed group.
     fn drain(&mut self, group: i32, has_handed_over: bool, progress: &mut ScaleInProgress) {
         let reader_copies =
             readers::missing_readers_of_group(self.cluster, &self.inventories, group);
@@ -939,7 +1009,7 @@ impl ScalingPlanner<'_> {
         progress.backlog = remaining_backlog(self.cluster, self.observed, group);
 
         match self.check(GatedStep::RemoveGroup(group)) {
-            Ok(()) if has_handed_over => self.remove(group, true, progress),
+            Ok(()) if has_handed_over => self.release_and_drop(group, true, progress),
             // Unread messages are not given as a reason to wait, because the status lists them in
             // detail.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
@@ -952,7 +1022,7 @@ impl ScalingPlanner<'_> {
     /// Takes the next step in removing a group, after the safety checks have allowed the removal.
     /// First the group is closed and its volumes are released. Once both have taken effect, the
     /// group is dropped from the cluster.
-    fn remove(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
+    fn release_and_drop(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
         if is_closed && retention::is_released(self.cluster, self.observed, group) {
             self.cluster.broker.closed.remove(&group);
             self.cluster.broker.groups.remove(&group);
@@ -989,17 +1059,17 @@ pub(super) fn remaining_backlog(
 /// Plans how to copy the metadata of a leaving broker group to the `staying` broker groups. `from`
 /// is the pod of the leaving group's master, and `leaving` is the inventory of that master.
 ///
-/// Topics and consumer groups are copied first. A later plan then copies the topics' readers, which
-/// are the consumer groups that have offsets in a topic. An empty result means that the staying
-/// groups have everything.
+/// A topic's *readers* are the consumer groups that have offsets in that topic. The copying takes
+/// two rounds. First, topics and consumer groups are copied. Once these are in place, a later plan
+/// copies the readers. An empty result means that the staying groups have everything.
 fn metadata_to_migrate(
     cluster: &ValidatedClusterSpec,
     from: &str,
     leaving: &BrokerMetadataInventory,
-    staying: &[GroupInventory],
+    staying: &[GroupMaster],
 ) -> Vec<PlannedMetadataCopy> {
-    // A topic moves if the staying groups have too few queues of it. Static topics are never
-    // copied.
+    // A topic moves if the staying groups have too few queues of it. Static topics, which are those
+    // with `logical_queues`, are never copied.
     let topics_to_move: Vec<(&String, &TopicSummary)> = leaving
         .topics
         .iter()
@@ -1008,14 +1078,15 @@ fn metadata_to_migrate(
         })
         .collect();
 
-    // Each staying group gets the consumer groups that it lacks. It also gets a topic from
-    // `topics_to_move`, unless it already has as many writable queues of that topic as the leaving
-    // group.
+    // Each staying group gets the consumer groups that it lacks. It also gets each topic in
+    // `topics_to_move` for which it has fewer writable queues than the leaving group.
     let mut copies = Vec::new();
-    for (_, to, inventory) in staying {
+    for GroupMaster { pod, inventory, .. } in staying {
         let topics = topics_to_move.iter().filter(|(name, topic)| {
-            let existing = inventory.topics.get(name.as_str());
-            existing.is_none_or(|existing| existing.write_queues < topic.write_queues)
+            let Some(existing) = inventory.topics.get(name.as_str()) else {
+                return true;
+            };
+            existing.write_queues < topic.write_queues
         });
         let consumer_groups = leaving
             .consumer_groups
@@ -1023,7 +1094,7 @@ fn metadata_to_migrate(
 
         let copy = PlannedMetadataCopy {
             from: from.to_owned(),
-            to: to.clone(),
+            to: pod.clone(),
             topics: topics.map(|(name, _)| (*name).clone()).collect(),
             consumer_groups: consumer_groups.cloned().collect(),
             ..PlannedMetadataCopy::default()
@@ -1036,16 +1107,16 @@ fn metadata_to_migrate(
         return copies;
     }
 
-    // All topics are in place, so copy their readers now. The leaving group may be the only broker
-    // group that knows these readers.
+    // All topics are in place, so copy their readers now, because the leaving group may be the only
+    // broker group that knows these readers.
     let from = from.to_owned();
     let ignored_groups = &cluster.broker.scale_in.ignored_consumer_groups;
     staying
         .iter()
-        .flat_map(|(_, to, inventory)| {
+        .flat_map(|master| {
             missing_readers(
-                to,
-                inventory,
+                &master.pod,
+                &master.inventory,
                 [(&from, leaving)].into_iter(),
                 ignored_groups,
             )
@@ -1053,19 +1124,19 @@ fn metadata_to_migrate(
         .collect()
 }
 
-/// Whether the `staying` groups need more queues to replace the leaving group. They do if they lack
-/// one of its topics, or if together they have fewer writable queues of that topic than the leaving
-/// group. The queues of fenced groups do not count.
+/// Whether the `staying` groups need more queues to replace the leaving group. This is the case if
+/// they lack a topic of the leaving group. It is also the case if, for some topic, they together
+/// have fewer writable queues than the leaving group. The queues of fenced groups do not count.
 fn needs_more_queues(
     cluster: &ValidatedClusterSpec,
     name: &str,
     topic: &TopicSummary,
-    staying: &[GroupInventory],
+    staying: &[GroupMaster],
 ) -> bool {
     let queue_counts: Vec<i32> = staying
         .iter()
-        .filter(|(group, ..)| may_accept_messages(cluster, *group))
-        .filter_map(|(.., inventory)| Some(inventory.topics.get(name)?.write_queues))
+        .filter(|master| may_accept_messages(cluster, master.group))
+        .filter_map(|master| Some(master.inventory.topics.get(name)?.write_queues))
         .collect();
     queue_counts.is_empty() || queue_counts.iter().sum::<i32>() < topic.write_queues
 }

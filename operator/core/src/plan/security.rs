@@ -18,15 +18,20 @@ use crate::spec_hash::fingerprint;
 use crate::validate::{PasswordRotation, SecuritySettings, ValidatedClusterSpec, ValidatedTlsSpec};
 
 impl PasswordRotation {
-    /// Returns the next step of rotating the brokers' internal password to the generation
-    /// `desired`.
+    /// Returns the next step of rotating the brokers' internal password. Passwords are numbered by
+    /// *generation*, and `desired` is the generation to reach. Each broker signs its requests with
+    /// one generation, and may accept one more.
     ///
     /// A rotation has three steps. First all brokers accept both passwords, then they sign with the
     /// new password, and then they forget the old password.
     fn step_towards(desired: i32, pods: &[&ObservedPod]) -> Self {
+        // Each broker's pod has a `password_rotation`, which names the generations that the broker
+        // uses now.
         let rotations = || pods.iter().filter_map(|pod| pod.password_rotation);
         let signing_generations: BTreeSet<i32> =
             rotations().map(|rotation| rotation.signs_with).collect();
+
+        // The generations other than `desired` with which some broker signs, in ascending order.
         let old_generations: Vec<i32> = signing_generations
             .into_iter()
             .filter(|generation| *generation != desired)
@@ -48,9 +53,9 @@ impl PasswordRotation {
                 signs_with: old,
                 also_accepts: Some(desired),
             },
-            // Brokers sign with two different old passwords, because an earlier rotation was
-            // interrupted. All brokers accept both of these passwords, so finish the earlier
-            // rotation first.
+            // Brokers sign with two different old passwords, because an earlier rotation from `old`
+            // to `newer` was interrupted. All brokers accept both of these passwords, so finish the
+            // earlier rotation first.
             [old, newer, ..] => Self {
                 signs_with: newer,
                 also_accepts: Some(old),
@@ -67,7 +72,7 @@ impl ValidatedTlsSpec {
 
     /// Returns the intermediate step between no TLS and TLS: the server has its certificate, but
     /// requires none from its peers.
-    fn unchecked(&self) -> Self {
+    fn without_verification(&self) -> Self {
         Self {
             secret: self.secret.clone(),
             extra_ca: None,
@@ -92,9 +97,11 @@ impl ValidatedTlsSpec {
         // TLS is turned off in two steps. While any server verifies its peers, the next settings
         // are TLS without verification. After that, the result is `None`.
         let Some(desired) = desired else {
-            return verifying_settings.map(|tls| tls.unchecked());
+            return verifying_settings.map(|tls| tls.without_verification());
         };
 
+        // Find out whether the certificate has to change. `old_secrets` are the certificate Secrets
+        // that servers still use instead of the desired one.
         let old_secrets: BTreeSet<&String> = running_settings
             .iter()
             .map(|tls| &tls.secret)
@@ -103,26 +110,30 @@ impl ValidatedTlsSpec {
         let some_lack_tls = running_settings.len() < pods.len();
         let some_lack_desired_certificate = some_lack_tls || !old_secrets.is_empty();
 
-        // The simple way to install the desired certificate is to do it with verification turned
-        // off. The gate forbids this if the servers already verify their peers, or enforce TLS, and
-        // the spec asks for that too.
-        let without_verification = desired.unchecked();
+        // A certificate can be changed in two ways. The simple way installs the desired certificate
+        // with peer verification turned off, and a later step turns verification on.
+        //
+        // `gate` guards two protections: verifying peers, and enforcing TLS. It forbids the simple
+        // way if that would interrupt a protection that the servers have now and that the spec
+        // still asks for.
+        let unverified_desired = desired.without_verification();
         if some_lack_desired_certificate
             && gate
-                .check(GatedStep::ChangeTls(&without_verification))
+                .check(GatedStep::ChangeTls(&unverified_desired))
                 .is_ok()
         {
-            return Some(without_verification);
+            return Some(unverified_desired);
         }
 
-        // Otherwise verification stays on, and the change takes three steps. `secret` has the
-        // certificate that the servers present, and `extra_ca` is a second Secret whose CA they
-        // trust.
+        // The other way keeps verification on, and takes three steps. In each step, `secret` names
+        // the Secret whose certificate the servers present. `extra_ca` names a second Secret, whose
+        // CA the servers also trust.
         let all_accept_desired = running_settings
             .iter()
             .all(|tls| tls.accepts(&desired.secret));
         let (secret, extra_ca) = match Vec::from_iter(old_secrets)[..] {
-            // Step 3: all servers present the desired certificate, so they drop the old CA.
+            // Step 3, or no change at all: all servers present the desired certificate, so they
+            // need no extra CA.
             [] => (&desired.secret, None),
             // Step 2: all servers trust the desired CA, so they present the desired certificate.
             [old] if all_accept_desired => (&desired.secret, Some(old)),
@@ -163,16 +174,18 @@ pub fn effective_security(
         }
     };
 
-    // The spec may have turned authentication off while a broker still rejects unauthenticated
-    // requests. The mode is then `Permissive`, so that all servers and the operator keep their
-    // credentials.
+    // Authentication is turned off in two steps. The first step is the mode `Permissive`, in which
+    // all servers and the operator keep their credentials. That step lasts while any broker still
+    // rejects unauthenticated requests. `transitional_mode` takes effect only if the spec has no
+    // authentication.
     let is_authentication_enforced = pods.iter().any(|pod| pod.enforces_users);
     let transitional_mode =
         is_authentication_enforced.then_some(SecurityEnforcementMode::Permissive);
 
-    // With authentication on, the brokers' password moves towards the generation in the spec. While
-    // authentication is being turned off, the brokers settle on a generation that one of them
-    // already signs with.
+    // The brokers sign their own requests with an internal password, whose versions are called
+    // *generations*. With authentication on, the brokers move towards the generation in the spec.
+    // While authentication is being turned off, the brokers move towards a generation that one
+    // broker already signs with.
     let running_rotation = pods.iter().find_map(|pod| pod.password_rotation);
     let password_rotation = if desired.authentication.is_some() {
         PasswordRotation::step_towards(desired.password_rotation.signs_with, &pods)
@@ -201,10 +214,11 @@ pub(crate) fn apply_effective_security(
         return;
     }
 
-    // Each step is part of a change that the user has requested, so mix the step into the spec
-    // hashes. Otherwise the step would look like a change from a new operator version, and would
-    // wait for the cluster's turn in the upgrade queue. The name servers' hash covers only the TLS
-    // settings.
+    // The security settings of the current step differ from those in the spec. Mix the step's
+    // settings into the spec hashes, because the step is part of a change that the user has
+    // requested. Otherwise the step would look like a change from a new operator version, and would
+    // wait for the cluster's turn in the upgrade queue. Only the TLS settings are mixed into the
+    // name servers' hash.
     let step = effective.fingerprint_fields();
     let hashes = &mut cluster.pod_spec_hashes;
     if effective.tls != cluster.security.tls {
@@ -419,9 +433,10 @@ mod tests {
         );
     }
 
-    /// The operator stores these fingerprints during a step. If a new operator version computed
-    /// different ones, it would mistake its own changes for changes by the user. It would then
-    /// restart pods before the cluster's turn in the upgrade queue.
+    /// The operator stores these fingerprints during each step of a security change. If a new
+    /// operator version computed different fingerprints, it would mistake its own changes for
+    /// changes by the user. It would then restart pods before the cluster's turn in the upgrade
+    /// queue.
     #[test]
     fn the_fingerprints_of_a_step_are_the_same_in_all_versions() {
         let secured = |secret: &str, generation: i32| {
@@ -450,7 +465,7 @@ mod tests {
         let mut observed = healthy(&cluster(json!({"mode": "2m-2s-async"})));
         roll(&enforcing, &mut observed);
         let last = plan(&enforcing, &observed);
-        assert_eq!(last.update, None);
+        assert_eq!(last.queued_update, None);
         let args = |set: &k8s_openapi::api::apps::v1::StatefulSet| {
             let pod = set.spec.as_ref().unwrap().template.spec.as_ref().unwrap();
             pod.containers[0].args.clone().unwrap()

@@ -20,12 +20,14 @@ fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPo
         .filter_map(|pod| Some((names::group_of(&pod.name)?, pod)))
 }
 
-/// Returns the brokers that are due for a send check, each with the number of its group. A send
-/// check sends a test message through a broker. The list also contains slaves, but only masters are
-/// checked.
+/// A *send check* sends a test message through a broker group, so that a rolling restart can stop
+/// if the restart has broken the group. Returns the candidates for a send check: broker pods, each
+/// with the number of its group. The candidates include slaves, although the test message is later
+/// sent only to masters.
 ///
-/// The list is empty unless a rolling restart is in progress. It is also empty while the restart is
-/// waiting for a pod to become ready.
+/// The list is empty unless a rolling restart is in progress. The list is also empty while the
+/// restart is waiting for a pod to become ready. A restart does not wait for an `ignored` pod, and
+/// such a pod is never a candidate.
 pub fn required_send_checks<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -36,25 +38,19 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
 
-    // Pods that are being scaled away need no check.
-    let is_removed = |(group, pod): (i32, &ObservedPod)| {
-        !cluster.broker.desired_groups.contains(&group)
-            || names::ordinal_of(&pod.name) >= Some(cluster.broker.replicas_per_group)
+    let is_scaled_away = |(group, pod): (i32, &ObservedPod)| {
+        let is_group_kept = cluster.broker.desired_groups.contains(&group);
+        let is_surplus_replica = names::ordinal_of(&pod.name)
+            .is_some_and(|ordinal| ordinal >= cluster.broker.replicas_per_group);
+        !is_group_kept || is_surplus_replica
     };
-    let kept_brokers = || brokers(observed).filter(|broker| !is_removed(*broker));
+    let kept_brokers = || brokers(observed).filter(|broker| !is_scaled_away(*broker));
     let waits_for_pod = kept_brokers().any(|(_, pod)| !pod.ready && !pod.ignored);
     if waits_for_pod {
         return Vec::new();
     }
 
-    // A rolling restart is in progress while a pod is outdated. It also counts as in progress after
-    // the last pod has restarted, as long as the record lists groups that have passed a check. That
-    // list is cleared when the rolling restart ends.
-    let has_passed_groups = observed
-        .records
-        .get(&names::name_server(&cluster.name))
-        .is_some_and(|record| !record.rollout.passed.is_empty());
-    let is_rolling = has_passed_groups
+    let is_rolling = has_unfinished_rollout(cluster, observed)
         || kept_brokers().any(|(group, pod)| is_outdated(cluster, observed, group, pod));
     if !is_rolling {
         return Vec::new();
@@ -71,7 +67,18 @@ pub fn required_send_checks<'a>(
         .collect()
 }
 
-/// Whether a broker has to restart: on request, or for a new pod template or configuration file.
+/// Whether the rollout record lists any groups that have passed a send check. That list is not
+/// cleared until the rolling restart ends, so this function can still return true after the last
+/// pod has restarted.
+fn has_unfinished_rollout(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> bool {
+    observed
+        .records
+        .get(&names::name_server(&cluster.name))
+        .is_some_and(|record| !record.rollout.passed.is_empty())
+}
+
+/// Whether a broker has to restart, either because a restart was requested, or because its pod
+/// template or configuration file has changed.
 fn is_outdated(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

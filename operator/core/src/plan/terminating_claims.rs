@@ -1,8 +1,9 @@
 //! PersistentVolumeClaims that were deleted while their pods are still running.
 //!
 //! Kubernetes keeps such a claim until its pod ends, and the deletion cannot be undone. So any step
-//! that stops the pod also deletes a volume, and the `SafetyGate` checks the step as a volume
-//! deletion. To resolve the situation, the user deletes the pod, and may save the volume first.
+//! that stops the pod also deletes a volume. The `SafetyGate` therefore treats such a step as the
+//! deletion of a volume. To resolve the situation, the user deletes the pod. The user may save the
+//! volume first.
 
 use super::gate::{GatedStep, SafetyGate};
 use super::{ObservedCluster, OutdatedPod, RefusalReason, RejectedSpecChange, desired_pods};
@@ -16,8 +17,8 @@ const RESERVE_VOLUME: &str =
     r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain","claimRef":{"uid":null}}}"#;
 
 /// Postpones hibernation and the scale-in of name servers, if they would stop a pod whose
-/// PersistentVolumeClaim is terminating. Only the running pod keeps such a claim alive. Hibernation
-/// also waits while a broker group moves to another storage class.
+/// PersistentVolumeClaim is terminating. Stopping that pod would complete the deletion of the
+/// claim. Hibernation is also postponed while a broker group moves to another storage class.
 ///
 /// To postpone a change, this function reverts the change in `cluster`, and returns a status
 /// message. Returns `None` if nothing is postponed.
@@ -29,58 +30,73 @@ pub fn postpone_stops(
     observed: &ObservedCluster,
 ) -> Option<String> {
     let gate = SafetyGate::new(cluster, observed);
-    // Returns why the pods of a StatefulSet may not stop, or `None` if they may.
-    let stop_blocker = |set: &String| {
-        let verdict = gate.check(GatedStep::StopPods(set));
-        verdict.err().map(|blocker| blocker.why)
-    };
-    let name_server_set = names::name_server(&cluster.name);
+    let hibernation_blocker = hibernation_blocker(cluster, observed, &gate);
+    let blocked_scale_in = blocked_name_server_scale_in(cluster, observed, &gate);
 
-    let hibernation_blocker = if cluster.hibernated {
-        observed
-            .groups()
-            .map(|group| names::broker_group(&cluster.name, group))
-            .chain([name_server_set.clone()])
-            .find_map(|set| stop_blocker(&set))
-            .or_else(|| {
-                // If a group hibernated while it moves to another storage class, its pods would
-                // wake up on nodes that may be unable to reach their volumes.
-                let group = super::pools::moving_group(cluster, observed)?;
-                let name = cluster.broker.name(group);
-                Some(format!("{name} is moving to another storage class"))
-            })
-    } else {
-        None
-    };
-
-    // If a scale-in of the name servers is blocked, this holds their current number and the reason.
-    let blocked_scale_in = observed
-        .running_size(&name_server_set)
-        .filter(|running_replicas| *running_replicas > cluster.name_server.replicas)
-        .and_then(|running_replicas| Some((running_replicas, stop_blocker(&name_server_set)?)));
-
-    // Revert the blocked changes.
-    if hibernation_blocker.is_some() {
+    let mut message = None;
+    if let Some(why) = hibernation_blocker {
         cluster.hibernated = false;
+        message = Some(format!("hibernation is postponed: {why}"));
     }
-    if let Some((running_replicas, _)) = blocked_scale_in {
+    if let Some((running_replicas, why)) = blocked_scale_in {
         cluster.name_server.replicas = running_replicas;
+        message.get_or_insert_with(|| format!("the removal of name servers is postponed: {why}"));
     }
-
-    hibernation_blocker
-        .map(|why| format!("hibernation is postponed: {why}"))
-        .or(blocked_scale_in
-            .map(|(_, why)| format!("the removal of name servers is postponed: {why}")))
+    message
 }
 
-/// Protects the pods whose PersistentVolumeClaim is terminating. Such a claim is deleted as soon as
-/// its pod stops.
+/// If the spec asks for hibernation and that has to wait, returns the reason.
+fn hibernation_blocker(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    gate: &SafetyGate<'_>,
+) -> Option<String> {
+    if !cluster.hibernated {
+        return None;
+    }
+
+    let stop_blocker = observed
+        .groups()
+        .map(|group| names::broker_group(&cluster.name, group))
+        .chain([names::name_server(&cluster.name)])
+        .find_map(|set| gate.check(GatedStep::StopPods(&set)).err());
+    if let Some(blocker) = stop_blocker {
+        return Some(blocker.why);
+    }
+
+    // A group must not hibernate while it moves to another storage class. After the hibernation,
+    // its pods could start on nodes that cannot reach their volumes.
+    let group = super::pools::moving_group(cluster, observed)?;
+    let name = cluster.broker.name(group);
+    Some(format!("{name} is moving to another storage class"))
+}
+
+/// If a scale-in of the name servers has to wait, returns the current number of name servers and
+/// the reason for the wait.
+fn blocked_name_server_scale_in(
+    cluster: &ValidatedClusterSpec,
+    observed: &ObservedCluster,
+    gate: &SafetyGate<'_>,
+) -> Option<(i32, String)> {
+    let set = names::name_server(&cluster.name);
+    let running_replicas = observed.running_size(&set)?;
+    if running_replicas <= cluster.name_server.replicas {
+        return None;
+    }
+
+    let blocker = gate.check(GatedStep::StopPods(&set)).err()?;
+    Some((running_replicas, blocker.why))
+}
+
+/// Protects the pods whose PersistentVolumeClaim is terminating. Somebody has deleted such a claim,
+/// and Kubernetes keeps it only while its pod runs. So stopping the pod may lose its data.
 ///
 /// If stopping such a pod is unsafe, adds a PodDisruptionBudget to `objects`, so that a node drain
 /// cannot evict the pod.
 ///
-/// Returns one refusal per pod, which tells the user how to proceed. A pod gets no refusal if it is
-/// safe to stop and the operator is going to restart it anyway.
+/// Returns a *refusal* for each pod with a terminating claim: a message for the cluster's status
+/// that tells the user how to proceed. The exception is a pod that is safe to stop and that the
+/// operator is going to restart anyway.
 pub(super) fn protect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -96,7 +112,7 @@ pub(super) fn protect(
     let mut refusals = Vec::new();
     for desired_pod in pods {
         let name = &desired_pod.pod;
-        let Some((observed_pod, volume)) = observed.claim_holder(name) else {
+        let Some((observed_pod, volume)) = observed.holder_of_terminating_claim(name) else {
             continue;
         };
 

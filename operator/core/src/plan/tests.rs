@@ -74,8 +74,9 @@ fn a_rolling_restart_takes_one_pod_at_a_time_and_name_servers_first() {
         let pod = pod(&mut observed, &restart.pod);
         assert_eq!(pod.uid, restart.uid);
 
-        // The restarted pod goes through three states: terminating, recreated but not ready, and
-        // ready but not registered. No other pod may restart in any of them.
+        // The restarted pod goes through three states. First it is terminating, then it is
+        // recreated but not ready, and then it is ready but not registered. No other pod may
+        // restart during any of these states.
         pod.terminating = true;
         let name = restart.pod.clone();
         assert_eq!(plan(&cluster, &observed).restarts().first().cloned(), None);
@@ -227,7 +228,7 @@ fn a_bad_image_stops_at_one_of_the_brokers_whose_sidecars_fail() {
     first.revision = Some("r2".to_owned());
     first.server = None;
     assert_eq!(restart(&plan(&cluster, &observed)), None);
-    // Restarting a broker that is not running loses nothing.
+    // A broker that is not running may be restarted even now, because its restart loses nothing.
     pod(&mut observed, "demo-broker-1-0").server = None;
     assert_eq!(restart(&plan(&cluster, &observed)), Some("demo-broker-1-0"));
 }
@@ -457,7 +458,7 @@ fn a_rolling_restart_waits_for_a_lagging_or_absent_slave() {
     );
 
     // The master knows this slave only by a proxy's address, so the plan cannot match the master's
-    // report to the pod. It uses the slave's own report instead.
+    // report to the slave's pod. The plan uses the slave's own report instead.
     let mut behind_a_proxy = observed.clone();
     pod(&mut behind_a_proxy, "demo-broker-1-1").ip = Some("192.0.2.1".to_owned());
     assert_eq!(
@@ -532,7 +533,8 @@ fn restarts_preserve_a_majority_of_caught_up_members() {
         )
     );
 
-    // If a pod does not come back, the message still includes the member counts.
+    // If a pod does not come back, the wait message still says how many members are up and how many
+    // are needed.
     let mut away = observed.clone();
     away.pods.retain(|pod| pod.name != "demo-broker-0-2");
     let held = plan(&cluster, &away);
@@ -550,7 +552,8 @@ fn restarts_preserve_a_majority_of_caught_up_members() {
         )
     );
 
-    // The warning that no member may be stopped also appears without a rolling restart.
+    // The status warns when no member can be stopped safely. That warning must also appear when no
+    // rolling restart is in progress.
     let steady = with_replication(&cluster);
     let told = |observed: &ObservedCluster| {
         let plan = plan(&cluster, observed);
@@ -600,11 +603,11 @@ fn restarts_preserve_a_majority_of_caught_up_members() {
         assert_eq!(restart(&next), expected);
         if let Some(restart) = next.restarts().first().cloned() {
             pod(&mut observed, &restart.pod).revision = Some("r2".to_owned());
-            // The member keeps lagging, and is not restarted again.
+            // The restarted member keeps lagging, but the plan must not restart it again.
         }
         if expected == Some("demo-broker-0-4") {
-            // The other lagging member must wait for its restart, because the restarted member is
-            // still unhealthy.
+            // The second lagging member must not be restarted yet, because the member that was just
+            // restarted is still unhealthy.
             assert_eq!(restart(&plan(&cluster, &observed)), None);
             peer(&mut observed, "n4", |peer| peer.lag_bytes = 0);
         }
@@ -873,8 +876,8 @@ fn slaves_are_removed_one_by_one_once_the_master_does_not_need_them() {
     let multi = cluster(json!({"mode": "multi-master", "broker": {"groups": 1}}));
     let observed = with_replication(&sync(3));
 
-    // The master still runs with synchronous replication, so it is restarted with its new settings
-    // before any slave is removed.
+    // The master still runs with synchronous replication. So the plan restarts the master with its
+    // new settings before it removes any slave.
     let first = plan(&multi, &observed);
     assert_eq!(
         (replicas(&first), restart(&first)),

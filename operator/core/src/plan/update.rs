@@ -1,21 +1,21 @@
 //! Holds back the changes that a new operator version would make to a cluster's pods, until it is
 //! that cluster's turn to be updated.
 //!
-//! The record of a StatefulSet says what its pod template and configuration files were built from.
-//! If the new operator version builds a different template or different files from the same spec,
-//! the StatefulSet keeps the old ones.
+//! For each StatefulSet, the operator keeps a record of what the pod template and the configuration
+//! files were built from. If the new operator version builds a different template or different
+//! files from the same spec, the StatefulSet keeps the old ones.
 //!
-//! If a spec change restarts the pods anyway, the new template and files are applied with it. The
-//! exception is a spec change that reverts a failed change. Some changes reach only some broker
-//! groups, or one group after the other. Such a change applies no new images, so that all groups
-//! keep the same version.
+//! If a spec change restarts the pods anyway, the new template and files are applied together with
+//! that change. There are two exceptions. The first is a spec change that reverts a failed change.
+//! The second is a partial change, which reaches only some broker groups, or one group after the
+//! other. A partial change applies no new images, so that all groups keep the same version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
 
-use super::ObservedCluster;
+use super::{ObservedCluster, ObservedPod};
 use crate::build::{DesiredKubeObjects, build, config_hash, with_dynamic_part};
 use crate::names;
 use crate::record::{AppliedPodSettings, AppliedVersion, StatefulSetRecord, config_hashes};
@@ -25,9 +25,12 @@ use crate::validate::ValidatedClusterSpec;
 /// A fingerprint of the settings that a pending update would give the pods.
 ///
 /// Spec changes that restart no pod, such as adding slaves to a master, leave the fingerprint
-/// unchanged. The user's overrides are part of the fingerprint, because `built` does not reveal all
-/// of them. If the user sets a field to the new version's default, `built` stays the same, but the
-/// value changes for pods of the old version.
+/// unchanged.
+///
+/// The fingerprint also covers the user's overrides, because not every override is visible in
+/// `built`. For example, the user may set a field to the value that is the new operator version's
+/// default. `built` then stays the same, but the field does change for pods that still have the old
+/// version's settings.
 pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSettings) -> String {
     // Types of k8s-openapi always serialize.
     let template = serde_json::to_string(&built.template).unwrap_or_default();
@@ -41,12 +44,12 @@ pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSett
     )
 }
 
-/// Builds all Kubernetes objects as they should be now. Also returns the operator update that is
-/// held back, if there is one.
+/// Builds all Kubernetes objects as they should be now.
 ///
-/// A new operator version may build other pod settings from the same spec. Clusters receive this
-/// *operator update* in turns. Until it is this cluster's turn, a StatefulSet that the update would
-/// change keeps its old pod template and configuration files.
+/// A new operator version may build other pod settings from the same spec. Such a change is an
+/// *operator update*, and clusters receive it in turns. Until this cluster's turn, the update is
+/// *held back*: each StatefulSet keeps its old pod template and configuration files. The second
+/// result describes the held-back update, if there is one.
 pub(super) fn build_effective(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -60,48 +63,57 @@ pub(super) fn build_effective(
     let sets = objects.stateful_sets.iter_mut();
     for (set, config_map) in sets.zip(&mut objects.config_maps) {
         let name = set.name_any();
-        let Some(built) = objects.records.get_mut(&name) else {
+        let Some(record) = objects.records.get_mut(&name) else {
             continue;
         };
 
-        // `pinned` has the settings that the StatefulSet keeps while the update is held back.
-        let Some(pinned) = pinned_record(cluster, observed, &name, &built.applied) else {
+        // A *record* stores the pod settings of a StatefulSet. `record` has the settings that were
+        // just built. `kept_record` has the settings that the StatefulSet keeps while the update is
+        // held back.
+        let Some(kept_record) = pinned_record(cluster, observed, &name, &record.applied) else {
             continue;
         };
 
         // If this operator builds what the pods already have, there is nothing to hold back.
         let built_files = config_map.data.get_or_insert_default();
-        let kept_files = pinned_files(built_files, &pinned, observed.config_files.get(&name));
+        let kept_files = pinned_files(built_files, &kept_record, observed.config_files.get(&name));
         let kept_hashes = config_hashes(Some(&kept_files));
-        let new = &built.applied;
-        let old = &pinned.applied;
-        let is_unchanged = new.template == old.template && new.config_hashes == kept_hashes;
+        let built_settings = &record.applied;
+        let kept_settings = &kept_record.applied;
+        let is_unchanged = built_settings.template == kept_settings.template
+            && built_settings.config_hashes == kept_hashes;
         if is_unchanged {
             continue;
         }
 
-        // If a spec change restarts the pods anyway, apply the update together with that change. A
-        // spec change restarts no pod if it leaves the fingerprint of the pending update unchanged.
-        let pending_update = Some(fingerprint(cluster, new));
-        let has_spec_changed = !new.has_same_spec(old);
-        let is_same_update = pinned.pending_update == pending_update;
-        if has_spec_changed && !is_same_update {
+        // If a spec change restarts the pods anyway, apply the update together with that change.
+        // Not every spec change restarts pods: adding slaves, for example, does not. A change
+        // restarts the pods only if it also alters the built pod settings. To detect that, compare
+        // the fingerprint of these settings with the fingerprint that an earlier plan has stored in
+        // `kept_record.pending_update`.
+        let built_fingerprint = Some(fingerprint(cluster, built_settings));
+        let has_spec_changed = !built_settings.has_same_spec(kept_settings);
+        let has_fingerprint_changed = kept_record.pending_update != built_fingerprint;
+        let restarts_anyway = has_spec_changed && has_fingerprint_changed;
+        if restarts_anyway {
             continue;
         }
 
-        // Keep the old template and files, and record that the update is pending.
-        set.spec.get_or_insert_default().template = old.template.clone();
+        // Keep the old template and files, and record that the update is pending. The record still
+        // gets the current `spec_hash`, `pool_settings` and `stages`, so that the next plan does
+        // not see the same spec change again.
+        set.spec.get_or_insert_default().template = kept_settings.template.clone();
         *built_files = kept_files;
-        built.pending_update = pending_update;
-        built.applied = AppliedPodSettings {
-            spec_hash: new.spec_hash.clone(),
-            pool_settings: new.pool_settings.clone(),
-            stages: new.stages.clone(),
+        record.pending_update = built_fingerprint;
+        record.applied = AppliedPodSettings {
+            spec_hash: built_settings.spec_hash.clone(),
+            pool_settings: built_settings.pool_settings.clone(),
+            stages: built_settings.stages.clone(),
             config_hashes: kept_hashes,
-            ..old.clone()
+            ..kept_settings.clone()
         };
         held_back_update.get_or_insert_with(|| PendingUpgrade {
-            from: Some(old.operator_version.clone()),
+            from: Some(kept_settings.operator_version.clone()),
             to: cluster.operator_version.clone(),
             blocker: None,
         });
@@ -111,11 +123,11 @@ pub(super) fn build_effective(
 }
 
 /// Returns the record of the settings that a StatefulSet keeps while its update is held back.
-/// Normally this is the StatefulSet's live record. After a revert or a partial change, and for a
-/// new StatefulSet, the result instead combines the `built` settings with the images of an older
-/// version.
+/// Normally this is the StatefulSet's live record. In three cases, the result instead combines the
+/// `built` settings with the images of an older version: a failed change was reverted, a change
+/// reaches only some broker groups, or the StatefulSet is new.
 ///
-/// Returns `None` for a new StatefulSet that inherits no version.
+/// Returns `None` if the StatefulSet is new and has no older version to inherit.
 fn pinned_record<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -145,11 +157,16 @@ fn pinned_record<'a>(
     )
 }
 
-/// Detects that the user has just reverted the spec to the last good version of a StatefulSet, and
-/// returns that version. `built` are the pod settings built from the current spec.
+/// Returns the version whose images `stateful_set` must get back because the user has just reverted
+/// a spec change. `built` are the pod settings built from the current spec.
 ///
-/// Returns `None` if there is no such revert, or if a server has run with another image since the
-/// last good version.
+/// The *last good version* is the last combination of spec and images that is known to work. A
+/// change is *reverted* if the current spec is that of the last good version, while the StatefulSet
+/// still has another spec.
+///
+/// Returns `None` if no change was reverted. Also returns `None` if a server has run with another
+/// image since the last good version, because the old image may be unable to read that server's
+/// data.
 fn reverted_version<'a>(
     cluster: &ValidatedClusterSpec,
     observed: &'a ObservedCluster,
@@ -159,7 +176,8 @@ fn reverted_version<'a>(
     let name_server_set = names::name_server(&cluster.name);
     let is_broker = stateful_set != name_server_set;
 
-    // The name servers' record stores the rollouts of both components.
+    // The operator keeps a record for each StatefulSet. The name servers' record stores the rollout
+    // state of the brokers too.
     let [name_server_rollout, broker_rollout] =
         &observed.records.get(&name_server_set)?.rollout.components;
     let rollout = if is_broker {
@@ -168,32 +186,38 @@ fn reverted_version<'a>(
         name_server_rollout
     };
     let last_good = rollout.last_good_version.as_ref()?;
-    let live = observed.records.get(stateful_set)?;
+    let live_record = observed.records.get(stateful_set)?;
 
-    // `rollout.has_run_other_image` lags by one reconcile, so also check the images of this
-    // component's running servers.
-    let runs_other_image = || {
-        let mut servers = observed.pods.iter().filter(|pod| pod.server.is_some());
-        live.applied.image() != last_good.image.as_deref()
-            && servers.any(|pod| {
-                let is_broker_pod = names::group_of(&pod.name).is_some();
-                let is_same_component = is_broker_pod == is_broker;
-                is_same_component && pod.image != last_good.image
-            })
+    let is_spec_back_at_last_good =
+        built.spec_hash == last_good.spec_hash && built.spec_hash != live_record.applied.spec_hash;
+    if !is_spec_back_at_last_good {
+        return None;
+    }
+
+    // A new operator version may build new pod settings from an unchanged spec. While that update
+    // is held back, `pending_update` is the fingerprint of the new settings. If `built` still has
+    // this fingerprint, the reverted change never reached the pods, so there is nothing to undo.
+    if live_record.pending_update == Some(fingerprint(cluster, built)) {
+        return None;
+    }
+
+    // Check whether a server has run with another image. The flag `rollout.has_run_other_image`
+    // lags by one reconcile, so also check the current pods.
+    let runs_other_image = |pod: &ObservedPod| {
+        let is_server_running = pod.server.is_some();
+        let is_broker_pod = names::group_of(&pod.name).is_some();
+        let is_same_component = is_broker_pod == is_broker;
+        is_server_running && is_same_component && pod.image != last_good.image
     };
-
-    let is_back_at_last_good =
-        built.spec_hash == last_good.spec_hash && built.spec_hash != live.applied.spec_hash;
-    // If `built` equals the operator update that is already pending, the user has taken back a
-    // change that never reached the pods. Then there is nothing to revert.
-    let is_reverted =
-        is_back_at_last_good && live.pending_update != Some(fingerprint(cluster, built));
-    (is_reverted && !rollout.has_run_other_image && !runs_other_image()).then_some(last_good)
+    let has_applied_other_image = live_record.applied.image() != last_good.image.as_deref();
+    let has_run_other_image = rollout.has_run_other_image
+        || (has_applied_other_image && observed.pods.iter().any(runs_other_image));
+    (!has_run_other_image).then_some(last_good)
 }
 
 /// Sets the console's image to the tools image that the brokers use for backups. If no broker has
-/// tool containers, the tools image in the name servers' record is used instead. In both cases, the
-/// image may be an older one while an update or an image check is pending.
+/// tool containers, the tools image in the record of the name servers' StatefulSet is used instead.
+/// In both cases, the console may get an older image while an update or an image check is pending.
 pub(super) fn pin_console(cluster: &ValidatedClusterSpec, objects: &mut DesiredKubeObjects) {
     let with_tools = objects
         .records
@@ -241,9 +265,9 @@ fn pinned_files(
     new.iter().map(pinned).collect()
 }
 
-/// Returns the version of the operator that built the cluster's pod settings. As long as any
-/// StatefulSet keeps the settings of a version other than the running one, that other version is
-/// returned. Returns `None` if the version is unknown.
+/// Returns the version of the operator that built the cluster's pod settings, or `None` if that
+/// version is unknown. If any StatefulSet still has the settings of an operator version other than
+/// the running one, that other version is returned.
 pub fn settings_version(plan: &super::ReconcilePlan) -> Option<String> {
     let current = &plan.cluster.operator_version;
     let mut versions = plan

@@ -2,26 +2,26 @@
 
 use std::collections::BTreeMap;
 
-/// Why a cluster does not match its spec yet. If several reasons apply, the status shows the one
-/// that is declared first here.
+/// Why a cluster does not match its spec yet. If several reasons apply, the status shows the reason
+/// whose variant comes first in this enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitReason {
     /// Kubernetes refuses to evict the pod that the operator wants to restart.
     EvictionRefused,
-    /// Adding or removing a broker group requires copying topics, and a server has not accepted the
-    /// copied topics.
+    /// A broker group is being added or removed, which requires copying topics. A server has not
+    /// accepted the copied topics.
     MetadataCopyFailed,
-    /// A group's leader or the controller has not carried out a requested change of the group's
-    /// members.
+    /// The operator has requested a change to a group's members, but the group's leader or the
+    /// controller has not carried out that change.
     MembershipChangeFailed,
     /// The next restart would leave a group without a majority.
     QuorumAtRisk,
-    /// A group takes over from a master of Apache RocketMQ.
+    /// A broker group is taking over from an Apache RocketMQ master.
     Migration,
-    /// A pod's PersistentVolumeClaim is being deleted. The pod is left running, because stopping it
-    /// would complete that deletion.
+    /// A pod's PersistentVolumeClaim is being deleted. The pod is left running, because stopping
+    /// the pod would let Kubernetes complete that deletion.
     ClaimTerminating,
-    /// A group changes its size, or its pods stop for hibernation.
+    /// A broker group is being resized, or its pods are stopping for hibernation.
     Resize,
     /// A new image has not passed its check yet.
     ImageCheck,
@@ -31,8 +31,8 @@ pub enum WaitReason {
     SendCheck,
     /// Failover is being turned on or off.
     Failover,
-    /// A broker group cannot yet begin to replace its volumes with volumes of another storage
-    /// class.
+    /// A broker group has to move to volumes of another storage class, but cannot begin that move
+    /// yet.
     StorageClass,
     /// A new group does not have all topics yet.
     ScaleOut,

@@ -1,6 +1,6 @@
 //! Checks that stored records keep their format, because later versions of the operator and of
 //! `rocketctl up` must read what this version has stored. The JSON field names are derived from the
-//! Rust field names, so a renamed field needs `#[serde(rename)]`.
+//! Rust field names. So if you rename a Rust field, keep its JSON name with `#[serde(rename)]`.
 
 use protocol::controller::ElectionReason;
 use serde::de::DeserializeOwned;
@@ -96,7 +96,8 @@ fn stages_and_close_reasons_keep_their_names() {
     }));
 }
 
-/// The name servers store the election reason, and the cluster's status shows it as text.
+/// The names of the election reasons must not change. The name servers store these names, and the
+/// cluster's status shows them as text.
 #[test]
 fn election_reasons_keep_their_names() {
     for name in [

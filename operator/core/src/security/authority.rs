@@ -14,8 +14,8 @@ const NEXT_PRIVATE_KEY: &str = "next.key";
 /// The Secret key for the certificate of the previous CA, which is still trusted but no longer
 /// signs.
 const PREVIOUS_CERTIFICATE: &str = "previous.crt";
-/// The Secret key for the value that the spec's `caRenewal.generation` had when the newest CA was
-/// created.
+/// The Secret key that records which renewal request the newest CA satisfies. It holds the value of
+/// the spec's `caRenewal.generation` at the time when that CA was created.
 const GENERATION: &str = "generation";
 /// The Secret key for the time of the last renewal step, in seconds since 1970.
 const STEP_TIME: &str = "step-time";
@@ -37,8 +37,8 @@ pub enum CaRenewalStep {
 }
 
 impl CaRenewalStep {
-    /// The next step, and the time at which it is due. `expires` is when the signing CA expires.
-    /// Times are in seconds since 1970.
+    /// Returns the next step of the CA renewal, and the time at which that step is due. `expires`
+    /// is the expiry time of the signing CA. Times are in seconds since 1970.
     pub fn next(authority: &SecretData, expires: i64, spec: RenewalSpec) -> (Self, i64) {
         let number = |key| value(authority, key).parse::<i64>().ok();
         let overlap = spec.overlap.unwrap_or(DEFAULT_OVERLAP);
@@ -118,20 +118,20 @@ pub fn generate(cluster: &str, spec: RenewalSpec, now: i64) -> Result<SecretData
     Ok(with_values(&made, [(GENERATION, &generation)]))
 }
 
-/// Handles the case that the servers do not trust the operator's CA, because the CA's Secret was
-/// deleted or replaced.
+/// Handles the case that the Secret of the operator's CA was deleted or replaced. That Secret then
+/// holds a new CA, which the servers do not trust.
 ///
-/// Returns new content for the CA's Secret, which makes the servers switch to the untrusted CA
-/// through the steps of a normal renewal. No certificate can be signed until the servers have
-/// switched. Returns `None` if the servers already trust the CA.
+/// Returns content for the Secret that makes the servers switch to the new CA through the steps of
+/// a normal renewal. No certificate can be signed until the servers have switched. Returns `None`
+/// if the servers already trust the CA in the Secret.
 pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<SecretData> {
     let trusted = value(servers, CA_CERTIFICATE);
     if trusted.is_empty() || trusted.contains(value(authority, CERTIFICATE)) {
         return None;
     }
 
-    // Record the CA that the servers trust as the signing CA, although its private key is lost.
-    // Record the CA that is now in the Secret as the next CA.
+    // The servers still trust the old CA. Record the old CA as the signing CA, although its private
+    // key is lost. Record the new CA, which is now in the Secret, as the next CA.
     let lost_ca = [
         (CERTIFICATE, trusted),
         (PRIVATE_KEY, ""),
@@ -160,7 +160,8 @@ pub fn is_issuer(authority: &SecretData, secret: &SecretData) -> bool {
     value(secret, CA_CERTIFICATE).starts_with(value(authority, CERTIFICATE))
 }
 
-/// Adds `next` to the CA's Secret, as the CA that is trusted and does not sign yet.
+/// Adds `next` to the CA's Secret as the next CA. The next CA is already trusted, but does not sign
+/// certificates yet.
 fn with_next(authority: &SecretData, next: &SecretData, now: i64) -> SecretData {
     with_values(
         authority,

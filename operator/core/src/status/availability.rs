@@ -8,10 +8,11 @@ use crate::api::BrokerStatusRole;
 use crate::build::{ClusterComponent, PERMISSION, allows_writes};
 use crate::plan::group::{ObservedBrokerGroup, ObservedReplica};
 use crate::plan::{
-    DesiredPod, ObservedCluster, ObservedPod, ReconcilePlan, ReplicationStatus, check_healthy,
+    DesiredPod, ObservedCluster, ObservedPod, ObservedServerStatus, ReconcilePlan,
+    ReplicationStatus, check_healthy,
 };
 
-/// Reason of `Available` and `Ready`.
+/// The reason of the conditions `Available` and `Ready` when no broker accepts messages.
 pub(super) const NO_WRITABLE_BROKER: &str = "NoWritableBroker";
 
 /// Computes the condition `Available`. It is true if a name server is ready and at least one broker
@@ -26,40 +27,37 @@ pub(super) fn available_condition(
         return ConditionUpdate::new(AVAILABLE, false, HIBERNATED, "spec.hibernated is true");
     }
 
+    // A name server belongs to no broker group.
+    let broker_group = None;
     let has_name_server = desired_pods.iter().any(|pod| {
         pod.component == ClusterComponent::NameServer
-            && check_healthy(observed, pod, None).is_ok()
+            && check_healthy(observed, pod, broker_group).is_ok()
             && !is_restarting(plan, &pod.pod)
     });
     if !has_name_server {
         return ConditionUpdate::new(AVAILABLE, false, "NoNameServer", "no name server is ready");
     }
 
-    let closed_group_messages: Vec<String> = groups
+    // Collect one sentence for each group that accepts no messages.
+    let group_problems: Vec<String> = groups
         .iter()
         .filter_map(|group| closed_group_message(plan, observed, group))
         .collect();
-    if closed_group_messages.is_empty() {
+    if group_problems.is_empty() {
         ConditionUpdate::new(
             AVAILABLE,
             true,
             "AllGroups",
             "all broker groups take messages",
         )
-    } else if closed_group_messages.len() < groups.len() {
-        ConditionUpdate::new(AVAILABLE, true, "SomeGroups", list(&closed_group_messages))
+    } else if group_problems.len() < groups.len() {
+        ConditionUpdate::new(AVAILABLE, true, "SomeGroups", list(&group_problems))
     } else {
-        ConditionUpdate::new(
-            AVAILABLE,
-            false,
-            NO_WRITABLE_BROKER,
-            list(&closed_group_messages),
-        )
+        ConditionUpdate::new(AVAILABLE, false, NO_WRITABLE_BROKER, list(&group_problems))
     }
 }
 
-/// Returns a status message that says that a group accepts no messages, or `None` if the group does
-/// accept them.
+/// If `group` accepts no messages, returns a status text that says so. Otherwise returns `None`.
 fn closed_group_message(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
@@ -130,47 +128,69 @@ fn too_few_replicas(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
 ) -> Option<ReplicaCounts> {
-    let server = master_pod(observed, group)?.server.as_ref()?;
-    let replica_counts = |required, in_sync| ReplicaCounts {
-        expected: group.brokers.len(),
-        required,
-        in_sync,
+    let master = master_pod(observed, group)?.server.as_ref()?;
+    [
+        dledger_replica_counts(group),
+        sync_master_replica_counts(group, master),
+        failover_replica_counts(observed, group, master),
+    ]
+    .into_iter()
+    .flatten()
+    .find(|counts| counts.is_under_min_in_sync())
+}
+
+/// The replica counts of a dledger group, in which a send needs a majority of the voters. Returns
+/// `None` for other groups.
+fn dledger_replica_counts(group: &ObservedBrokerGroup) -> Option<ReplicaCounts> {
+    // Count the active voters instead of trusting the leader, because a leader needs a moment to
+    // notice that it has lost its majority.
+    let raft = group.raft.as_ref()?;
+    Some(ReplicaCounts::of_raft(raft.voters.len(), raft.active.len()))
+}
+
+/// The replica counts of a group with fixed roles and a synchronous master. A send needs two
+/// copies: the master's and one slave's. Returns `None` for other groups.
+fn sync_master_replica_counts(
+    group: &ObservedBrokerGroup,
+    master: &ObservedServerStatus,
+) -> Option<ReplicaCounts> {
+    let ReplicationStatus::Master { slaves, .. } = &master.replication else {
+        return None;
     };
 
-    // In a dledger group, a send needs a majority of the voters. Count the active voters instead of
-    // trusting the leader, because a leader needs a moment to notice that it has lost its majority.
-    let raft_counts = group
-        .raft
-        .as_ref()
-        .map(|raft| ReplicaCounts::of_raft(raft.voters.len(), raft.active.len()));
-
-    // With fixed roles, a synchronous master needs two copies: its own and one slave's. Use the
-    // role that the master reports, not the one in the spec, because after a change of the mode the
-    // master keeps its old role until it restarts.
-    let is_synchronous = server
+    // Use the role that the master reports, not the one in the spec, because after a change of the
+    // mode the master keeps its old role until it restarts.
+    let is_synchronous = master
         .values
         .get("brokerRole")
         .is_some_and(|role| role == "SYNC_MASTER");
-    let fixed_role_counts = match &server.replication {
-        ReplicationStatus::Master { slaves, .. } if is_synchronous => {
-            Some(replica_counts(2, 1 + slaves.len()))
-        }
-        _ => None,
-    };
+    is_synchronous.then_some(ReplicaCounts {
+        expected: group.brokers.len(),
+        required: 2,
+        in_sync: 1 + slaves.len(),
+    })
+}
 
-    // With failover, a send needs `minInSyncReplicas` copies. Count the members that are up,
-    // because the in-sync set shrinks only some seconds after a member is lost.
+/// The replica counts of a group with failover, in which a send needs `minInSyncReplicas` copies.
+/// Returns `None` for other groups, or if the master does not report that setting.
+fn failover_replica_counts(
+    observed: &ObservedCluster,
+    group: &ObservedBrokerGroup,
+    master: &ObservedServerStatus,
+) -> Option<ReplicaCounts> {
+    let required = group
+        .failover
+        .as_ref()
+        .and_then(|_| master.values.get("minInSyncReplicas")?.parse().ok())?;
+
+    // Count the members that are up, instead of relying on the size of the in-sync set. That set
+    // shrinks only some seconds after a member is lost.
     let is_up = |broker: &&ObservedReplica| {
         broker.in_sync == Some(true) || observed.pod(&broker.pod).is_some_and(|pod| pod.ready)
     };
-    let failover_counts = group
-        .failover
-        .as_ref()
-        .and_then(|_| server.values.get("minInSyncReplicas")?.parse().ok())
-        .map(|required| replica_counts(required, group.brokers.iter().filter(is_up).count()));
-
-    [raft_counts, fixed_role_counts, failover_counts]
-        .into_iter()
-        .flatten()
-        .find(|counts| counts.is_under_min_in_sync())
+    Some(ReplicaCounts {
+        expected: group.brokers.len(),
+        required,
+        in_sync: group.brokers.iter().filter(is_up).count(),
+    })
 }

@@ -11,10 +11,11 @@ use crate::plan::ObservedCluster;
 use crate::validate::ValidatedClusterSpec;
 
 /// After a restore, the status warns for this many days that revoked credentials may be valid
-/// again. The period is long enough for everybody to be back from a weekend or a holiday.
+/// again. The period is long enough that people who were away for a weekend or a holiday still see
+/// the warning.
 const WARNING_DAYS: i64 = 7;
 
-/// The reports of the sidecars, with their pods.
+/// The reports of the backup sidecars, each with the name of the sidecar's pod.
 fn reports(observed: &ObservedCluster) -> impl Iterator<Item = (&str, &BackupAgentReport)> {
     let pods = observed.pods.iter();
     pods.filter_map(|pod| Some((pod.name.as_str(), &pod.server.as_ref()?.backups)))
@@ -26,7 +27,7 @@ fn time_of(ms: i64) -> Option<Time> {
 }
 
 /// The reason and message for `Degraded`, if brokers have not been backed up for too long.
-pub(super) fn overdue(observed: &ObservedCluster) -> Option<(&'static str, String)> {
+pub(super) fn overdue_problem(observed: &ObservedCluster) -> Option<(&'static str, String)> {
     let sentences: Vec<String> = reports(observed)
         .filter_map(|(pod, report)| {
             Some(format!(
@@ -61,9 +62,9 @@ pub(super) fn has_started_from_backup(
     cluster.broker.restore.is_some() && (was_restored(cluster, previous) || all_are_ready)
 }
 
-/// When a broker was last restored from a backup, as the backup sidecars report it. A cluster with
-/// `bootstrap.restore` may have no sidecars, so the time at which it first started from the backup
-/// is used too.
+/// Returns the time at which a broker was last restored from a backup. The backup sidecars report
+/// such times. But a cluster with `bootstrap.restore` may have no sidecars. So the time at which
+/// the cluster first started from its backup also counts as a restore.
 pub(super) fn restored_at(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -147,7 +148,9 @@ pub(super) fn restore_drill(
 }
 
 /// The reason and message for `Degraded`, if the last restore drill has failed.
-pub(super) fn failed_drill(drill: Option<&RestoreDrillStatus>) -> Option<(&'static str, String)> {
+pub(super) fn failed_drill_problem(
+    drill: Option<&RestoreDrillStatus>,
+) -> Option<(&'static str, String)> {
     let failed = drill.filter(|drill| !drill.succeeded)?;
     Some(("RestoreDrillFailed", failed.message.clone()))
 }

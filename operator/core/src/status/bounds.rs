@@ -10,12 +10,12 @@ use crate::api::{
 };
 use crate::plan::ObservedCluster;
 
-/// The number of rows in `status.waiting` that are not available for pods. They are reserved for
-/// the wait for the next step and the wait for the console.
+/// The number of rows in `status.waiting` that are reserved for waits that do not concern a pod.
+/// One row is for the operator's next step, and one is for the console.
 const OTHER_WAITS: usize = 2;
 
-/// Limits `status.brokers` to [`MAX_BROKER_ROWS`] rows. The rows of a broker group are kept or
-/// dropped together.
+/// Limits `status.brokers`, which has one row for each broker, to [`MAX_BROKER_ROWS`] rows. The
+/// rows of a broker group are kept or dropped together.
 ///
 /// Groups with a broker that is not ready have the highest priority. Groups with an outdated broker
 /// come next. Then come the groups with the latest elections, because the Kubernetes events about
@@ -25,7 +25,9 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
         return;
     }
 
-    // A row's `name` is the name of its group. Both lists have the groups in the same order.
+    // Pair each entry of `status.broker_groups` with the rows of its brokers. `zip` finds the right
+    // pairs, because both lists have the groups in the same order. A row's `name` is the name of
+    // its broker group.
     let rows = status.brokers.chunk_by(|a, b| a.name == b.name);
     let mut groups_with_rows = Vec::from_iter(status.broker_groups.iter_mut().zip(rows));
 
@@ -38,8 +40,8 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
         )
     });
 
-    // If the rows of a group do not fit, also clear the details of the group's entry in
-    // `status.brokerGroups`.
+    // Keep groups in this order until the row limit is reached. The remaining groups lose their
+    // rows, and also the details in their entries of `status.broker_groups`.
     let mut row_count = 0;
     let mut kept_groups = BTreeSet::new();
     for (group, rows) in groups_with_rows {
@@ -57,9 +59,9 @@ pub(super) fn truncate_brokers(status: &mut RocketClusterStatus) {
 
 /// Limits the number of rows in `status.waiting` that describe a wait for a pod.
 ///
-/// Waits for pods that are not running have the highest priority, because the operator uses these
-/// waits to detect lost volumes. The oldest waits come next, because a wait that is dropped loses
-/// its start time.
+/// Waits for pods that are not running are kept first, because the operator uses these waits to
+/// detect lost volumes. Among the other waits, the oldest are kept, because a wait that is dropped
+/// from the status loses its start time.
 pub(super) fn truncate_pod_waits(waits: &mut Vec<ClusterWaitStatus>, observed: &ObservedCluster) {
     let bound = MAX_STATUS_ROWS - OTHER_WAITS;
     if waits.len() > bound {

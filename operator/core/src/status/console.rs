@@ -24,9 +24,10 @@ fn is_available(observed: &ObservedCluster) -> bool {
     observed.console.as_ref().is_some_and(|c| c.available)
 }
 
-/// Returns a status entry saying that the operator is waiting for the console, if the console is
-/// requested but is unavailable or still being rolled out.
-pub(super) fn wait(
+/// Returns a row of `status.waiting` that says that the operator is waiting for the console. There
+/// is such a row only if the spec asks for a console, and the console is unavailable or still being
+/// rolled out.
+pub(super) fn wait_row(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
     previous: Option<&RocketClusterStatus>,
@@ -40,7 +41,7 @@ pub(super) fn wait(
             Some(trouble) => trouble,
             None => format!("{name} is being started"),
         };
-        super::wait(name, &message, previous, now)
+        super::wait_row(name, &message, previous, now)
     })
 }
 

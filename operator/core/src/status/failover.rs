@@ -54,12 +54,14 @@ pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatu
     })
 }
 
-/// Returns the reason and message for the condition `Degraded`, if a member of a failover group is
-/// missing and the group suffers from that: it has no master, rejects sends, or keeps only one copy
-/// of new messages.
+/// Returns the reason and message for the condition `Degraded`, if the failover group is degraded.
+/// Returns `None` otherwise, and also right after an election or while the controller has not
+/// reported on the group.
 ///
-/// A member counts as missing once the cluster has waited for its pod for a grace period. `waiting`
-/// lists the cluster's current waits.
+/// `waiting` lists what the operator is waiting for, and since when. A member of the group is
+/// *missing* once the operator has waited for its pod for a grace period. The group is *degraded*
+/// if a member is missing and, in addition, the group has no master, rejects sends, or keeps only
+/// one copy of new messages.
 pub(super) fn degraded_reason(
     cluster: &ValidatedClusterSpec,
     group: &ObservedBrokerGroup,
@@ -92,12 +94,15 @@ pub(super) fn degraded_reason(
         .pod;
 
     let Some(master) = &group.master else {
-        let problem = match (&failover.problem, &failover.state) {
-            (Some(problem), _) => problem.clone(),
-            (None, Some(_)) => format!("start {missing_pod}, and a majority of the name servers"),
+        let problem = if let Some(reported_problem) = &failover.problem {
+            reported_problem.clone()
+        } else if failover.state.is_some() {
+            // The controller knows the group but names no cause, so give general advice.
+            format!("start {missing_pod}, and a majority of the name servers")
+        } else {
             // The controller has not reported on the group, so the cause is unknown. Other
             // conditions of the cluster report what is wrong with the pods.
-            (None, None) => return None,
+            return None;
         };
         return Some(("NoMaster", format!("{name} has no master: {problem}")));
     };

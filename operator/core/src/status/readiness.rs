@@ -1,13 +1,13 @@
 //! Computes the conditions `Ready`, `Reconciling` and `Stalled`, which tell scripts and deployment
 //! tools whether a change is done. These tools report a failure as soon as they see `Stalled`. So
-//! the operator never sets `Stalled` merely because a wait takes long.
+//! the operator never sets `Stalled` merely because it has been waiting for a long time.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use super::availability::NO_WRITABLE_BROKER;
 use super::{
     ConditionUpdate, HIBERNATED, LONG_WAIT_SECONDS, PAUSED, READY, ROLLING, STALLED,
-    elapsed_seconds, find, is_in_grace_period, list, plural, reconciling, scale_in,
+    elapsed_seconds, find_condition, is_in_grace_period, list, plural, reconciling, scale_in,
 };
 use crate::api::{ClusterWaitStatus, MigrationStep, RocketClusterStatus};
 use crate::build::{ClusterComponent, PERMISSION, allows_writes};
@@ -26,7 +26,7 @@ pub fn is_outage(ready: &Condition) -> bool {
     [NAME_SERVERS_NOT_READY, BROKERS_NOT_REGISTERED].contains(&ready.reason.as_str())
 }
 
-/// What the conditions are derived from.
+/// The input from which the conditions `Ready`, `Reconciling` and `Stalled` are computed.
 pub(super) struct ReadinessInput<'a> {
     pub plan: &'a ReconcilePlan,
     pub observed: &'a ObservedCluster,
@@ -55,29 +55,32 @@ fn not_ready(reason: &str, message: impl Into<String>) -> ConditionUpdate {
 }
 
 impl ReadinessInput<'_> {
-    /// Computes the condition `Ready`, and decides whether `Stalled` or `Reconciling` is set with
-    /// it. If there are several problems, the first one that is found becomes the reason of
-    /// `Ready`.
+    /// Computes the verdict on the cluster's readiness, which has three parts:
+    /// - the condition `Ready`, whose reason is the first problem that is found;
+    /// - the condition `Stalled` if the user has to act, or else `Reconciling` if the cluster is
+    ///   not ready;
+    /// - the hash of the last spec that was applied completely.
     pub(super) fn verdict(&self) -> ReadinessVerdict {
         let cluster = &self.plan.cluster;
-        let stalled = self.stalled();
+        let stalled = self.stalled_condition();
+        let not_ready_for_stall = || {
+            let stall = stalled.as_ref()?;
+            Some(not_ready(&stall.reason, &stall.message))
+        };
         let ready = self
-            .migrating()
-            .or_else(|| self.unhealthy())
-            .or_else(|| {
-                stalled
-                    .as_ref()
-                    .map(|why| not_ready(&why.reason, &why.message))
-            })
-            .or_else(|| self.unfinished())
-            .unwrap_or_else(|| self.ready());
+            .not_ready_for_migration()
+            .or_else(|| self.not_ready_for_unhealthy_pods())
+            .or_else(not_ready_for_stall)
+            .or_else(|| self.not_ready_for_unfinished_work())
+            .unwrap_or_else(|| self.ready_condition());
 
+        // In a ready cluster, the current spec is applied completely.
         let applied_spec_hash = if ready.status {
             Some(&cluster.spec_hash)
         } else {
-            // The cluster is not ready. Keep the hash of the last applied spec only if the spec is
-            // unchanged or the cluster is paused. Otherwise a newer spec is already being applied,
-            // so the old hash no longer describes the cluster.
+            // The hash in the previous status still holds if the spec is unchanged, or if the
+            // cluster is paused, because the operator then applies nothing. Otherwise a newer spec
+            // is partly applied, so no hash describes the cluster.
             self.applied_spec_hash()
                 .filter(|hash| cluster.paused || **hash == cluster.spec_hash)
         };
@@ -104,14 +107,13 @@ impl ReadinessInput<'_> {
     }
 
     /// Returns the condition `Stalled` if the cluster cannot become ready until the user acts.
-    fn stalled(&self) -> Option<ConditionUpdate> {
+    fn stalled_condition(&self) -> Option<ConditionUpdate> {
         let stalled = |reason, message: &str| ConditionUpdate::new(STALLED, true, reason, message);
-        let plan = self.plan;
-        let cluster = &self.plan.cluster;
 
-        // A change that the operator refuses stalls the cluster. Two kinds of refusal do not,
-        // because they may end by themselves: a quorum at risk, whose missing member may come back,
-        // and a missing Secret, which may still arrive within its grace period.
+        // A change that the operator refuses stalls the cluster. There are two exceptions, in which
+        // the refusal may end by itself:
+        // - A dledger group would lose its quorum. Its missing member may come back.
+        // - A Secret is missing, but its grace period is still running. The Secret may yet arrive.
         let blocking_refusal = self.refusals().find(|refusal| {
             refusal.reason != RefusalReason::QuorumAtRisk
                 && !is_in_grace_period(refusal.reason.as_str(), self.previous, self.now)
@@ -123,17 +125,11 @@ impl ReadinessInput<'_> {
             ));
         }
 
-        // A paused cluster is stalled if the operator would have something to do.
-        if cluster.paused {
-            let has_unapplied_spec = self.applied_spec_hash() != Some(&cluster.spec_hash);
-            let is_healthy_but_rejects_sends =
-                || self.unhealthy_pods.is_empty() && self.rejects_all_sends();
-            let has_work = has_unapplied_spec
-                || !plan.outdated.is_empty()
-                || self.has_overdue_wait()
-                || is_healthy_but_rejects_sends();
+        if self.plan.cluster.paused {
             let message = "the cluster does not match its spec, and the operator changes nothing until spec.paused is false";
-            return has_work.then(|| stalled(PAUSED, message));
+            return self
+                .would_act_if_unpaused()
+                .then(|| stalled(PAUSED, message));
         }
 
         // Scaling in is blocked: a broker group cannot be removed until the user acts.
@@ -141,15 +137,31 @@ impl ReadinessInput<'_> {
             return Some(stalled(scale_in::BLOCKED, message));
         }
 
-        // The spec is fully applied, but the spec itself makes every master reject sends.
+        let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
+        self.applied_spec_blocks_all_sends()
+            .then(|| stalled(NO_WRITABLE_BROKER, message))
+    }
+
+    /// Whether the operator would have something to do if the cluster were not paused.
+    fn would_act_if_unpaused(&self) -> bool {
+        let has_unapplied_spec = self.applied_spec_hash() != Some(&self.plan.cluster.spec_hash);
+        let is_healthy_but_rejects_sends =
+            || self.unhealthy_pods.is_empty() && self.rejects_all_sends();
+        has_unapplied_spec
+            || !self.plan.outdated.is_empty()
+            || self.has_overdue_wait()
+            || is_healthy_but_rejects_sends()
+    }
+
+    /// Whether the spec is fully applied, and its own settings make every master reject sends.
+    fn applied_spec_blocks_all_sends(&self) -> bool {
+        let plan = self.plan;
         let is_fully_applied =
             self.unhealthy_pods.is_empty() && plan.is_converged() && plan.config_updates.is_empty();
-        let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
-        let broker = &cluster.broker;
+        let broker = &plan.cluster.broker;
         let spec_forbids_sends =
             !broker.fenced.is_empty() || !allows_writes(broker.config.get(PERMISSION));
-        (is_fully_applied && spec_forbids_sends && self.rejects_all_sends())
-            .then(|| stalled(NO_WRITABLE_BROKER, message))
+        is_fully_applied && spec_forbids_sends && self.rejects_all_sends()
     }
 
     /// Whether all broker groups reject sends, for a reason other than hibernation or a migration.
@@ -181,7 +193,7 @@ impl ReadinessInput<'_> {
 
     /// Returns `Ready=False` if broker groups are still copying from their old masters or are
     /// taking over from them.
-    fn migrating(&self) -> Option<ConditionUpdate> {
+    fn not_ready_for_migration(&self) -> Option<ConditionUpdate> {
         let sentences: Vec<String> = self
             .plan
             .migration
@@ -194,7 +206,7 @@ impl ReadinessInput<'_> {
     }
 
     /// Returns `Ready=False` if any pods are unhealthy.
-    fn unhealthy(&self) -> Option<ConditionUpdate> {
+    fn not_ready_for_unhealthy_pods(&self) -> Option<ConditionUpdate> {
         if self.unhealthy_pods.is_empty() {
             return None;
         }
@@ -213,9 +225,9 @@ impl ReadinessInput<'_> {
 
     /// Whether a planned restart explains the unhealthy pods.
     ///
-    /// The number of pods that are down must not exceed the number that the operator restarts at
-    /// once. Additional pods may be running but briefly unready, because they have no master or no
-    /// name server.
+    /// A restart explains them only if no more pods are down than the operator restarts at once.
+    /// That limit does not count pods that are running but not ready. Such pods may briefly lack a
+    /// master or a name server during a restart.
     fn is_planned(&self) -> bool {
         let pods = || {
             self.unhealthy_pods
@@ -227,7 +239,8 @@ impl ReadinessInput<'_> {
         };
         let max_unavailable = parallel_restart::max_unavailable_groups(&self.plan.cluster);
 
-        let had_no_outage = find(self.previous, READY).is_some_and(|ready| !is_outage(ready));
+        let had_no_outage =
+            find_condition(self.previous, READY).is_some_and(|ready| !is_outage(ready));
         let has_failing_pod = pods().flatten().any(|pod| pod.failure_reason.is_some());
 
         self.in_rolling_restart
@@ -238,7 +251,7 @@ impl ReadinessInput<'_> {
     }
 
     /// Returns `Ready=False` if the operator still has work to do although all servers are healthy.
-    fn unfinished(&self) -> Option<ConditionUpdate> {
+    fn not_ready_for_unfinished_work(&self) -> Option<ConditionUpdate> {
         let progressing = self.progressing;
         if progressing.status {
             Some(not_ready(&progressing.reason, &progressing.message))
@@ -268,7 +281,7 @@ impl ReadinessInput<'_> {
     }
 
     /// Returns the condition `Ready=True`.
-    fn ready(&self) -> ConditionUpdate {
+    fn ready_condition(&self) -> ConditionUpdate {
         let cluster = &self.plan.cluster;
         let (reason, message) = if cluster.hibernated {
             (HIBERNATED, "no pod runs, and all volumes stay".to_owned())

@@ -37,8 +37,8 @@ const REMEDIES: &[(&str, &str)] = &[
         "usage per Container is",
         "the LimitRange of the namespace does not allow spec.broker.resources or spec.nameServer.resources: change one of them",
     ),
-    // Failures of volumes. These entries come before the scheduling failures, because a message
-    // about scheduling can also contain one of these fragments.
+    // Volume failures. A message about a scheduling failure can also contain one of these
+    // fragments. The first match wins, so these entries come before the scheduling failures.
     (
         "storageclass.storage.k8s.io",
         "create the StorageClass; the class of existing volumes cannot be changed",
@@ -90,8 +90,8 @@ const REMEDIES: &[(&str, &str)] = &[
 /// The fields of `spec.broker` that a pool can override.
 const POOL_FIELDS: [&str; 3] = ["spec.broker.resources", "tolerations", "nodeSelector"];
 
-/// `sentence` quotes a Kubernetes message. If a remedy for that message is known, appends the
-/// remedy to `sentence`.
+/// Returns `sentence`, which quotes a Kubernetes message, followed by the remedy for that message
+/// if one is known.
 pub(super) fn with_remedy(sentence: String) -> String {
     let entry = REMEDIES.iter().find(|(text, _)| sentence.contains(text));
     match entry {

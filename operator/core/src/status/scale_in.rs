@@ -16,8 +16,8 @@ pub(super) const BLOCKED: &str = "ScaleInBlocked";
 /// reported as blocked. Consumers that are merely restarting are back within this time.
 const BLOCKED_AFTER_SECONDS: i64 = 30;
 
-/// The advice for the user if no consumer reads the remaining messages of a broker group that is
-/// being removed.
+/// The advice that the user gets when a broker group is being removed, but no consumer reads the
+/// group's remaining messages.
 pub const REMEDY: &str =
     "start the consumers, or list the consumer groups and topics to ignore in spec.broker.scaleIn";
 
@@ -79,7 +79,8 @@ pub(super) fn degraded_reason(
         ));
     }
 
-    // A backlog that no consumer reads is reported after `BLOCKED_AFTER_SECONDS` without progress.
+    // A removal is *stuck* if the broker group still has a backlog that no consumer reads. Report
+    // that after `BLOCKED_AFTER_SECONDS` without progress.
     let seconds_without_progress = now.0.as_second() - scale_in_status.progressed.0.as_second();
     let is_stuck = scale_in
         .backlog
@@ -143,13 +144,13 @@ pub fn message(scale_in: &ScaleInProgress) -> String {
     }
 }
 
-/// Returns one short sentence for each kind of unread message that delays the removal of a broker
-/// group.
+/// Returns short sentences that say why the removal of a broker group has to wait. The reasons are
+/// the unread messages in `backlog`, and recently arrived messages.
 fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
     let unread = &backlog.0;
     let mut reasons = Vec::new();
 
-    // Only the user can resolve the following reasons, so they come first.
+    // The first two kinds of reason need action by the user, so they are listed first.
     for group in unread.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(
             "consumer group {} is offline and has messages to read",

@@ -12,9 +12,9 @@ use crate::survival::{
 };
 use crate::validate::ValidatedClusterSpec;
 
-/// The type of the condition that says whether a cluster survives the loss of any one node. To
-/// survive, the cluster must still have a name server and a group that accepts sends, and all
-/// groups must stay readable.
+/// The type of the condition that says whether a cluster survives the loss of any one node. A
+/// cluster survives if it still has a name server, at least one broker group accepts sends, and all
+/// broker groups stay readable.
 pub const SURVIVES_NODE_LOSS: &str = "SurvivesNodeLoss";
 /// Like [`SURVIVES_NODE_LOSS`], but for the loss of any one zone.
 pub const SURVIVES_ZONE_LOSS: &str = "SurvivesZoneLoss";
@@ -135,30 +135,24 @@ fn worst_effect(prediction: &LossPrediction) -> Option<(LossEffect, String)> {
         |predicate: fn(&&BrokerGroupPrediction) -> bool| Some(&groups.iter().find(predicate)?.name);
 
     // Check the effects from worst to mildest.
-    let no_group_takes_sends = groups.iter().all(|group| !group.takes_sends);
-    Some(if no_group_takes_sends {
-        (LossEffect::SendsStop, "no group takes sends".to_owned())
-    } else if prediction.name_servers == 0 {
-        (
-            LossEffect::NoNameServer,
-            "no name server is left".to_owned(),
-        )
-    } else if let Some(name) = first_group_where(|group| !group.is_readable) {
-        (
-            LossEffect::MessagesUnreadable,
-            format!("the messages of {name} cannot be read"),
-        )
-    } else if let Some(name) = first_group_where(|group| group.at_risk != MessagesAtRisk::Nothing) {
-        (
-            LossEffect::NewestMessagesAtRisk,
-            format!("{name} may lose its newest messages"),
-        )
-    } else {
-        // If every group still takes sends, the loss has no effect.
-        let name = first_group_where(|group| !group.takes_sends)?;
-        (
-            LossEffect::OtherGroupsTakeSends,
-            format!("{name} takes no sends"),
-        )
-    })
+    if groups.iter().all(|group| !group.takes_sends) {
+        return Some((LossEffect::SendsStop, "no group takes sends".to_owned()));
+    }
+    if prediction.name_servers == 0 {
+        let description = "no name server is left".to_owned();
+        return Some((LossEffect::NoNameServer, description));
+    }
+    if let Some(name) = first_group_where(|group| !group.is_readable) {
+        let description = format!("the messages of {name} cannot be read");
+        return Some((LossEffect::MessagesUnreadable, description));
+    }
+    if let Some(name) = first_group_where(|group| group.at_risk != MessagesAtRisk::Nothing) {
+        let description = format!("{name} may lose its newest messages");
+        return Some((LossEffect::NewestMessagesAtRisk, description));
+    }
+    if let Some(name) = first_group_where(|group| !group.takes_sends) {
+        let description = format!("{name} takes no sends");
+        return Some((LossEffect::OtherGroupsTakeSends, description));
+    }
+    None
 }

@@ -288,7 +288,8 @@ fn every_wait_has_a_reason_and_a_deadline() {
         assert_eq!(condition(&first, DEGRADED).status, "False", "{what}");
         assert_eq!(first.waiting[0].since, minute(0), "{what}");
 
-        // Repeated reconciles keep the start time of a wait.
+        // A later reconcile must not change the start time of the wait, so the status stays the
+        // same.
         let soon = look(Some(&first), minute(4));
         assert_eq!(soon, first, "{what}");
         let late = look(Some(&soon), minute(6));

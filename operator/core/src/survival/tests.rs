@@ -149,7 +149,8 @@ fn a_topic_becomes_unwritable_when_it_loses_its_last_writable_queue() {
 fn the_production_example_survives_each_of_three_nodes() {
     let text = include_str!("../../../../examples/production.yaml");
     let cluster = cluster(serde_saphyr::from_str::<Value>(text).unwrap()["spec"].take());
-    // Anti-affinity is required, so the scheduler can choose only the placements below.
+    // The example uses `Required` anti-affinity. So the pods of a group must run on different
+    // nodes, and so must the name servers, as in the placement below.
     for pod in [&cluster.broker.pod, &cluster.name_server.pod] {
         assert_eq!(pod.anti_affinity, crate::api::AntiAffinity::Required);
     }

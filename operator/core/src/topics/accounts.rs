@@ -67,8 +67,8 @@ impl DesiredMetadata {
     /// brokers.
     ///
     /// Returns `None` if the status belongs to an earlier object with the same name, or if this
-    /// object has only just claimed the user name. This keeps an object from getting the passwords
-    /// of another object.
+    /// object has only just claimed the user name. This prevents an object from receiving the
+    /// passwords of another object.
     ///
     /// A tenant may be able to write the object's status, so a status that names another user's
     /// accounts is ignored.
@@ -82,9 +82,10 @@ impl DesiredMetadata {
         (is_same_object && are_own_accounts && !self.has_new_claim).then_some(credentials)
     }
 
-    /// Returns [`Self::credentials`] without the revoked accounts. The status records a revocation
-    /// before the revocation has reached all brokers. So a later spec with a longer overlap cannot
-    /// undo the revocation.
+    /// Returns [`Self::credentials`] without the revoked accounts.
+    ///
+    /// The status records a revocation at once, even before the revocation has reached all brokers.
+    /// This keeps the account revoked, even if the spec later asks for a longer overlap.
     pub(super) fn unrevoked_credentials(&self) -> Option<UserCredentialsStatus> {
         let mut credentials = self.credentials()?.clone();
         if self.options.has_overlap() {
@@ -94,15 +95,17 @@ impl DesiredMetadata {
         (credentials.username == self.name).then_some(credentials)
     }
 
-    /// Returns the previous account, which stays valid in addition to `current` during the overlap.
-    /// Returns `None` if there is no overlap, or if the overlap has ended. The overlap begins when
-    /// the status records `current`.
+    /// Returns the user's previous account if it is still valid. After a password renewal, the
+    /// previous account stays valid together with the account `current` for a time called the
+    /// overlap. The overlap begins when the status records `current`. Returns `None` if there is no
+    /// overlap, or if the overlap has ended.
     pub fn previous_account(&self, current: &str, now: &Time) -> Option<String> {
         if !self.options.has_overlap() {
             return None;
         }
 
-        // The status does not record `current` yet, so the recorded account is the previous one.
+        // If the status does not record `current` yet, the account that the status does record is
+        // the previous account.
         let credentials = self.credentials()?;
         if credentials.username != current {
             return Some(credentials.username.clone());
@@ -116,9 +119,9 @@ impl DesiredMetadata {
         }
     }
 
-    /// Returns a declaration that gives the same permissions to `account`, another account of this
-    /// user. The declaration has no password. So if the account exists, it keeps its password, and
-    /// if it is missing, it is not created.
+    /// Returns a copy of this user's declaration for `account`, which is another account of the
+    /// same user. The copy has the same permissions, but no password. So when the copy is applied,
+    /// an existing account keeps its password, and a missing account is not created.
     pub fn for_account(&self, account: &str) -> Self {
         let mut other = Self {
             name: account.to_owned(),

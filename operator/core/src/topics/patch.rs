@@ -11,7 +11,7 @@ use protocol::quota::Quota;
 use crate::api::{LiteConsumerSpec, LiteSubscriptionModel};
 use crate::plan::scaling::{CLEANUP_POLICY, MESSAGE_TYPE};
 
-/// Topics without the attribute have this cleanup policy.
+/// The default cleanup policy, which applies if a topic's attributes do not set one.
 pub(super) const DELETE: &str = "DELETE";
 /// The number of queues of a new topic if its custom resource does not set one. mqadmin has the
 /// same default.
@@ -73,7 +73,8 @@ pub(super) enum MetadataPatch {
 impl MetadataPatch {
     /// The entry that a broker should have, given its current entry `before`.
     ///
-    /// For a topic, `queues_in_use` is the number of queues up to the last one that has messages.
+    /// For a topic, `queues_in_use` counts the queues from the first queue up to and including the
+    /// last queue that has messages.
     pub(super) fn apply(
         &self,
         name: &str,

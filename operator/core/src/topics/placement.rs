@@ -1,9 +1,10 @@
 //! Which broker groups have an ordered topic.
 //!
-//! If the number of a topic's queues changes, its keys map to different queues. So an ordered topic
-//! must not be created on a group that was added later, but must be recreated on a group that has
-//! lost its volume. The two cases look the same, because the group simply lacks the topic. To tell
-//! them apart, a topic's groups are recorded before the topic is created on them.
+//! If the number of a topic's queues changes, message keys map to different queues. So an ordered
+//! topic must not be created on a broker group that was added after the topic. But the topic must
+//! be recreated on a group that has lost its volume. In both cases the group simply lacks the
+//! topic. To tell the cases apart, the operator records a topic's groups before it creates the
+//! topic on them.
 
 use super::{BrokerGroupMetadata, BrokerMetadataEntry, DesiredMetadata, owners};
 use crate::plan::scaling::TopicSummary;
@@ -25,8 +26,9 @@ pub fn place_ordered_topics(
     // Forget groups and topics that are gone.
     placements.retain(|name, groups| {
         groups.retain(|group| brokers.iter().any(|broker| broker.name == *group));
-        // Keep the placement of a topic that has no RocketTopic object, as long as some group may
-        // have the topic. After a restore, the object may still be created.
+        // A topic may have no RocketTopic object yet, for example while a restore is still creating
+        // the objects. So keep the topic's placement as long as some broker group may have the
+        // topic.
         let is_wanted = owners.contains_key(name.as_str()) || may_exist(brokers, name);
         is_wanted && !groups.is_empty()
     });
@@ -38,8 +40,15 @@ pub fn place_ordered_topics(
 }
 
 /// Decides on which broker groups an ordered topic belongs. Does nothing for a topic that is not
-/// ordered. The result is stored in `placements`, and in the `placed_topics` or `excluded_topics`
-/// of each of the `brokers`.
+/// ordered.
+///
+/// Producers map each message key to one of the topic's queues, and adding a group would move keys
+/// to other queues. So an ordered topic stays on the groups on which it was first created. These
+/// groups are the topic's *placement*, which is recorded in `placements`.
+///
+/// Each item of `brokers` stands for one broker group. This function adds the topic to the
+/// `placed_topics` of the groups in the placement, and to the `excluded_topics` of the groups that
+/// must not get the topic.
 ///
 /// `is_rebalanced` says that the user has asked to rebalance the topic, and so accepts that its
 /// message keys move to other queues.
@@ -50,55 +59,57 @@ fn place_topic(
     is_rebalanced: bool,
 ) {
     let name = declaration.name.as_str();
-    let entries = Vec::from_iter(brokers.iter().filter_map(|broker| broker.row(name)));
-    let recorded_groups = placements.remove(name);
+    let existing_configs = Vec::from_iter(brokers.iter().filter_map(|broker| broker.entry(name)));
+    let recorded_placement = placements.remove(name);
 
-    // Producers may already have mapped message keys to the topic's queues in two cases. Either a
-    // group has the topic as an ordered topic, or the topic has a recorded placement but all groups
-    // have lost the topic.
-    let has_mapped_keys = entries.iter().copied().any(is_ordered)
-        || (entries.is_empty() && recorded_groups.is_some());
+    // Producers may already have mapped message keys to the topic's queues in two cases:
+    // - The topic exists on some group, and is ordered there.
+    // - The topic has a recorded placement, but all groups have lost the topic.
+    let has_mapped_keys = existing_configs.iter().copied().any(is_ordered)
+        || (existing_configs.is_empty() && recorded_placement.is_some());
     let will_be_ordered = || {
-        is_ordered(
-            &declaration
-                .patch
-                .apply(name, entries.first().copied(), None),
-        )
+        let current_config = existing_configs.first().copied();
+        is_ordered(&declaration.patch.apply(name, current_config, None))
     };
     if !has_mapped_keys && !will_be_ordered() {
         return;
     }
 
-    // A new or rebalanced topic goes to all groups, but only when all groups answer. A new topic
-    // also waits until the list of groups is up to date, because the topic cannot be extended to
-    // further groups later.
-    let is_new = !has_mapped_keys && recorded_groups.is_none();
-    let goes_to_all_groups = is_rebalanced || is_new;
+    // A new or rebalanced topic is meant for all groups, but is placed on them only when all groups
+    // answer the operator. A new topic also waits until `brokers` reflects the cluster's current
+    // spec, because the topic cannot be extended to further groups later.
+    let is_new = !has_mapped_keys && recorded_placement.is_none();
+    let is_meant_for_all_groups = is_rebalanced || is_new;
     let all_answer = brokers.iter().all(|broker| broker.table.is_ok());
-    let is_placed_everywhere_now =
-        goes_to_all_groups && all_answer && (is_rebalanced || !is_group_list_outdated(brokers));
+    let is_placed_everywhere_now = if is_rebalanced {
+        all_answer
+    } else {
+        is_new && all_answer && !is_group_list_outdated(brokers)
+    };
 
-    // Update `topic_groups`: add each group that has the topic or gets it now. If the topic is
-    // rebalanced, drop the groups that are being removed from the cluster.
-    let mut topic_groups = recorded_groups.unwrap_or_default();
+    // Update the placement: add each group that has the topic or gets it now. If the topic is
+    // rebalanced, drop the groups that are leaving the cluster.
+    let mut placement = recorded_placement.unwrap_or_default();
     for broker in brokers {
+        let has_topic = broker.entry(name).is_some();
+        let gets_topic_now = is_placed_everywhere_now && !broker.is_leaving;
         if is_rebalanced && broker.is_leaving {
-            topic_groups.remove(&broker.name);
-        } else if broker.row(name).is_some() || (is_placed_everywhere_now && !broker.is_leaving) {
-            topic_groups.insert(broker.name.clone());
+            placement.remove(&broker.name);
+        } else if has_topic || gets_topic_now {
+            placement.insert(broker.name.clone());
         }
 
-        // Mark the topic as placed on this group or as excluded from it. A topic that is still
-        // waiting to go to all groups gets neither mark on a group that lacks it.
-        if topic_groups.contains(&broker.name) {
+        // Mark the topic as placed on this group or as excluded from it. A topic that is meant for
+        // all groups is never excluded: it may only be waiting to be placed.
+        if placement.contains(&broker.name) {
             broker.placed_topics.insert(name.to_owned());
-        } else if !goes_to_all_groups {
+        } else if !is_meant_for_all_groups {
             broker.excluded_topics.insert(name.to_owned());
         }
     }
 
-    if !topic_groups.is_empty() {
-        placements.insert(name.to_owned(), topic_groups);
+    if !placement.is_empty() {
+        placements.insert(name.to_owned(), placement);
     }
 }
 
@@ -107,7 +118,7 @@ fn place_topic(
 pub(super) fn may_exist(brokers: &[BrokerGroupMetadata], name: &str) -> bool {
     brokers
         .iter()
-        .any(|broker| broker.table.is_err() || broker.row(name).is_some())
+        .any(|broker| broker.table.is_err() || broker.entry(name).is_some())
 }
 
 fn is_group_list_outdated(brokers: &[BrokerGroupMetadata]) -> bool {
@@ -121,10 +132,12 @@ fn is_ordered(row: &BrokerMetadataEntry) -> bool {
 
 /// Whether the creation of an ordered topic has to wait.
 ///
-/// A group that does not respond may already have the topic. Creating the topic on other groups
-/// would then add queues, and move keys to different queues. A new topic also waits until all
-/// groups of the spec are known, because an ordered topic stays on the groups on which it is first
-/// created.
+/// The creation waits while a broker group does not respond, because that group may already have
+/// the topic. Creating the topic on other groups would then add queues, and move keys to different
+/// queues.
+///
+/// A new topic also waits until all groups of the spec are known, because an ordered topic stays on
+/// the groups on which it is first created.
 pub(super) fn awaits_all_groups(
     declaration: &DesiredMetadata,
     brokers: &[BrokerGroupMetadata],
@@ -143,10 +156,12 @@ pub(super) fn awaits_all_groups(
         && is_ordered(&declaration.patch.apply(name, None, None))
 }
 
-/// Returns an ordered topic's entry on a group that already has the topic, as a template for
-/// creating the topic on another group. If the topic existed before its RocketTopic object, it may
-/// have settings that the object does not specify, such as the number of queues.
-pub(super) fn template<'a>(
+/// Returns the metadata entry of an ordered topic from a broker group that already has the topic.
+/// The entry is the template for creating the topic on another group.
+///
+/// The RocketTopic object alone is not enough. A topic that existed before its object may have
+/// settings that the object does not specify, such as the number of queues.
+pub(super) fn existing_ordered_topic<'a>(
     brokers: &'a [BrokerGroupMetadata],
     name: &str,
 ) -> Option<&'a BrokerMetadataEntry> {
@@ -154,6 +169,6 @@ pub(super) fn template<'a>(
         row.as_topic()
             .is_some_and(|topic| topic.mapping_detail.is_some())
     };
-    let mut rows = brokers.iter().filter_map(|broker| broker.row(name));
+    let mut rows = brokers.iter().filter_map(|broker| broker.entry(name));
     rows.find(|row| is_ordered(row) && !is_static(row))
 }

@@ -4,9 +4,9 @@
 //! A tenant owns the names that begin with its prefix. An object with any other name is rejected.
 //! If an object asks for too much, only the allowed part is applied.
 //!
-//! Each name that a tenant uses is recorded as a claim. A claim counts against the tenant's quota
-//! for as long as the name exists in the brokers. A claim also records the namespace of the object
-//! that declares the name. Finally, claims distinguish a tenant's users from other users.
+//! Each name that a tenant uses is recorded as a claim. Claims have three purposes. A claim counts
+//! against the tenant's quota for as long as the name exists in the brokers. It records the
+//! namespace of the object that declares the name. And it marks a user as belonging to a tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,8 +29,8 @@ use crate::validate::tenants::conflicts;
 /// The maximum `retryQueues` of a tenant's consumer group. Retry queues need a separate limit,
 /// because the tenant's quota does not cover them.
 const MAX_RETRY_QUEUES: i32 = 8;
-/// The actions that a tenant may grant. With any other action, a user could create and change
-/// topics beyond the quota.
+/// The ACL actions that a tenant may grant to its users. Any other action would let a user create
+/// and change topics, and so bypass the tenant's quota.
 const ALLOWED_ACTIONS: [&str; 3] = ["Pub", "Sub", "Get"];
 
 /// A name that a tenant uses.
@@ -45,8 +45,8 @@ pub struct TenantClaim {
 /// user covers all accounts of that user.
 pub type TenantClaims = BTreeMap<String, TenantClaim>;
 
-/// The blocker for an object whose namespace has not been granted access to the cluster. Its
-/// message does not reveal whether the cluster exists.
+/// Returns the reason why an object cannot be reconciled when its namespace has not been granted
+/// access to the cluster. The error message does not reveal whether the cluster exists.
 pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     MetadataReconcileBlocker {
         reason: "ClusterNotFound",
@@ -56,8 +56,9 @@ pub fn no_grant(namespace: &str, cluster: &str) -> MetadataReconcileBlocker {
     }
 }
 
-/// Returns a blocker that stops all changes while entries of `spec.tenants` conflict. Otherwise an
-/// entry with a mistake would be treated as removed, and its tenant's users would be revoked.
+/// Returns a blocker, which stops all changes, if entries of `spec.tenants` conflict with each
+/// other. Without the blocker, a conflicting entry would be treated as if it had been removed, and
+/// the users of that tenant would be revoked.
 pub fn blocker(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     (!conflicts(cluster).is_empty()).then(|| MetadataReconcileBlocker {
         reason: INVALID_SPEC,
@@ -68,7 +69,7 @@ pub fn blocker(cluster: &RocketCluster) -> Option<MetadataReconcileBlocker> {
     })
 }
 
-/// Whether the namespace of an object may refer to the cluster.
+/// Whether `object` is in a namespace whose objects are allowed to use `cluster`.
 pub fn has_grant(cluster: &RocketCluster, object: &DesiredMetadata) -> bool {
     !object.is_tenant
         || cluster
@@ -99,12 +100,13 @@ impl<'a> Tenants<'a> {
         tenant.filter(|tenant| name.starts_with(&tenant.prefix))
     }
 
-    /// Removes the claims that no grant covers any more.
+    /// Removes each claim whose name is no longer granted to the claim's namespace by
+    /// `spec.tenants`.
     ///
-    /// `notes` holds the names that are deleted from the brokers once their objects are gone. A
-    /// user whose claim is removed stays in `notes`, and is therefore deleted. A topic or consumer
-    /// group is removed from `notes`, and therefore stays in the brokers, regardless of its
-    /// object's `whenDeleted`.
+    /// `notes` holds the names to delete from the brokers once no Kubernetes object declares them.
+    /// If the removed claim is for a user, the name stays in `notes`, so the user will be deleted.
+    /// If the claim is for a topic or consumer group, the name is removed from `notes`. The topic
+    /// or group then stays in the brokers, whatever its `whenDeleted` says.
     pub fn withdraw(
         &self,
         kind: MetadataResourceKind,
@@ -120,8 +122,11 @@ impl<'a> Tenants<'a> {
         });
     }
 
-    /// Restricts each tenant's objects to what the tenant is allowed, and records the objects'
-    /// names in `claims`. A claim makes a name count against its tenant's quota.
+    /// Restricts each tenant's objects to what the tenant is allowed. A *tenant* is another
+    /// namespace that may declare topics, consumer groups and users for this cluster.
+    ///
+    /// Also records the objects' names in `claims`. A *claim* makes a name count against its
+    /// tenant's quota.
     ///
     /// Objects that are rejected entirely are removed from `objects` and returned, with their
     /// `problem` set. `claims` must hold all existing claims for resources of this `kind`.
@@ -131,25 +136,7 @@ impl<'a> Tenants<'a> {
         objects: &mut Vec<DesiredMetadata>,
         claims: &mut TenantClaims,
     ) -> Vec<DesiredMetadata> {
-        // Reject an object if its namespace is not a tenant, or if its name lacks the tenant's
-        // prefix.
-        let has_forbidden_name = |object: &mut DesiredMetadata| {
-            object.is_tenant
-                && self
-                    .tenant_owning_name(&object.namespace, &object.name)
-                    .is_none()
-        };
-        let mut rejected = Vec::from_iter(objects.extract_if(.., has_forbidden_name));
-        for object in &mut rejected {
-            let message = match self.0.get(&*object.namespace) {
-                Some(TenantSpec { prefix, .. }) => format!(
-                    "{}: the names of this namespace must begin with {prefix}",
-                    kind.name_field()
-                ),
-                None => "this namespace is not in spec.tenants of the RocketCluster".to_owned(),
-            };
-            object.problem = Some(MetadataProblem::NotAllowed(message));
-        }
+        let mut rejected = self.extract_forbidden_names(kind, objects);
 
         // Claim the remaining names, as far as the quotas allow.
         let claimed_before: BTreeSet<String> = objects
@@ -158,7 +145,7 @@ impl<'a> Tenants<'a> {
             .filter(|name| claims.contains_key(*name))
             .cloned()
             .collect();
-        let quota_errors = self.claim(kind, objects, claims);
+        let quota_errors = self.claim_within_quotas(kind, objects, claims);
 
         // Restrict each object to what its tenant is allowed.
         for object in objects.iter_mut().filter(|object| object.is_tenant) {
@@ -167,8 +154,8 @@ impl<'a> Tenants<'a> {
                 confine(object, tenant);
             }
 
-            // A topic that asks for more queues than the quota allows keeps the number of queues in
-            // its existing claim.
+            // If the quota has no room for the object, report that. A topic then keeps the number
+            // of queues in its existing claim.
             if let Some(message) = quota_errors.get(&object.name) {
                 object.problem = Some(MetadataProblem::QuotaExceeded(message.clone()));
                 if let MetadataPatch::Topic(patch) = &mut object.patch {
@@ -184,10 +171,40 @@ impl<'a> Tenants<'a> {
         rejected
     }
 
-    /// Records in `claims` the names and queues that the tenants' objects need, as far as the
-    /// quotas allow. Older objects are served first. Returns the names for which the quota has no
-    /// room, each with a status message.
-    fn claim(
+    /// Removes and returns each tenant object whose namespace is not in `spec.tenants`, or whose
+    /// name lacks the tenant's prefix. Sets the `problem` of these objects.
+    fn extract_forbidden_names(
+        &self,
+        kind: MetadataResourceKind,
+        objects: &mut Vec<DesiredMetadata>,
+    ) -> Vec<DesiredMetadata> {
+        let has_forbidden_name = |object: &mut DesiredMetadata| {
+            object.is_tenant
+                && self
+                    .tenant_owning_name(&object.namespace, &object.name)
+                    .is_none()
+        };
+        let mut rejected = Vec::from_iter(objects.extract_if(.., has_forbidden_name));
+
+        for object in &mut rejected {
+            let message = match self.0.get(&*object.namespace) {
+                Some(TenantSpec { prefix, .. }) => format!(
+                    "{}: the names of this namespace must begin with {prefix}",
+                    kind.name_field()
+                ),
+                None => "this namespace is not in spec.tenants of the RocketCluster".to_owned(),
+            };
+            object.problem = Some(MetadataProblem::NotAllowed(message));
+        }
+        rejected
+    }
+
+    /// Charges the tenants' objects to the tenants' quotas, older objects first. The charges are
+    /// recorded in `claims`: a *claim* makes one name, and a number of queues, count against the
+    /// quota of a tenant's namespace.
+    ///
+    /// Returns the names for which the quota has no room, each with a status message.
+    fn claim_within_quotas(
         &self,
         kind: MetadataResourceKind,
         objects: &[DesiredMetadata],
@@ -205,15 +222,7 @@ impl<'a> Tenants<'a> {
         owners.retain(|owner| !owner.is_placeholder);
         owners.sort_by_key(|owner| owner.rank());
 
-        // Add up what the existing claims use.
-        let mut usage_by_namespace: BTreeMap<String, QuotaUsage> = BTreeMap::new();
-        for claim in claims.values() {
-            let usage = usage_by_namespace
-                .entry(claim.namespace.clone())
-                .or_default();
-            usage.names += 1;
-            usage.queues = usage.queues.saturating_add(claim.queues);
-        }
+        let mut usage_by_namespace = quota_usage_by_namespace(claims);
 
         // Create each owner's claim, or add queues to its existing claim, if the tenant's quota has
         // room.
@@ -222,16 +231,16 @@ impl<'a> Tenants<'a> {
             let quota = &self.0[&*owner.namespace].quota;
             let claimed_queues = claims.get(&owner.name).map(|claim| claim.queues);
             let (max_names, required_queues) = match kind {
-                // A claim never shrinks here, because the brokers may still have the claimed
-                // queues. Only `count_queues` lowers a claim.
-                MetadataResourceKind::Topic => (
-                    quota.topics,
-                    owner
-                        .patch
-                        .queues()
-                        .max(claimed_queues)
-                        .unwrap_or(NEW_TOPIC_QUEUES),
-                ),
+                MetadataResourceKind::Topic => {
+                    // The brokers may still have the queues that were claimed earlier, so keep the
+                    // claim even if the object now requests fewer queues. Only `count_queues`
+                    // lowers a claim.
+                    let requested_or_claimed = owner.patch.queues().max(claimed_queues);
+                    (
+                        quota.topics,
+                        requested_or_claimed.unwrap_or(NEW_TOPIC_QUEUES),
+                    )
+                }
                 MetadataResourceKind::ConsumerGroup => (quota.consumer_groups, 0),
                 MetadataResourceKind::User => (quota.users, 0),
             };
@@ -278,6 +287,19 @@ struct QuotaUsage {
     queues: i32,
 }
 
+/// Adds up the names and queues that the `claims` of each namespace use.
+fn quota_usage_by_namespace(claims: &TenantClaims) -> BTreeMap<String, QuotaUsage> {
+    let mut usage_by_namespace: BTreeMap<String, QuotaUsage> = BTreeMap::new();
+    for claim in claims.values() {
+        let usage = usage_by_namespace
+            .entry(claim.namespace.clone())
+            .or_default();
+        usage.names += 1;
+        usage.queues = usage.queues.saturating_add(claim.queues);
+    }
+    usage_by_namespace
+}
+
 /// Sets the queue count in each topic's claim to the number of queues that the topic has in the
 /// brokers, or is about to get.
 pub fn count_queues(
@@ -292,7 +314,7 @@ pub fn count_queues(
         };
         let rows = brokers
             .iter()
-            .filter_map(|broker| broker.row(name)?.as_topic());
+            .filter_map(|broker| broker.entry(name)?.as_topic());
         let Some(existing_queues) = rows.map(|topic| topic.write_queue_nums).max() else {
             continue;
         };
@@ -308,10 +330,12 @@ pub fn count_queues(
     }
 }
 
-/// Cancels the deletion of names whose objects now say `Retain`, by removing those names from
-/// `notes`, the set of names to delete from the brokers. This function is for a cluster that gets
-/// no plan because its brokers are not queried. A tenant's object can cancel a deletion only for a
-/// name that the tenant has claimed.
+/// Cancels the pending deletion of each name whose object now has `whenDeleted: Retain`. To do so,
+/// removes the name from `notes`, the set of names to delete from the brokers. A tenant's object
+/// can cancel a deletion only if the tenant has claimed the name.
+///
+/// Use this function when a cluster's brokers are not queried, so that no plan is made for the
+/// cluster.
 pub fn cancel_deletions(
     objects: &[DesiredMetadata],
     claims: &TenantClaims,
@@ -379,9 +403,9 @@ fn confine_user(user: &mut UserPatch, tenant: &TenantSpec) -> Vec<String> {
     }
 
     let permissions = user.permissions.get_or_insert_default();
-    // Drop the permission on the consumer group of the admin tools, because all tenants would share
-    // that group's retry topic. This is not reported as a violation, because the permission was
-    // added by the operator and not by the tenant.
+    // The operator adds a permission on the consumer group of the admin tools. Drop that
+    // permission, because all tenants would share that group's retry topic. This is no violation,
+    // because the tenant did not ask for the permission.
     permissions.retain(|entry| entry.resource.strip_prefix("Group:") != Some(TOOLS_GROUP));
     for entry in permissions.extract_if(.., |entry| !is_allowed(entry, prefix)) {
         violations.push(format!(
@@ -420,8 +444,9 @@ fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
     entry.decision == "Deny" || (is_own_resource && has_allowed_actions)
 }
 
-/// Returns the earlier and later accounts of each user that has a new claim. [`check_new_users`]
-/// needs the brokers' rows for these accounts.
+/// Returns the account names that [`check_new_users`] needs to have looked up in the brokers. Each
+/// password renewal gives a user a new account. For each newly claimed user, the result has the
+/// accounts that precede and follow the current account.
 pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = String> {
     let new_users = users
         .iter()
@@ -430,33 +455,37 @@ pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = Stri
         .flat_map(|user| accounts::predecessors(&user.name).chain(accounts::successors(&user.name)))
 }
 
-/// Keeps a tenant from taking over a user that already exists in the brokers.
+/// Keeps a tenant from taking over a user that already exists in the brokers. Returns the names of
+/// the refused users, whose accounts must not be touched.
 ///
-/// A user can have several accounts, because each password renewal creates a new account. `users`
-/// has one entry per account. Only accounts whose user name was newly claimed are checked.
+/// A tenant *claims* a user name by declaring that user, and `claims` records these names. Only
+/// users with a new claim are checked.
 ///
-/// If the brokers already have accounts of such a user, the tenant must know the password of the
-/// latest account. Otherwise the user is refused: its claim is removed from `claims`, and its
-/// entries get a `problem`.
-///
-/// Returns the names of the refused users, whose accounts must not be touched.
+/// A user can have several *accounts* in the brokers, because each password renewal creates a new
+/// account. If the brokers already have accounts of a newly claimed user, the tenant must know the
+/// password of the latest account. Otherwise the user is refused: its claim is removed from
+/// `claims`, and its entries in `desired_accounts` get a `problem`.
 pub fn check_new_users(
-    users: &mut [DesiredMetadata],
+    desired_accounts: &mut [DesiredMetadata],
     brokers: &[BrokerGroupMetadata],
     claims: &mut TenantClaims,
 ) -> BTreeSet<String> {
     let user_name_of = |account: &DesiredMetadata| accounts::split(&account.name).0.to_owned();
 
     // Each newly claimed user counts as refused until one of its accounts passes the check.
-    let mut refused_user_names: BTreeSet<String> = users
+    let mut refused_user_names: BTreeSet<String> = desired_accounts
         .iter()
         .filter(|account| account.has_new_claim)
         .map(user_name_of)
         .collect();
 
-    // Take the password out of the patch, and put it back only if the check passes. Without a
-    // password, no account is created or overwritten.
-    for account in users.iter_mut().filter(|account| account.has_new_claim) {
+    // The *patch* holds the settings that will be sent to the brokers. Take the password out of the
+    // patch, and put it back only if the check passes. Without a password, no account is created or
+    // overwritten.
+    for account in desired_accounts
+        .iter_mut()
+        .filter(|account| account.has_new_claim)
+    {
         let MetadataPatch::User(patch) = &mut account.patch else {
             continue;
         };
@@ -472,9 +501,12 @@ pub fn check_new_users(
         }
     }
 
-    // Give all accounts of a refused user a problem. During a password renewal, the user's previous
-    // account has no password in its patch, so the loop above has skipped that account.
-    for account in users.iter_mut().filter(|account| account.has_new_claim) {
+    // During a password renewal, the user's previous account has no password in its patch, so the
+    // loop above has skipped that account. If the user is refused, give that account a problem too.
+    for account in desired_accounts
+        .iter_mut()
+        .filter(|account| account.has_new_claim)
+    {
         if account.problem.is_none() && refused_user_names.contains(&user_name_of(account)) {
             account.problem = Some(name_taken(&account.name));
         }
@@ -484,8 +516,9 @@ pub fn check_new_users(
     refused_user_names
 }
 
-/// Checks that a tenant may use `account`. The user must have no later account, and `account` must
-/// either be unused or already have `password`.
+/// Checks that a tenant may use `account`. On the brokers, `account` must either be unused or
+/// already have `password`. In addition, the same user must not have a newer account from a
+/// password renewal.
 fn check_account(
     account: &str,
     password: &str,
@@ -496,9 +529,9 @@ fn check_account(
         return Err(MetadataProblem::WaitsForBrokers(message));
     }
 
-    // If no broker group has this account, it counts as free only if the user has no earlier
-    // account either.
-    let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.row(account)?.as_user()));
+    // An account that no broker group has is not necessarily free. It is free only if the same user
+    // has no earlier account either.
+    let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.entry(account)?.as_user()));
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))
     } else {

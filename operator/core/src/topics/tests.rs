@@ -69,7 +69,8 @@ fn says(
     )
 }
 
-/// The changes as `broker name: field=value`, only with the fields that differ.
+/// Formats each change in `plan` as `broker name: field=value`. Only the fields that change are
+/// listed.
 fn changes(plan: &MetadataReconcilePlan) -> Vec<String> {
     let describe = |change: &PlannedMetadataChange| {
         let json = |entry: &BrokerMetadataEntry| match entry {
@@ -126,7 +127,7 @@ fn a_topic_is_created_adopted_and_repaired_while_others_are_left_alone() {
             &BTreeSet::new(),
         );
         assert_eq!(changes(&plan), expected, "{spec}");
-        assert!(plan.deletions.is_empty() && plan.notes.is_empty());
+        assert!(plan.deletions.is_empty() && plan.noted_names.is_empty());
     }
 }
 
@@ -195,7 +196,7 @@ fn the_oldest_object_wins_a_name_conflict() {
     let brokers = [broker("broker-0", json!({"orders": row(4)}))];
     let plan = plan(MetadataResourceKind::Topic, &all, &brokers, &names(&[]));
     assert!(plan.changes.is_empty(), "{plan:?}");
-    assert_eq!(plan.notes, names(&["orders"]));
+    assert_eq!(plan.noted_names, names(&["orders"]));
     let (ready, message, others) = says(&all[0], &all, &brokers, &MetadataChangeFailures::new());
     assert_eq!(
         (ready.as_str(), message.as_str(), others),
@@ -230,9 +231,9 @@ fn a_topic_without_an_object_is_deleted_only_if_recorded_for_deletion() {
     ];
     let first = plan(MetadataResourceKind::Topic, &kept, &brokers, &noted);
 
-    // Only `gone` stays recorded for deletion. `orders` is dropped from the record, because its
-    // object now has the deletion policy `Retain`.
-    assert_eq!(first.notes, names(&["gone"]));
+    // Only the topic `gone` stays on the list of topics to delete. `orders` is dropped from that
+    // list, because its `RocketTopic` now has the deletion policy `Retain`.
+    assert_eq!(first.noted_names, names(&["gone"]));
     let deletion = PlannedMetadataDeletion {
         name: "gone".to_owned(),
         brokers: vec!["broker-0".to_owned()],
@@ -285,8 +286,9 @@ fn a_leaving_group_gets_no_new_topics_and_a_later_group_no_ordered_topic() {
         changes
     };
 
-    // The topics that already exist on the leaving broker group are still updated from their
-    // objects. Otherwise stale settings could be copied from that group.
+    // A broker group that is leaving gets no new topics, but its existing topics are still updated
+    // from their `RocketTopic` objects. Otherwise stale settings could be copied from that group to
+    // other groups.
     assert_eq!(
         now(&brokers),
         ["broker-0 orders", "broker-1 orders", "broker-2 orders"]
@@ -434,7 +436,7 @@ fn consumer_groups_have_the_names_of_the_protocol() {
     );
 }
 
-/// Checks what the API server rejects, and the message that the user sees.
+/// Checks which objects the API server rejects, and which error message the user sees.
 #[test]
 fn the_crd_rules_reject_invalid_objects() {
     let refused = |spec: Value, old: Option<Value>| -> String {
@@ -490,8 +492,8 @@ fn the_crd_rules_reject_invalid_objects() {
     }
 }
 
-/// An object in the CRD schema that may be empty must be marked as atomic. Otherwise server-side
-/// apply would reject a change from `{a: 1}` to `{}`.
+/// If the CRD schema allows an object to be empty, the schema must mark that object as atomic.
+/// Otherwise server-side apply would reject a change from `{a: 1}` to `{}`.
 #[test]
 fn objects_that_may_be_empty_are_atomic() {
     for crd in crate::api::crds() {

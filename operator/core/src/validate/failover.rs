@@ -10,7 +10,8 @@ use crate::api::{ClusterMode, DataDurability, RocketClusterSpec};
 /// The allowed numbers of name servers in a cluster with failover; the first is the default.
 pub(super) const CONTROLLER_COUNTS: [i32; 2] = [3, 5];
 
-/// Keys of broker.conf that failover sets, or that would contradict the mode.
+/// The keys of broker.conf that users must not set together with failover. Either the operator sets
+/// the key for failover, or the key would contradict the cluster's mode.
 const BROKER_KEYS: [&str; 5] = [
     "totalReplicas",
     "minInSyncReplicas",
@@ -18,7 +19,8 @@ const BROKER_KEYS: [&str; 5] = [
     "allAckInSyncStateSet",
     "storePathBrokerIdentity",
 ];
-/// Keys of namesrv.conf that failover sets.
+/// The keys of namesrv.conf that users must not set together with failover, because the operator
+/// sets them.
 const NAME_SERVER_KEYS: [&str; 6] = [
     "controllerDLegerGroup",
     "controllerDLegerPeers",

@@ -24,7 +24,7 @@ pub(crate) fn default_limit_mib(config: &BTreeMap<String, String>) -> u64 {
     (budget.max(ring) * LIMIT_PER_BUDGET).max(MIN_DEFAULT_LIMIT_MIB)
 }
 
-/// Rejects a memory limit that does not exceed the memory which `config` reserves
+/// Rejects a broker's memory limit if it is not larger than the memory that `config` reserves
 /// (`memoryBudgetBytes` plus `tailRingBytes`). A broker with such a limit would start normally. It
 /// would run out of memory only later, under load, when a rollback no longer helps.
 pub(super) fn check(
@@ -33,25 +33,10 @@ pub(super) fn check(
     problems: &mut SpecFieldErrors,
 ) {
     let reserved: u64 = reserved_mib(config).iter().sum();
+    let reserved_bytes = u128::from(reserved) << 20;
 
-    // Collect each pool's memory limit, with the path in the spec that sets the limit. All pools
-    // without their own resources yield the same path, `spec.broker`. Collecting into a `BTreeMap`
-    // below removes these duplicates.
-    let limits = broker
-        .pools_or_default()
-        .into_iter()
-        .enumerate()
-        .filter_map(|(index, pool)| {
-            let (path, resources) = match pool.resources {
-                Some(pool_resources) => (format!("spec.broker.pools[{index}]"), pool_resources),
-                None => ("spec.broker".to_owned(), broker.resources.clone()?),
-            };
-            Some((path, resources.limits?.remove("memory")?.0))
-        });
-
-    for (path, limit) in BTreeMap::from_iter(limits) {
+    for (path, limit) in memory_limits_by_spec_path(broker) {
         // Kubernetes treats a limit of 0 as no limit, so 0 is allowed.
-        let reserved_bytes = u128::from(reserved) << 20;
         if size_bytes(&limit).is_some_and(|bytes| bytes != 0 && bytes <= reserved_bytes) {
             problems.add(
                 format!("{path}.resources.limits.memory"),
@@ -61,4 +46,20 @@ pub(super) fn check(
             );
         }
     }
+}
+
+/// Returns the memory limits of the broker pools. The key is the path of the part of the spec that
+/// sets the limit. All pools that do not set their own resources share the key `spec.broker`.
+fn memory_limits_by_spec_path(broker: &BrokerSpec) -> BTreeMap<String, String> {
+    let pools = broker.pools_or_default().into_iter().enumerate();
+    pools
+        .filter_map(|(index, pool)| {
+            let (path, resources) = match pool.resources {
+                Some(pool_resources) => (format!("spec.broker.pools[{index}]"), pool_resources),
+                None => ("spec.broker".to_owned(), broker.resources.clone()?),
+            };
+            let memory_limit = resources.limits?.remove("memory")?;
+            Some((path, memory_limit.0))
+        })
+        .collect()
 }

@@ -17,9 +17,9 @@ const SLAVE_ID_OFFSET: i64 = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationStage {
-    /// Like [`Self::Following`], but the group has been listed in `takeOver` ever since the group
-    /// was created. That `takeOver` entry is ignored, because it may have been written for an
-    /// earlier cluster.
+    /// Like [`Self::Following`], but `takeOver` has listed the group ever since the group was
+    /// created. That entry in `takeOver` is ignored, because it may be left over from an earlier
+    /// cluster.
     #[default]
     Created,
     /// All brokers of the group are slaves of the old master. The operator has not changed the old
@@ -62,8 +62,8 @@ impl ValidatedBrokerSpec {
                 .ok()
         };
 
-        // Verify the result. If the number was parsed from `name`, the list `names` may give that
-        // group a different name.
+        // Check that the group really has this name. The group's number may have been parsed from
+        // `name`, while the list `names` gives that group a different name.
         let group = listed.map(|(group, _)| group).or_else(numbered)?;
         (self.name(group) == name).then_some(group)
     }

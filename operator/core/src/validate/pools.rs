@@ -21,8 +21,8 @@ pub struct BrokerPool {
     pub name: String,
     pub first_group: i32,
     pub size: Option<String>,
-    /// The pool's own storage class, or else the one in `spec.broker.storage`; `None` is the
-    /// default class.
+    /// The storage class of the pool's volumes. If the pool sets none, this is the class in
+    /// `spec.broker.storage`. `None` selects the default class.
     pub storage_class_name: Option<String>,
     pub pod_settings: PoolPodSettings,
 }
@@ -76,7 +76,7 @@ impl ValidatedBrokerSpec {
         self.groups.insert(group, self.pool(group));
     }
 
-    /// The volumes of a group.
+    /// Returns the storage settings of a broker group, including the overrides of the group's pool.
     pub(crate) fn storage_of(&self, group: i32) -> StorageSpec {
         let pool = self.pool(group);
         StorageSpec {
@@ -87,8 +87,8 @@ impl ValidatedBrokerSpec {
     }
 }
 
-/// Checks `spec.broker.groups`. Returns the number of broker groups for the pool that does not set
-/// its own `groups`.
+/// Validates `spec.broker.groups`, and returns the number of broker groups that it asks for. This
+/// number applies to the pool that does not set its own `groups`.
 fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
     const PATH: &str = "spec.broker.groups";
     let broker = &cluster.spec.broker;
@@ -120,10 +120,12 @@ fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32
 }
 
 /// Validates the broker pools, adds any errors to `problems`, and assigns each broker group to its
-/// pool.
+/// pool. A *pool* is a range of consecutively numbered broker groups that share their storage and
+/// pod settings.
 pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> PoolLayout {
     let broker = &cluster.spec.broker;
-    // A pool without a `groups` count of its own gets this count, from `spec.broker.groups`.
+    // `scaled_count` is the number of groups in a pool that has no `groups` count of its own. It
+    // comes from `spec.broker.groups`.
     let scaled_count = scaled_groups(cluster, problems);
 
     let mut layout = PoolLayout::default();

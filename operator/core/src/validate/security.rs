@@ -18,8 +18,9 @@ pub struct SecuritySettings {
     pub requires_client_certificates: bool,
 }
 
-/// Which generations (`brokersPasswordRenewal`) of the password for requests between brokers are in
-/// use. Each generation has its own user, because a user can have only one password.
+/// The state of a rotation of the password with which brokers sign their requests to each other. It
+/// says which generations (`brokersPasswordRenewal`) of the password are in use. Each generation
+/// has its own user, because a user can have only one password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordRotation {
     /// The generation of the password with which the brokers, the console and the operator sign

@@ -17,15 +17,18 @@ pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
     let spec = &cluster.spec;
     let tenants = &cluster.spec.tenants;
 
-    // The names that must not start with a tenant's prefix: the cluster and the broker groups,
-    // because brokers have topics with these names, and the internal user.
+    // Collect the names that must not start with a tenant's prefix: the name of the cluster, the
+    // names of the broker groups, and the name of the internal user. The first two are reserved
+    // because brokers have topics with these names.
     //
-    // Group names and user names end in `-NUMBER`, and a tenant's prefix ends with a hyphen. The
-    // number therefore does not affect the match, and one example of each name is enough.
+    // The names of groups and of the internal user end in `-NUMBER`. A tenant's prefix ends with a
+    // hyphen, so the number does not affect the match. One example of each name is therefore
+    // enough.
+    let example_generation = 2; // The first generation of the internal user has no number.
     let reserved_names = [
         spec.cluster_name.clone().unwrap_or(cluster.name_any()),
         format!("{}-0", spec.broker.name_prefix),
-        internal_username(2),
+        internal_username(example_generation),
     ];
 
     let find_conflict = |index: usize, tenant: &TenantSpec| {

@@ -30,8 +30,8 @@ fn problems(cluster: &RocketCluster) -> String {
         .unwrap_or_else(|invalid| invalid.to_string())
 }
 
-/// Returns the errors of the CEL rules. This avoids `validate_cel`, which spends most of its time
-/// rebuilding the schema.
+/// Returns the errors that the CEL rules report. This function does not call `validate_cel`,
+/// because `validate_cel` spends most of its time rebuilding the schema.
 fn cel_errors(new: &RocketCluster, old: Option<&RocketCluster>) -> String {
     static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
         let schema = RocketCluster::crd().spec.versions.remove(0).schema.unwrap();
@@ -564,8 +564,8 @@ fn failover_needs_slaves_a_majority_of_name_servers_and_its_keys() {
     let refusal = |mode: &str, broker: Value, name_server: Value| {
         let object = cluster(json!({"mode": mode, "broker": broker, "nameServer": name_server}));
         let refusal = problems(&object);
-        // The CEL rules on the API server cannot check config keys, so skip the comparison for
-        // errors about a key.
+        // The CEL rules cannot check config keys. So if `validate` complains about a config key, do
+        // not expect the CEL rules to agree.
         if !refusal.contains("belongs to") {
             assert_eq!(cel(&object).is_empty(), refusal.is_empty(), "{refusal}");
         }

@@ -53,12 +53,13 @@ pub(super) async fn read(
     Ok(table)
 }
 
-/// Creates or changes a user. `before` is the user as the broker has it, or `None` for a new one.
-/// New permissions are granted before old ones are revoked.
+/// Creates or changes a user, so that the broker has the account `after`. `before` is the account
+/// that the broker has now, or `None` for a new user. New permissions are granted before old ones
+/// are revoked.
 ///
-/// If the broker refuses the password or the new permissions, the quota is still set and the old
-/// permissions are still revoked. Otherwise a tenant could keep rights that it is no longer allowed
-/// to have. The first refusal is returned at the end.
+/// If the broker refuses the password or the new permissions, this function still sets the quota
+/// and revokes the old permissions. Otherwise a tenant could keep rights that it is no longer
+/// allowed to have. The first refusal is returned at the end.
 pub(super) async fn write(
     admin: &AdminClient,
     broker: &str,
@@ -69,7 +70,7 @@ pub(super) async fn write(
         admin.create_user(broker, &after.info).await?;
     }
 
-    let mut refusal = None;
+    let mut first_refusal = None;
     // Update even a user that was just created, because Apache's brokers ignore the user's status
     // in a create request.
     if before.is_none_or(|before| before.info != after.info) {
@@ -79,7 +80,9 @@ pub(super) async fn write(
             quota: Some(after.info.quota.unwrap_or_default()),
             ..after.info.clone()
         };
-        if is_refused(admin.update_user(broker, &info).await, &mut refusal)? {
+        let update_result = admin.update_user(broker, &info).await;
+        let is_refused = record_if_refused(update_result, &mut first_refusal)?;
+        if is_refused {
             // The broker may have refused the update because of the password, so retry with only
             // the other fields.
             info.password = None;
@@ -87,8 +90,8 @@ pub(super) async fn write(
         }
     }
 
-    write_permissions(admin, broker, before, after, &mut refusal).await?;
-    refusal.map_or(Ok(()), Err)
+    write_permissions(admin, broker, before, after, &mut first_refusal).await?;
+    first_refusal.map_or(Ok(()), Err)
 }
 
 /// Changes a user's permissions from those of `before` to those of `after`: first grants the new
@@ -107,10 +110,12 @@ async fn write_permissions(
     let new_entries = &after.permissions;
     let mut old_entries = before.map_or(&[][..], |before| &before.permissions);
 
-    // The only way to delete a user's default policy is to revoke all permissions of the user.
-    // After that, no old entry is left, so all desired entries are granted below.
+    // A user may have a *default policy*, a second list of entries that the operator does not
+    // manage. The only way to delete it is to revoke all permissions of the user. After that, no
+    // old entry is left, so all desired entries are granted below.
     if before.is_some_and(|before| before.has_default_policy) && !after.has_default_policy {
-        admin.revoke(broker, &subject, None).await?;
+        let all_resources = None;
+        admin.revoke(broker, &subject, all_resources).await?;
         old_entries = &[];
     }
 
@@ -120,7 +125,7 @@ async fn write_permissions(
         .filter(|e| !old_entries.contains(e))
         .cloned()
         .collect();
-    let mut is_granted = true;
+    let mut is_grant_refused = false;
     if !added_entries.is_empty() {
         let acl = AclInfo {
             subject: Some(subject.clone()),
@@ -129,21 +134,22 @@ async fn write_permissions(
                 policy_type: None,
             }],
         };
-        is_granted = !is_refused(admin.grant(broker, &acl).await, first_refusal)?;
+        let grant_result = admin.grant(broker, &acl).await;
+        is_grant_refused = record_if_refused(grant_result, first_refusal)?;
     }
 
-    // Revoke the obsolete entries. A revocation deletes whichever entry a resource has now. So
-    // after a successful grant, skip every resource that has a new entry.
+    // Revoke the obsolete entries.
     for old_entry in old_entries {
-        let is_kept = if is_granted {
+        let is_kept = if is_grant_refused {
+            // The broker still has the old entries. Keep those that are still desired. Also keep
+            // every "Deny" entry, because the entry that was to replace it may have been refused.
+            new_entries.contains(old_entry) || old_entry.decision == "Deny"
+        } else {
+            // The new entries have replaced the old entries of the same resources. Revoking such a
+            // resource would delete its new entry, so leave it alone.
             new_entries
                 .iter()
                 .any(|new_entry| new_entry.resource == old_entry.resource)
-        } else {
-            // The grant was refused, so the broker still has the old entries. Keep those that are
-            // still desired. Also keep every "Deny" entry, because its replacement may be among the
-            // refused entries.
-            new_entries.contains(old_entry) || old_entry.decision == "Deny"
         };
         if !is_kept {
             admin
@@ -154,9 +160,9 @@ async fn write_permissions(
     Ok(())
 }
 
-/// Returns whether `result` is a refusal by the broker. The refusal is stored in `first_refusal`,
-/// unless an earlier one is already there. Other errors are propagated.
-fn is_refused(result: Result<()>, first_refusal: &mut Option<AdminError>) -> Result<bool> {
+/// Returns whether the broker refused the request whose outcome is `result`. The refusal is stored
+/// in `first_refusal`, unless an earlier one is already there. Other errors are propagated.
+fn record_if_refused(result: Result<()>, first_refusal: &mut Option<AdminError>) -> Result<bool> {
     match result {
         Err(refusal @ AdminError::Refused { .. }) => {
             first_refusal.get_or_insert(refusal);

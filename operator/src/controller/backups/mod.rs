@@ -27,7 +27,7 @@ use crate::error::{Error, KubeResultExt, is_not_found};
 
 /// The interval at which the sidecars are polled while a backup is being made.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time until the next reconcile of a backup that waits for the user.
+/// The time until the next reconcile of a backup that is blocked until the user acts.
 const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum time until the next reconcile of a backup that has an expiry time.
 const MAX_REQUEUE_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -104,9 +104,9 @@ pub async fn reconcile(
     let backup = match &object.0 {
         Ok(backup) => backup,
         Err(backup) => {
-            // Do not report an unreadable object if the backup is completed. The status of a
-            // completed backup is never written again, so the report would stay even after the
-            // object becomes readable.
+            // The RocketBackup cannot be parsed. Report that in its status, unless the backup is
+            // completed. The status of a completed backup is never written again, so the report
+            // would remain even after the object can be parsed again.
             if backup.status["phase"] != serde_json::json!(BackupPhase::Completed) {
                 unreadable::report(&shared.context, &object).await;
             }
@@ -167,8 +167,7 @@ async fn reconcile_backup(
     let status = backups::status_from_progress(backup, &progress, &now());
     write_status(context, backup, &status).await?;
     Ok(match status.phase {
-        // Reconcile again just after the backup expires.
-        Some(BackupPhase::Completed) => requeue_action(&status),
+        Some(BackupPhase::Completed) => requeue_after_expiry(&status),
         _ => Action::requeue(POLL_INTERVAL),
     })
 }
@@ -188,7 +187,8 @@ fn find_targets(
     }
 }
 
-/// Returns the progress of one broker group, with the pod that saves its store.
+/// Returns the backup progress of one broker group, together with the pod that saves the group's
+/// store.
 async fn poll_group(
     shared: &BackupReconcileContext,
     backup: &RocketBackup,
@@ -196,7 +196,8 @@ async fn poll_group(
     status: &RocketBackupStatus,
     target: BackupSourcePod,
 ) -> Result<(BackupSourcePod, BackupProgress), Error> {
-    // A group that has been saved stays saved, even if it has another master now.
+    // If the status already lists the group as saved, do not back it up again, even if the group
+    // has another master now.
     if let Some(saved_group) = status.broker_groups.iter().find(|g| g.name == target.group) {
         let source = BackupSourcePod {
             pod: Some(saved_group.pod.clone()),
@@ -263,7 +264,7 @@ async fn expire(
 ) -> Result<Action, Error> {
     let is_expired = status.expires_at.as_ref().is_some_and(|at| at.0 <= now().0);
     if !is_expired {
-        return Ok(requeue_action(status));
+        return Ok(requeue_after_expiry(status));
     }
 
     let namespace = backup.namespace().unwrap_or_default();
@@ -282,7 +283,7 @@ async fn expire(
 }
 
 /// Schedules the next reconcile of a completed backup for just after it expires.
-fn requeue_action(status: &RocketBackupStatus) -> Action {
+fn requeue_after_expiry(status: &RocketBackupStatus) -> Action {
     let Some(expires_at) = &status.expires_at else {
         return Action::await_change();
     };

@@ -15,7 +15,7 @@ use crate::fixtures::FakeKube;
 #[derive(Default)]
 struct FakeBackupAgents {
     asked: Mutex<BTreeMap<String, Vec<BackupAgentRequest>>>,
-    /// Addresses whose backups are ready.
+    /// The addresses of the sidecars that have finished their backup.
     done: Mutex<Vec<String>>,
 }
 
@@ -111,7 +111,8 @@ async fn a_backup_completes_when_each_master_has_saved_its_store_and_is_deleted_
         (&status["phase"], &status["sizeBytes"]),
         (&json!("Completed"), &json!(2 << 20))
     );
-    // A group whose backup was ready is not asked again.
+    // Once a group's sidecar has finished its backup, the operator does not query that sidecar
+    // again.
     let asked = memory.asked.lock().unwrap().clone();
     assert_eq!(
         (asked["10.0.0.0:10914"].len(), asked["10.0.0.1:10914"].len()),

@@ -24,11 +24,25 @@ fn expires(secret: &SecretData) -> Option<i64> {
     tls::expires(secret.get(CERTIFICATE)?)
 }
 
-/// Whether the certificate in a Secret can be kept: it is not about to expire, and it was issued by
-/// the CA that currently signs.
-pub(in crate::controller) fn is_current(ca: &SecretData, secret: &SecretData, now: i64) -> bool {
+/// Whether the certificate in a Secret can be kept. That is the case if the certificate is not
+/// about to expire, and was issued by the CA that currently signs new certificates.
+pub(in crate::controller) fn is_certificate_current(
+    ca: &SecretData,
+    secret: &SecretData,
+    now: i64,
+) -> bool {
     authority::is_issuer(ca, secret)
         && expires(secret).is_some_and(|expires| !security::needs_renewal(expires, now))
+}
+
+/// Describes `step` as a verb phrase, such as "trust the new CA". In a message, the phrase follows
+/// the words "it can".
+fn action_text(step: CaRenewalStep) -> &'static str {
+    match step {
+        CaRenewalStep::TrustNew => "trust the new CA",
+        CaRenewalStep::SignWithNew => "sign with the new CA",
+        CaRenewalStep::DropOld => "drop the old CA",
+    }
 }
 
 impl SecretReconciler<'_> {
@@ -39,65 +53,75 @@ impl SecretReconciler<'_> {
             .unwrap_or_default()
     }
 
-    /// Creates or updates the servers' TLS Secret `name`, so that it matches the CA. Returns the
-    /// content of the servers' Secret.
+    /// Creates or updates the servers' TLS Secret `server_secret_name`, so that it matches the CA.
+    /// Returns the content of the servers' Secret.
     ///
-    /// The CA has a Secret of its own, which is created too if it is missing. Returns `None` if the
-    /// cluster is paused and one of the two Secrets does not exist.
-    pub(super) async fn own_certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
+    /// The CA has a Secret of its own, which is created too if it is missing. A *renewal* replaces
+    /// the CA in steps. During a renewal, the CA's Secret holds both the old CA and the new CA.
+    ///
+    /// Returns `None` if the cluster is paused and one of the two Secrets does not exist.
+    pub(super) async fn reconcile_server_certificate(
+        &self,
+        server_secret_name: &str,
+    ) -> Result<Option<SecretData>, Error> {
         let cluster = &self.validated.name;
         let now_seconds = now().0.as_second();
-        let to_error = |error: rcgen::Error| unusable(name, &error);
+        let to_error = |error: rcgen::Error| unusable(server_secret_name, &error);
 
         let ca_secret_name = names::ca_secret(cluster);
         let generate_ca =
             || authority::generate(cluster, self.ca_renewal(), now_seconds).map_err(to_error);
-        let Some(mut ca) = self.ensure(&ca_secret_name, TLS, generate_ca).await? else {
+        let Some(mut ca) = self
+            .read_or_create(&ca_secret_name, TLS, generate_ca)
+            .await?
+        else {
             return Ok(None);
         };
         let issue_certificate_from = |ca: &SecretData| {
             security::issue_certificate(self.validated, ca, now_seconds).map_err(to_error)
         };
 
-        // If the servers' Secret is missing, they need a new certificate. If the key of the signing
-        // CA is lost as well, only the new CA of a renewal can issue that certificate. So sign with
-        // the new CA at once, without waiting until all servers trust it.
+        // During a renewal, the old CA normally signs until all servers trust the new CA. But the
+        // old CA cannot sign if its key is lost. If the servers' Secret is missing too, the servers
+        // need a certificate now, and only the new CA can issue one. So switch to the new CA at
+        // once.
         if !authority::can_sign(&ca)
             && !self.validated.paused
-            && read(&self.api, name).await?.is_none()
+            && read(&self.api, server_secret_name).await?.is_none()
         {
             let step = CaRenewalStep::SignWithNew;
             ca = step
                 .apply(cluster, &ca, self.ca_renewal(), now_seconds)
                 .map_err(to_error)?;
-            self.change(&ca_secret_name, &ca).await?;
-            self.report(step).await;
+            self.write_if_ours(&ca_secret_name, &ca).await?;
+            self.publish_renewal_event(step).await;
         }
 
         // Create the servers' Secret if it is missing. An existing Secret is updated only if the
         // operator has created it and the cluster is not paused.
         let Some(current_secret) = self
-            .ensure(name, TLS, || issue_certificate_from(&ca))
+            .read_or_create(server_secret_name, TLS, || issue_certificate_from(&ca))
             .await?
         else {
             return Ok(None);
         };
-        if self.validated.paused || !self.is_ours(name).await? {
+        if self.validated.paused || !self.is_ours(server_secret_name).await? {
             return Ok(Some(current_secret));
         }
 
         // If the CA's Secret was deleted or replaced, it now holds a CA that the servers do not
-        // trust. Start a renewal that moves the servers to that CA.
-        if let Some(adopted) = authority::adopt(&ca, &current_secret, now_seconds) {
-            self.change(&ca_secret_name, &adopted).await?;
-            self.report(CaRenewalStep::TrustNew).await;
-            ca = adopted;
+        // trust. In that case, `adopt` returns new content for the CA's Secret. That content starts
+        // a renewal, which moves the servers to the untrusted CA.
+        if let Some(renewing_ca) = authority::adopt(&ca, &current_secret, now_seconds) {
+            self.write_if_ours(&ca_secret_name, &renewing_ca).await?;
+            self.publish_renewal_event(CaRenewalStep::TrustNew).await;
+            ca = renewing_ca;
         }
 
         // Issue a new certificate if the current certificate expires soon, is from another CA, or
         // lacks the host name of a listener. In any case, update the list of trusted CAs.
         let mut desired_secret = current_secret.clone();
-        let can_keep_certificate = is_current(&ca, &current_secret, now_seconds)
+        let can_keep_certificate = is_certificate_current(&ca, &current_secret, now_seconds)
             && security::covers_listeners(self.validated, &current_secret);
         if authority::can_sign(&ca) && !can_keep_certificate {
             desired_secret.extend(issue_certificate_from(&ca)?);
@@ -105,7 +129,8 @@ impl SecretReconciler<'_> {
         desired_secret.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
 
         if desired_secret != current_secret {
-            self.change(name, &desired_secret).await?;
+            self.write_if_ours(server_secret_name, &desired_secret)
+                .await?;
             self.has_changed_certificate.store(true, Ordering::Relaxed);
         }
         Ok(Some(desired_secret))
@@ -115,7 +140,7 @@ impl SecretReconciler<'_> {
     /// The three steps are: trust the new CA, sign with the new CA, and drop the old CA.
     pub(super) async fn renew_authority(
         &self,
-        identity: &OperatorClientCredentials,
+        credentials: &OperatorClientCredentials,
         observed: &ObservedCluster,
     ) -> Result<(), Error> {
         let namespace = &self.validated.namespace;
@@ -126,12 +151,12 @@ impl SecretReconciler<'_> {
         // Other changes of the TLS settings have to finish before a renewal. The settings are
         // settled when the servers use the operator's own Secret, verify their peers, and no longer
         // trust the CA of another Secret.
-        let is_settled = effective_security(self.validated, observed)
+        let are_tls_settings_settled = effective_security(self.validated, observed)
             .tls
             .is_some_and(|tls| {
                 tls.secret == tls_secret_name && tls.verifies_peers && tls.extra_ca.is_none()
             });
-        if !is_settled || self.validated.paused {
+        if !are_tls_settings_settled || self.validated.paused {
             return Ok(());
         }
 
@@ -144,9 +169,10 @@ impl SecretReconciler<'_> {
         let (step, due_at) = CaRenewalStep::next(&ca, ca_expires_at, renewal_spec);
         let wait_seconds = u64::try_from(due_at - now_seconds).unwrap_or(0);
 
-        // The operator caches a snapshot of the cluster's objects for `MAX_AGE`. When the snapshot
-        // expires, this function runs again. So a step that is due later than that needs no
-        // attention yet. Neither does a Secret that the operator has not created.
+        // This function runs only when the operator reads a new snapshot of the cluster's objects.
+        // The operator does so at least every `MAX_AGE`, so a later call can take a step that is
+        // more than `MAX_AGE` away. Also return if the operator has not created the servers'
+        // Secret, because such a Secret is never renewed.
         if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&tls_secret_name).await? {
             return Ok(());
         }
@@ -161,9 +187,9 @@ impl SecretReconciler<'_> {
             return Ok(());
         }
 
-        // Try the step out: issue a certificate from the renewed CA, and connect to every server
-        // with that certificate. A server that cannot be reached has not loaded the previous step
-        // yet.
+        // Test the step before storing it: issue a certificate from the renewed CA, and connect to
+        // every server with that certificate. If a connection fails, assume that the server has not
+        // loaded the previous step yet, and leave this step to a later call.
         let to_error = |error: rcgen::Error| unusable(&ca_secret_name, &error);
         let renewed_ca = step
             .apply(cluster, &ca, renewal_spec, now_seconds)
@@ -172,15 +198,11 @@ impl SecretReconciler<'_> {
             security::issue_certificate(self.validated, &renewed_ca, now_seconds)
                 .map_err(to_error)?;
         let trial_credentials = OperatorClientCredentials {
-            user: identity.user.clone(),
+            user: credentials.user.clone(),
             tls: Some(pem_bundle(trial_certificate)),
         };
         if let Some(pod) = self.unreachable_pod(&trial_credentials, observed).await? {
-            let action = match step {
-                CaRenewalStep::TrustNew => "trust the new CA",
-                CaRenewalStep::SignWithNew => "sign with the new CA",
-                CaRenewalStep::DropOld => "drop the old CA",
-            };
+            let action = action_text(step);
             tracing::info!(
                 namespace,
                 cluster,
@@ -190,9 +212,11 @@ impl SecretReconciler<'_> {
         }
 
         // Store the renewed CA, and update the servers' Secret from it.
-        self.change(&ca_secret_name, &renewed_ca).await?;
-        self.report(step).await;
-        self.own_certificate(&tls_secret_name).await.map(drop)
+        self.write_if_ours(&ca_secret_name, &renewed_ca).await?;
+        self.publish_renewal_event(step).await;
+        self.reconcile_server_certificate(&tls_secret_name)
+            .await
+            .map(drop)
     }
 
     /// Returns a ready pod whose server cannot be reached with the `trial` credentials. Such a pod
@@ -215,7 +239,7 @@ impl SecretReconciler<'_> {
     }
 
     /// Publishes an event about a renewal step that was taken.
-    async fn report(&self, step: CaRenewalStep) {
+    async fn publish_renewal_event(&self, step: CaRenewalStep) {
         let cluster_ref = reference(self.cluster);
         self.context
             .record_event(

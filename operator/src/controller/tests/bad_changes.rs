@@ -90,8 +90,8 @@ async fn a_rollback_completes_whenever_the_operator_dies() {
         let fake = FakeKube::from(good.state().clone());
         fake.user_applies("demo", single_master("1", json!({"endsTheStart": true})));
         let context = fake.context();
-        // The first reconcile of an operator process applies all objects. Run it before scheduling
-        // the crash, so that its calls are not counted.
+        // The first reconcile of an operator process applies all objects. Run that reconcile before
+        // scheduling the crash, so that its API calls do not count toward `call`.
         reconcile_times(&fake, &context, 1).await;
         fake.crash_after(call, when);
         converge(&fake, &context, "demo").await;

@@ -1,4 +1,4 @@
-//! No step of the operator completes a deletion that the spec does not ask for.
+//! Tests that the operator never completes a deletion that the spec does not ask for.
 
 use super::nodes::reconcile_times;
 use super::scaling::unread;
@@ -10,7 +10,8 @@ const RESTART: &str = "rocketcluster.io/restart";
 /// pod.
 const ROUNDS: usize = 16;
 
-/// One name server and one group, with the fields of these merge patches.
+/// Returns a spec with one name server and one broker group, after applying the merge `patches` to
+/// it.
 fn spec(mode: &str, patches: &[&Value]) -> Value {
     let storage = json!({"size": "1Gi"});
     let mut spec = json!({"mode": mode, "nameServer": {"replicas": 1, "storage": storage},
@@ -49,9 +50,9 @@ pub(super) fn save_volume(fake: &FakeKube, message: &str) -> bool {
     true
 }
 
-/// Deletes the claims of these pods, and then makes a change that would terminate one of the pods.
-/// Checks that the pods keep running until an administrator has saved their volumes, and that the
-/// change is applied only after that.
+/// Deletes the volume claims of `pods`, and then makes a change that would terminate one of these
+/// pods. Checks that the pods keep running until an administrator has saved their volumes, and that
+/// the change is applied only after that.
 async fn stay_until_saved(spec: Value, pods: &[&str], change: impl Fn(&FakeKube)) {
     let (fake, context) = running(spec.clone()).await;
     let pods = Vec::from_iter(pods.iter().map(|pod| format!("demo-{pod}")));
@@ -199,7 +200,8 @@ async fn needed_replicas_stay_when_their_stateful_set_is_recreated() {
     };
     let (fake, context) = running(spec("2m-2s-async", &[&replicas(3)])).await;
     let size = || fake.get("statefulsets", "demo-broker-0").unwrap()["spec"]["replicas"].take();
-    // The remaining slave lags, so the other slave has the only complete copy.
+    // The group is about to be scaled in. The slave that will remain lags behind, so the slave that
+    // will be removed is the only slave with a complete copy of the log.
     fake.state()
         .lag
         .insert("demo-broker-0-1".to_owned(), 1 << 40);
@@ -222,7 +224,7 @@ async fn a_pod_that_keeps_a_claim_holds_no_other_group_back() {
     fake.user_applies("demo", spec("multi-master", &[&two, &needs_restart()]));
     reconcile_times(&fake, &context, ROUNDS).await;
     assert_eq!(restarts(&fake), ["demo-broker-1-0"]);
-    // The user abandons the volume.
+    // The user gives up the volume by deleting the pod that still uses it.
     fake.remove("pods", "demo-broker-0-0");
     converge(&fake, &context, "demo").await;
     assert_eq!(condition(&fake, "demo", "Degraded").0, "False");
@@ -287,8 +289,9 @@ async fn a_scale_in_resumes_draining_when_the_cluster_is_recreated() {
 
         fake.user_applies("demo", one.clone());
         if rounds == 0 {
-            // Without earlier reconciles, the broker group still accepts sends. The operator closes
-            // it for sends only after its master has reported that it has no ordered topics.
+            // No reconcile has run since the scale-in was requested, so the broker group to be
+            // removed still accepts sends. The operator closes the group for sends only after the
+            // group's master has reported that it has no ordered topics.
             reconcile_times(&fake, &context, 3).await;
         }
         for _ in 0..8 {
@@ -316,7 +319,8 @@ async fn the_kept_volumes_of_a_removed_group_do_not_bring_it_back() {
     reconcile_times(&fake, &context, 1).await;
     assert_eq!(fake.get("statefulsets", "demo-broker-1"), None);
 
-    // Once the group is added again, its volumes are taken into account again.
+    // Add the removed broker group again. From then on, its volumes no longer count as those of a
+    // removed group, so they do bring the group back after the cluster is recreated.
     fake.user_applies("demo", scaled(2, "Retain", "Retain"));
     converge(&fake, &context, "demo").await;
     delete_cluster(&fake);

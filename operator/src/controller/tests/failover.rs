@@ -36,8 +36,8 @@ async fn lose(fake: &FakeKube, context: &Arc<ReconcileContext>, pod: &str) {
     reconcile_once(fake, context, "demo").await.unwrap();
 }
 
-/// Backdates every wait in the cluster's status by 15 s and reconciles once. Returns the reason and
-/// message of the condition `Degraded`.
+/// Moves the start time of every wait in the cluster's status 15 s into the past, and reconciles
+/// once. Returns the reason and message of the condition `Degraded`.
 async fn degraded_later(fake: &FakeKube, context: &Arc<ReconcileContext>) -> (String, String) {
     let since = status::now().0 - Duration::from_secs(15);
     fake.edit("rocketclusters", "demo", |cluster| {
@@ -87,8 +87,8 @@ async fn failover_is_turned_on_and_off_group_by_group() {
         ]
     );
     assert_eq!(fake.normalized_objects(), before);
-    // Enable failover again. The in-sync sets that remain from the last time it was enabled must be
-    // ignored.
+    // Enable failover again. The in-sync sets from the last time that failover was enabled still
+    // exist, and must be ignored.
     change(&fake, &context, spec(2, json!({}))).await;
     assert_eq!(group_status(&fake)["lastElection"]["reason"], "Created");
 }
@@ -332,7 +332,8 @@ async fn a_service_is_lent_only_to_the_member_that_was_watched() {
         service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"].take()
     };
 
-    // Swap the IPs of two pods, so that the leader of the other group gets the IP of a follower.
+    // Swap the IPs of two pods. The leader of group 1 then has the former IP of a follower of group
+    // 0.
     let pods = ["demo-broker-0-1", "demo-broker-1-0"];
     let ips = pods.map(|pod| fake.get("pods", pod).unwrap()["status"]["podIP"].take());
     for (pod, ip) in pods.into_iter().zip(ips.into_iter().rev()) {

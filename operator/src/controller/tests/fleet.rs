@@ -1,5 +1,5 @@
-//! Tests with many clusters at once. Idle clusters cost nothing, and an unreachable cluster does
-//! not delay the others.
+//! Tests with many clusters at once. Idle clusters must cause almost no API requests, and an
+//! unreachable cluster must not delay the others.
 
 use super::*;
 
@@ -49,9 +49,9 @@ async fn an_idle_cluster_is_neither_read_nor_written() {
     assert!(fake.state().reads > before);
 }
 
-/// In an hour without changes, only a few reconciles read a cluster's objects. This test runs only
-/// those reconciles, because `an_idle_cluster_is_neither_read_nor_written` shows that the others
-/// cost nothing. Set `CLUSTERS=500` to test 500 clusters.
+/// In an hour without changes, only a few reconciles read a cluster's objects from the API server.
+/// This test runs only those reconciles. The others make no requests, as
+/// `an_idle_cluster_is_neither_read_nor_written` shows. Set `CLUSTERS=500` to test 500 clusters.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_idle_clusters_cost_less_than_a_request_a_second() {
     let clusters: u32 = std::env::var("CLUSTERS")

@@ -140,8 +140,8 @@ async fn a_master_that_was_read_only_before_keeps_its_timer_messages() {
 async fn a_takeover_survives_a_crash_after_any_write() {
     let start = following().await;
     start.user_applies("demo", spec(&NAMES[..1]));
-    // A new operator process applies all objects in each reconcile, which makes many writes. So
-    // simulate a crash only after every 13th call, not after each one.
+    // Each reconcile runs in a new operator process, which applies all objects and so makes many
+    // API calls. Testing a crash after each call would be slow, so test only every 13th call.
     for calls in (1..120).step_by(13) {
         let fake = FakeKube::default();
         *fake.state() = start.state().clone();
@@ -253,8 +253,8 @@ async fn a_copy_without_the_oldest_messages_takes_over_only_after_a_rebuild() {
         rounds(&fake, 11).await;
         assert_eq!(first_row(&fake)["step"], "TakenOver");
 
-        // After the takeover, retention may delete log files that the old master still has, without
-        // making the cluster degraded.
+        // After the takeover, retention may delete log files that the old master still has. That
+        // must not make the cluster degraded.
         delete_oldest_file(&fake, pod);
         converge(&fake, &fake.context(), "demo").await;
         assert_eq!(condition(&fake, "demo", "Degraded").0, "False");

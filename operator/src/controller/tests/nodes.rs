@@ -1,4 +1,4 @@
-//! Nodes are drained, or lost with their volumes.
+//! Tests in which nodes are drained, or are lost together with their volumes.
 
 use super::*;
 
@@ -117,7 +117,8 @@ async fn one_command_heals_broker_and_name_server_of_a_lost_node() {
         kept.remove(&format!("data-{broker}"));
         fake.lose_node_of(&[broker, "demo-namesrv-1"]);
 
-        // A change that waits for the lost pods must not block their repair.
+        // Change the spec. The rollout of this change waits for the lost pods, but must not block
+        // the repair of those pods.
         let mut changed = spec.clone();
         changed["broker"]["config"]["flushDiskType"] = json!("SYNC_FLUSH");
         fake.user_applies("demo", changed);

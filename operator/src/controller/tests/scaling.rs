@@ -265,8 +265,8 @@ async fn a_group_without_its_master_is_reported_until_the_user_declares_it_lost(
     backdate_absence(&fake, last);
     reconcile_once(&fake, &context, "demo").await.unwrap();
 
-    // From the user's point of view this is a scale-in and not a deletion, so the volumes are
-    // retained.
+    // The operator is going to delete the StatefulSet. But the user has asked for a scale-in, not
+    // for a deletion, so the volumes are retained.
     let set = fake.get("statefulsets", last).unwrap();
     let policy = &set["spec"]["persistentVolumeClaimRetentionPolicy"];
     assert_eq!(policy["whenDeleted"], "Retain");

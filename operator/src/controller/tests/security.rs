@@ -62,7 +62,7 @@ async fn passwords_and_keys_are_generated_once_and_stored_only_in_secrets() {
         }
     }
 
-    // Neither a lost status nor a new operator process changes the Secrets.
+    // The Secrets must stay the same when the cluster's status is lost or the operator restarts.
     fake.edit("rocketclusters", "demo", |o| {
         o["status"] = operator_core::api::initial_status();
     });
@@ -87,7 +87,7 @@ async fn an_existing_admin_secret_provides_the_initial_user() {
     let first = secret(&fake, "demo-rocketmq-internal")["initAuthenticationUser"].clone();
     assert_eq!(first, r#"{"password":"secret!","username":"boss"}"#);
 
-    // `echo secret | base64` adds a line break.
+    // The password ends with a line break, as it does when a user runs `echo secret | base64`.
     fake.edit("secrets", "demo-rocketmq-admin", |o| {
         o["data"]["password"] = json!("c2VjcmV0Cg==");
     });
@@ -153,7 +153,8 @@ async fn brokers_get_a_new_password_one_pod_at_a_time() {
     assert_eq!((state.worst, state.violations.len()), (1, 0));
     for ((plural, _, name), pod) in &state.objects {
         if plural == "pods" {
-            // The old password is no longer known, so no pod may refer to its Secret.
+            // The old password is no longer known, so no pod may still refer to the Secret that
+            // held it.
             let text = pod["spec"]["containers"][0].to_string();
             assert!(!text.contains("-internal\""), "{name}: {text}");
         }
@@ -198,7 +199,8 @@ fn enforcing(secret: Option<&str>) -> Value {
     secure(&json!({"requireClientCertificates": true, "secretRef": secret}))
 }
 
-/// A TLS Secret with its own CA, as the operator creates it for another cluster.
+/// Returns a TLS Secret that is signed by a different CA, like the Secret that the operator would
+/// create for another cluster.
 pub(super) async fn tls_secret(name: &str) -> Value {
     let (other, _) = running(json!({"mode": "single-master", "security": {"tls": {}}})).await;
     let data = other.get("secrets", "demo-rocketmq-tls").unwrap()["data"].take();
@@ -336,8 +338,8 @@ async fn ca_renewal_needs_no_restart_however_it_is_triggered_or_interrupted() {
         }
 
         versions.dedup();
-        // Servers receive a changed Secret at different times, so consecutive versions must accept
-        // each other.
+        // Servers receive a changed Secret at different times. So a server with one version of the
+        // Secret must accept a server with the next version, and vice versa.
         for pair in versions.windows(2) {
             assert!(
                 accepts(&pair[0], &pair[1]) && accepts(&pair[1], &pair[0]),
@@ -403,7 +405,8 @@ async fn a_missing_permission_for_secrets_stalls_this_generation_and_names_the_r
     let (fake, context) = running(json!({"mode": "2m-2s-async"})).await;
     fake.state().forbidden.insert("secrets");
     fake.user_applies("demo", secure(&json!({})));
-    // This reconcile writes the default number of groups, which starts a new generation.
+    // This reconcile writes the default number of groups into the spec, which increments the
+    // RocketCluster's generation.
     reconcile_once(&fake, &context, "demo").await.unwrap_err();
     for _ in 0..2 {
         reconcile_once(&fake, &context, "demo").await.unwrap_err();

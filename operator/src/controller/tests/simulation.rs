@@ -1,7 +1,13 @@
 //! Many short runs from random seeds. In each run, users change a running cluster while the
-//! operator is disturbed. The operator's process dies before or after any call, calls fail or lose
-//! their responses, the watch is late, and the rest of Kubernetes acts between two calls. Every run
-//! must end in the same state as an undisturbed run, and no pod may be restarted out of turn.
+//! operator is disturbed by faults:
+//!
+//! - The operator's process dies before or after any call.
+//! - Calls fail or lose their responses.
+//! - Watch events arrive late.
+//! - The rest of Kubernetes acts between two calls.
+//!
+//! Every run must end in the same state as an undisturbed run, and no pod may be restarted out of
+//! turn.
 //!
 //! `SIMULATION_SEEDS=from..to` selects other seeds.
 
@@ -168,8 +174,9 @@ async fn one_run(family: &[ReferenceCluster], dice: &mut Rng) -> Result<(), Stri
     }
 }
 
-/// Simulates a user who withdraws the remaining requests to rebuild a pod on an empty volume. Fails
-/// if such a request remains for a pod that is not a name server, a master or a leader.
+/// Simulates a user who withdraws the remaining requests to rebuild a pod on an empty volume. The
+/// operator may leave such a request unfulfilled only for a name server, a master or a leader. So
+/// this function fails if a request remains for any other pod.
 fn withdraw_refused(fake: &FakeKube) -> Result<(), String> {
     for pod in fake.names("pods") {
         let mut asked = Value::Null;

@@ -29,7 +29,7 @@ async fn reconcile_all(fake: &FakeKube, context: &Arc<ReconcileContext>) {
 #[tokio::test(start_paused = true)]
 async fn no_controller_writes_while_offsets_and_lags_move() {
     let listener = json!({"name": "vpn", "type": "ClusterIP"});
-    // A slave either keeps up or stays far behind.
+    // Test each mode with replicas that keep up, and one mode with a slave that stays far behind.
     for (mode, failover, least_lag) in [
         ("2m-2s-sync", None, 0),
         ("2m-2s-sync", Some(json!({})), 0),

@@ -20,7 +20,8 @@ use crate::controller::unreadable::DeserializeGuard;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct MetadataSetKey {
     pub(super) kind: MetadataResourceKind,
-    /// The cluster's namespace. The objects of tenants are in other namespaces.
+    /// The Kubernetes namespace of the RocketCluster. The objects of the set may be in other
+    /// namespaces, if they belong to tenants.
     pub(super) namespace: String,
     pub(super) cluster: String,
 }
@@ -34,41 +35,47 @@ type RowKey = (String, (String, String));
 #[derive(Default)]
 struct MetadataSet {
     objects: BTreeMap<RowKey, DesiredMetadata>,
-    /// The RocketMQ names whose objects were created, changed or deleted since the last pass.
-    changed: BTreeSet<String>,
+    /// The names in RocketMQ of the objects that were created, changed or deleted since the last
+    /// reconcile pass.
+    changed_names: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
-    /// Whether the next pass must ignore the checkpoint. This also applies to a checkpoint that a
-    /// running pass has yet to store.
+    /// Whether the next reconcile pass must examine all objects and ignore the checkpoint of the
+    /// previous pass. If a pass is still running, the checkpoint that it stores later is ignored
+    /// too.
     needs_full_pass: bool,
 }
 
 #[derive(Default)]
 struct MetadataIndex {
-    /// Whether each watch has delivered its first list. The key is the kind and the namespace,
-    /// where `None` means all namespaces.
-    watches: HashMap<(MetadataResourceKind, Option<String>), bool>,
+    /// Whether each watch has delivered its initial list of objects. A watch is identified by the
+    /// kind and the namespace that it watches. A namespace of `None` means all namespaces.
+    has_listed_by_watch: HashMap<(MetadataResourceKind, Option<String>), bool>,
     /// For each object: the set that it belongs to, and its name in RocketMQ.
-    places: HashMap<ObjectKey, (MetadataSetKey, String)>,
+    set_and_name_by_object: HashMap<ObjectKey, (MetadataSetKey, String)>,
     sets: HashMap<MetadataSetKey, MetadataSet>,
 }
 
 impl MetadataIndex {
     fn has_watch(&self, kind: MetadataResourceKind) -> bool {
-        self.watches.keys().any(|(watched, _)| *watched == kind)
+        self.has_listed_by_watch
+            .keys()
+            .any(|(watched, _)| *watched == kind)
     }
 
     fn is_loading(&self, kind: MetadataResourceKind, namespace: &str) -> bool {
-        let is_listed = |scope| self.watches.get(&(kind, scope)).copied();
+        let is_listed = |scope| self.has_listed_by_watch.get(&(kind, scope)).copied();
         is_listed(None).or_else(|| is_listed(Some(namespace.to_owned()))) == Some(false)
     }
 
-    /// Updates the cache entry of one Kubernetes object. `new_entry` holds the key of the set to
-    /// which the object now belongs, and the object's declaration. It is `None` if the object is to
-    /// be removed.
+    /// Updates the cache entry of one Kubernetes object, which declares a topic, consumer group or
+    /// user. The cache groups the objects into *sets*, one for each cluster and kind.
     ///
-    /// Marks the object's old and new name in RocketMQ as changed. Returns the keys of the sets
-    /// that the object has left or entered.
-    fn put(
+    /// `new_entry` holds the key of the object's current set, and the object's declaration. It is
+    /// `None` if the object is to be removed.
+    ///
+    /// Marks the object's old and new name in RocketMQ as changed, so that the next reconcile
+    /// examines them. Returns the keys of the sets that the object has left or entered.
+    fn update_object(
         &mut self,
         object_key: ObjectKey,
         new_entry: Option<(MetadataSetKey, DesiredMetadata)>,
@@ -84,13 +91,13 @@ impl MetadataIndex {
         // Remove the old entry first, because the object may have moved to another set, or changed
         // its name in RocketMQ.
         let mut changed_sets = Vec::new();
-        if let Some((set_key, rocketmq_name)) = self.places.remove(&object_key) {
+        if let Some((set_key, rocketmq_name)) = self.set_and_name_by_object.remove(&object_key) {
             let set = self.sets.entry(set_key.clone()).or_default();
             let (_, namespace, object_name) = &object_key;
             let namespaced_name = (namespace.clone(), object_name.clone());
             set.objects
                 .remove(&(rocketmq_name.clone(), namespaced_name));
-            set.changed.insert(rocketmq_name);
+            set.changed_names.insert(rocketmq_name);
             changed_sets.push(set_key);
         }
 
@@ -98,8 +105,8 @@ impl MetadataIndex {
             let rocketmq_name = declaration.name.clone();
             let set = self.sets.entry(set_key.clone()).or_default();
             set.objects.insert(row_key(&declaration), declaration);
-            set.changed.insert(rocketmq_name.clone());
-            self.places
+            set.changed_names.insert(rocketmq_name.clone());
+            self.set_and_name_by_object
                 .insert(object_key, (set_key.clone(), rocketmq_name));
             changed_sets.push(set_key);
         }
@@ -111,8 +118,8 @@ fn row_key(declaration: &DesiredMetadata) -> RowKey {
     (declaration.name.clone(), declaration.id())
 }
 
-/// The topics, consumer groups and users that watches have reported. Without watches nothing is
-/// cached.
+/// A cache of the topics, consumer groups and users that watches have reported. The cache is empty
+/// while no watches run.
 #[derive(Default)]
 pub(crate) struct MetadataObjectCache(Mutex<MetadataIndex>);
 
@@ -171,8 +178,9 @@ impl MetadataObjectCache {
         Some(named_objects.filter(is_listed).cloned().collect())
     }
 
-    /// Removes and returns the changed names and the checkpoint. A reconcile that fails stores no
-    /// new checkpoint, so the next one makes a full pass.
+    /// Takes two values out of a set: the names of the objects that have changed, and the
+    /// checkpoint that the previous pass has left. A reconcile that fails stores no new checkpoint,
+    /// so the next reconcile examines all objects.
     pub(super) fn take_changes(
         &self,
         key: &MetadataSetKey,
@@ -182,7 +190,7 @@ impl MetadataObjectCache {
             return Default::default();
         };
 
-        let changed_names = std::mem::take(&mut set.changed);
+        let changed_names = std::mem::take(&mut set.changed_names);
         let mut checkpoint = set.checkpoint.take();
         if set.needs_full_pass {
             set.needs_full_pass = false;
@@ -209,8 +217,9 @@ impl MetadataObjectCache {
         }
     }
 
-    /// Replaces the cached status `from` of an object by `to`, so that the operator's own write is
-    /// not seen as a change when the watch reports it.
+    /// Changes an object's cached status from `old_status` to `new_status`. The operator calls this
+    /// before it writes the new status to Kubernetes. The watch event for that write then matches
+    /// the cache, and so is not seen as a change.
     ///
     /// Returns false if the cached object has changed or disappeared since `object` was read.
     /// Without a watch nothing is cached, and the result is true.
@@ -218,8 +227,8 @@ impl MetadataObjectCache {
         &self,
         key: &MetadataSetKey,
         object: &DesiredMetadata,
-        from: Option<&MetadataResourceStatus>,
-        to: Option<&MetadataResourceStatus>,
+        old_status: Option<&MetadataResourceStatus>,
+        new_status: Option<&MetadataResourceStatus>,
     ) -> bool {
         let index = &mut *self.lock();
         if !index.has_watch(key.kind) {
@@ -227,19 +236,22 @@ impl MetadataObjectCache {
         }
 
         let object_key = (key.kind, object.namespace.clone(), object.object.clone());
-        let cached = index.places.get(&object_key).and_then(|(set_key, name)| {
-            let row = (name.clone(), object.id());
-            index.sets.get_mut(set_key)?.objects.get_mut(&row)
-        });
+        let cached = index
+            .set_and_name_by_object
+            .get(&object_key)
+            .and_then(|(set_key, name)| {
+                let row = (name.clone(), object.id());
+                index.sets.get_mut(set_key)?.objects.get_mut(&row)
+            });
         let Some(cached) = cached else {
             return false;
         };
 
         let is_unchanged = cached.uid == object.uid
             && cached.generation == object.generation
-            && cached.status.as_ref() == from;
+            && cached.status.as_ref() == old_status;
         if is_unchanged {
-            cached.status = to.cloned();
+            cached.status = new_status.cloned();
         }
         is_unchanged
     }
@@ -250,7 +262,7 @@ pub(super) struct MetadataCacheWriter {
     kind: MetadataResourceKind,
     /// The watched namespace, or `None` for all namespaces.
     namespace: Option<String>,
-    /// The objects of the list that is being delivered.
+    /// While the watch delivers a list of all objects, the objects that it has listed so far.
     listed: HashSet<ObjectKey>,
 }
 
@@ -263,7 +275,7 @@ impl MetadataCacheWriter {
         let namespace = namespace.map(str::to_owned);
         cache
             .lock()
-            .watches
+            .has_listed_by_watch
             .insert((kind, namespace.clone()), false);
         Self {
             kind,
@@ -284,15 +296,19 @@ impl MetadataCacheWriter {
         };
 
         match event {
-            Event::Apply(object) => cache.lock().put(key_of(&object), declared(&object)),
-            Event::Delete(object) => cache.lock().put(key_of(&object), None),
+            Event::Apply(object) => cache
+                .lock()
+                .update_object(key_of(&object), set_and_declaration(&object)),
+            Event::Delete(object) => cache.lock().update_object(key_of(&object), None),
             Event::Init => {
                 self.listed.clear();
                 Vec::new()
             }
             Event::InitApply(object) => {
                 self.listed.insert(key_of(&object));
-                cache.lock().put(key_of(&object), declared(&object));
+                cache
+                    .lock()
+                    .update_object(key_of(&object), set_and_declaration(&object));
                 Vec::new()
             }
             Event::InitDone => self.finish_list(&mut cache.lock()),
@@ -303,20 +319,22 @@ impl MetadataCacheWriter {
     /// starts, and again after each interruption.
     ///
     /// Cached objects that are missing from the listing have been deleted, so they are removed from
-    /// `index`. Returns the keys of the sets that need a reconcile. A set holds one cluster's
-    /// objects of one kind.
+    /// `index`.
+    ///
+    /// `index` groups the objects into *sets*, one for each cluster and kind. Returns the keys of
+    /// the sets that need a reconcile.
     fn finish_list(&mut self, index: &mut MetadataIndex) -> Vec<MetadataSetKey> {
         let listed = std::mem::take(&mut self.listed);
         let is_watched = |kind: MetadataResourceKind, namespace: &String| {
-            kind == self.kind
-                && self
-                    .namespace
-                    .as_ref()
-                    .is_none_or(|watched| watched == namespace)
+            let covers_namespace = match &self.namespace {
+                Some(watched_namespace) => watched_namespace == namespace,
+                None => true, // The watch covers all namespaces.
+            };
+            kind == self.kind && covers_namespace
         };
 
         let deleted: Vec<ObjectKey> = index
-            .places
+            .set_and_name_by_object
             .keys()
             .filter(|object| {
                 let (kind, namespace, _) = object;
@@ -325,22 +343,25 @@ impl MetadataCacheWriter {
             .cloned()
             .collect();
         for object in deleted {
-            index.put(object, None);
+            index.update_object(object, None);
         }
 
-        // `watches` records for each watch whether it has completed a listing.
+        // Record that this watch has delivered a listing. Until its first listing, a watch has the
+        // value `false` in `has_listed_by_watch`.
         let watch = (self.kind, self.namespace.clone());
-        let had_completed_listing = index.watches.insert(watch, true);
-        let is_first_listing = had_completed_listing == Some(false);
+        let had_listed_before = index.has_listed_by_watch.insert(watch, true);
+        let is_first_listing = had_listed_before == Some(false);
         if is_first_listing {
-            // A tenant's objects are in another namespace than their cluster. Reconciles have
-            // ignored them while the first listing of that namespace was incomplete. Mark the
-            // listed objects as changed, so that the next reconcile examines them.
-            for (set_key, rocketmq_name) in
-                listed.iter().filter_map(|object| index.places.get(object))
+            // An object may be in another namespace than its cluster. Earlier reconciles have
+            // skipped such an object, because the first listing of the object's namespace was not
+            // complete. So mark the listed objects as changed now, which makes the next reconcile
+            // examine them.
+            for (set_key, rocketmq_name) in listed
+                .iter()
+                .filter_map(|object| index.set_and_name_by_object.get(object))
             {
                 let set = index.sets.entry(set_key.clone()).or_default();
-                set.changed.insert(rocketmq_name.clone());
+                set.changed_names.insert(rocketmq_name.clone());
             }
         }
 
@@ -349,7 +370,9 @@ impl MetadataCacheWriter {
         index
             .sets
             .iter()
-            .filter(|(key, set)| is_watched(key.kind, &key.namespace) || !set.changed.is_empty())
+            .filter(|(key, set)| {
+                is_watched(key.kind, &key.namespace) || !set.changed_names.is_empty()
+            })
             .map(|(key, _)| key.clone())
             .collect()
     }
@@ -360,7 +383,7 @@ impl MetadataCacheWriter {
 ///
 /// Returns `None` if not even a placeholder can be built for the object. Also returns `None` for an
 /// object that is being deleted, which is treated as if it were already gone.
-pub(super) fn declared<K: KubeMetadataResource>(
+pub(super) fn set_and_declaration<K: KubeMetadataResource>(
     object: &DeserializeGuard<K>,
 ) -> Option<(MetadataSetKey, DesiredMetadata)> {
     let (cluster, declaration) = match &object.0 {

@@ -20,14 +20,17 @@ use crate::controller::metadata_record::first_claims;
 use crate::controller::reference;
 use crate::error::Error;
 
-/// Returns those `deletions` whose Kubernetes objects are really gone.
+/// Returns those `deletions` that are safe to carry out. A topic, group or user may be deleted from
+/// the brokers only if no Kubernetes object declares its name any more.
 ///
-/// The deletions were planned from the objects in `planned_from`, which come from a watch that may
-/// lag. So this function lists the objects again from the API server. If it finds a new or changed
-/// object that the plan has not seen, it drops the deletion of that object's RocketMQ name.
+/// `planned_from` holds the objects from which the deletions were planned, in two lists: the
+/// admitted objects and the refused objects. Both lists come from a watch that may lag, so this
+/// function lists the objects again from the API server. An object is *unseen* if its current
+/// version is not in `planned_from`. A deletion is dropped if an unseen object may declare the name
+/// to be deleted.
 ///
-/// It lists the cluster's namespace, and the namespace of each tenant that claims a name in
-/// `deletions`.
+/// Objects may be in the cluster's namespace, or in the namespace of a tenant. `claims` says which
+/// tenant owns a name.
 pub(super) async fn confirmed<K: KubeMetadataResource>(
     context: &ReconcileContext,
     key: &MetadataSetKey,
@@ -45,53 +48,79 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         .map(|object| (&object.uid, object.generation))
         .collect();
 
-    // Returns the RocketMQ names of the listed objects that the plan has not seen. Returns `None`
-    // if a listed object cannot be identified, because that object could have any name.
+    // Returns the names that the unseen objects declare. An object whose name or cluster reference
+    // is unreadable could declare any name. The result is then `Unknown`, which allows no deletion.
     let unseen_names = |listed: ListedMetadataResources| {
-        let unseen = listed
+        if listed.has_unidentified_objects {
+            return UnseenNames::Unknown;
+        }
+        let unseen_objects = listed
             .declared
             .iter()
             .filter(|object| !known_versions.contains(&(&object.uid, object.generation)));
-        (!listed.some_unidentified).then(|| unseen.map(|object| object.name.clone()).collect())
-    };
-
-    // A deletion is confirmed if the unseen names are known and do not include its name. A renewed
-    // account such as `billing@2` is looked up under its user's name, `billing`.
-    let is_confirmed = |planned: &PlannedMetadataDeletion, unseen: &Option<BTreeSet<String>>| {
-        unseen
-            .as_ref()
-            .is_some_and(|names| !names.contains(accounts::split(&planned.name).0))
+        UnseenNames::Known(unseen_objects.map(|object| object.name.clone()).collect())
     };
 
     // Check all deletions against the cluster's own namespace.
     let unseen = unseen_names(list_resources::<K>(context, key, Some(&key.namespace)).await?);
-    deletions.retain(|planned| is_confirmed(planned, &unseen));
+    deletions.retain(|planned| unseen.allows(planned));
 
-    // If a tenant claims a name, check the deletion against the tenant's namespace too. If that
-    // namespace is not watched or cannot be listed, `unseen` stays `None`, which confirms none of
-    // the tenant's deletions.
+    // If a tenant claims a name, check the deletion against the tenant's namespace too.
     let tenant_namespace_of = |planned: &PlannedMetadataDeletion| {
         claims
-            .get(accounts::split(&planned.name).0)
+            .get(declared_name(planned))
             .map(|claim| &claim.namespace)
     };
     for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_namespace_of)) {
-        let mut unseen = None;
-        let watches_all_namespaces = context.namespaces.is_empty();
-        if watches_all_namespaces || context.namespaces.contains(namespace) {
+        let is_watched = context.namespaces.is_empty() // Empty means all namespaces.
+            || context.namespaces.contains(namespace);
+
+        // If the tenant's objects cannot be listed, their names are `Unknown` too.
+        let unseen = if is_watched {
             match list_resources::<K>(context, key, Some(namespace)).await {
-                Ok(listed) => unseen = unseen_names(listed),
+                Ok(listed) => unseen_names(listed),
                 // One tenant's failure must not block the other tenants.
                 Err(error) => {
-                    tracing::warn!(namespace, %error, "cannot list the tenant's objects, so its deletions are postponed")
+                    tracing::warn!(namespace, %error, "cannot list the tenant's objects, so its deletions are postponed");
+                    UnseenNames::Unknown
                 }
             }
-        }
+        } else {
+            UnseenNames::Unknown
+        };
         deletions.retain(|planned| {
-            tenant_namespace_of(planned) != Some(namespace) || is_confirmed(planned, &unseen)
+            let belongs_to_this_tenant = tenant_namespace_of(planned) == Some(namespace);
+            !belongs_to_this_tenant || unseen.allows(planned)
         });
     }
     Ok(deletions)
+}
+
+/// The RocketMQ names that a namespace's *unseen* objects declare. An object is unseen if the plan
+/// was made without the object's current version.
+enum UnseenNames {
+    Known(BTreeSet<String>),
+    /// The names are unknown. Either the namespace was not listed, or it has an unidentified
+    /// object, which could declare any name.
+    Unknown,
+}
+
+impl UnseenNames {
+    /// Whether `deletion` may proceed. It may only if no unseen object can declare the name that is
+    /// to be deleted.
+    fn allows(&self, deletion: &PlannedMetadataDeletion) -> bool {
+        match self {
+            Self::Known(names) => !names.contains(declared_name(deletion)),
+            Self::Unknown => false,
+        }
+    }
+}
+
+/// Returns the name that a Kubernetes object would use to declare the target of `deletion`. A
+/// renewed account such as `billing@2` is declared under its user's name, `billing`.
+fn declared_name(deletion: &PlannedMetadataDeletion) -> &str {
+    let (name, _generation) = accounts::split(&deletion.name);
+    name
 }
 
 /// Whether a broker group that was removed still has volumes.
@@ -109,12 +138,14 @@ pub(super) async fn has_kept_volumes(
 }
 
 /// Deletes a topic, consumer group or user whose Kubernetes object is gone, and publishes an event.
-/// Fails if some broker group could not be queried, so that the deletion is tried again.
-///
-/// `masters` has an entry for each broker group: the address of its master, or an error message.
-///
 /// The deletion is sent to the brokers before the name servers, because a broker that still has a
 /// topic would register that topic again.
+///
+/// `deletion` lists the broker groups that were found to have the name. If some group did not
+/// answer during planning, that list may be incomplete. This function then deletes from the listed
+/// groups and fails, so that the deletion is tried again.
+///
+/// `masters` has an entry for each broker group: the address of its master, or an error message.
 pub(super) async fn delete(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,

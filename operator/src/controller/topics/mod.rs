@@ -5,9 +5,9 @@
 //! objects have the same name, only the oldest takes effect. And brokers accept many changes in one
 //! request.
 //!
-//! A reconcile finds the objects to examine, reads the brokers, and makes a plan. It records the
-//! information that could not be read back from the brokers later. Then it applies the changes and
-//! deletions, and writes the statuses.
+//! A reconcile finds the objects to examine, reads the brokers, and makes a plan. Before it changes
+//! the brokers, it records any information that it could not read back from them later. Then it
+//! applies the changes and deletions, and writes the statuses.
 //!
 //! The objects come from watches (`cache.rs`), so the cost of a reconcile is proportional to what
 //! has changed (`pass.rs`). The objects of tenants are in other namespaces than their cluster.
@@ -64,8 +64,8 @@ use crate::error::{Error, KubeResultExt};
 /// Time until the next reconcile of a cluster without topics and groups. A new object triggers a
 /// reconcile immediately.
 const EMPTY_RESYNC_INTERVAL: Duration = Duration::from_secs(1_800);
-/// The time until the next reconcile of a cluster whose only metadata is its initial user. The
-/// reconcile picks up a changed password in that user's Secret.
+/// The time until the next reconcile of a cluster that has no topics, groups or users other than
+/// its initial user. The reconcile picks up a changed password in that user's Secret.
 const INITIAL_USER_RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// The maximum number of deleted clusters that are handled concurrently. Handling such a cluster
 /// means writing the status of the objects that still refer to it.
@@ -97,10 +97,10 @@ pub async fn run(
     concurrency: u16,
     shutdown: CancellationToken,
 ) {
-    // A scope is one namespace, or `None` for all namespaces. Each scope has its own controller.
-    // But a tenant's object may refer to a cluster in another namespace, so a change of that object
-    // must be forwarded to the cluster's controller. Each controller has an inbox for forwarded
-    // changes.
+    // A *scope* is one namespace, or `None` for all namespaces. Each scope has its own controller.
+    // But an object may refer to a cluster in another namespace. A change of such an object must
+    // reach the controller of the cluster's namespace, so each controller has an inbox for
+    // forwarded changes.
     let mut inbox_senders = HashMap::new();
     let mut inboxes = Vec::new();
     for scope in scopes(namespaces) {
@@ -243,8 +243,10 @@ fn watch<K: KubeMetadataResource>(
         })
 }
 
-/// Yields the clusters whose metadata record has been deleted, and requests a full pass for each of
-/// them. Only a full pass recreates the record. The pass rebuilds the record from the topics in the
+/// Watches the ConfigMaps that hold the clusters' metadata records. When a record is deleted,
+/// requests a full pass for its cluster and yields that cluster.
+///
+/// Only a full pass recreates the record. The pass rebuilds the record from the topics on the
 /// brokers, so it must run before a broker loses those topics.
 fn watch_records(
     context: &Arc<ReconcileContext>,
@@ -415,9 +417,10 @@ async fn reconcile_metadata(
     Ok(user_interval.min(topic_interval).min(group_interval))
 }
 
-/// Reports `blocker` in the status of these objects. There is one exception, for a cluster that the
-/// user has stopped, for example by pausing it. An object then keeps its status if that status is
-/// `Ready` or `Stalled` for the current spec.
+/// Reports `blocker` in the status of each of `objects`.
+///
+/// There is one exception. If the user has stopped the cluster, for example by pausing it, an
+/// object that is `Ready` or `Stalled` for its current spec keeps its status.
 ///
 /// Returns the RocketMQ names of the tenants' objects whose status could not be written.
 async fn report_blocked<K: KubeMetadataResource>(
@@ -471,7 +474,7 @@ async fn objects<K: KubeMetadataResource>(
 struct ListedMetadataResources {
     declared: Vec<DesiredMetadata>,
     /// Whether any listed object has a cluster reference or a name that cannot be read.
-    some_unidentified: bool,
+    has_unidentified_objects: bool,
 }
 
 /// Lists the objects of kind `K` that refer to the cluster in `key`. They are read from the API
@@ -491,28 +494,28 @@ async fn list_resources<K: KubeMetadataResource>(
             .await
             .during(|| format!("list {}", K::plural(&())))?;
         for object in &page.items {
-            let declared = cache::declared(object);
-
-            // `declared` is `None` if the object is being deleted, or if its cluster or its RocketMQ
-            // name cannot be read. Such an unreadable object might declare any name, so no name may
-            // be deleted from the brokers for now.
-            let is_being_deleted = object.meta().deletion_timestamp.is_some();
-            if declared.is_none() && !is_being_deleted {
-                let kind = K::KIND.resource();
-                let name = object.name_any();
-                tracing::warn!(
-                    namespace,
-                    kind,
-                    name,
-                    "cannot read the object's cluster or name, so deletions are postponed"
-                );
-                listed.some_unidentified = true;
-            }
-
-            if let Some((object_set_key, declaration)) = declared
-                && object_set_key == *key
-            {
-                listed.declared.push(declaration);
+            match cache::set_and_declaration(object) {
+                Some((set_key, declaration)) if set_key == *key => {
+                    listed.declared.push(declaration)
+                }
+                // The object belongs to another cluster.
+                Some(_) => {}
+                // For `None`, there are two causes. Either the object is being deleted, and so
+                // counts as already gone.
+                None if object.meta().deletion_timestamp.is_some() => {}
+                // Or the object's cluster or name is unreadable. The object might then declare any
+                // name, so no name may be deleted from the brokers for now.
+                None => {
+                    let kind = K::KIND.resource();
+                    let name = object.name_any();
+                    tracing::warn!(
+                        namespace,
+                        kind,
+                        name,
+                        "cannot read the object's cluster or name, so deletions are postponed"
+                    );
+                    listed.has_unidentified_objects = true;
+                }
             }
         }
 
@@ -597,8 +600,9 @@ async fn write_statuses<K: KubeMetadataResource>(
             writes.push(write_status::<K>(context, key, object, status));
         }
 
-        // Let all writes finish, even if one fails. A write first puts its status into the cache,
-        // so it must run to its end to restore the old status after a failure.
+        // Let all writes finish, even if one fails. Each write first puts its new status into the
+        // cache, and restores the old status if the API request fails. A cancelled write would
+        // leave a status in the cache that may never have been written.
         for ((object, _), result) in chunk.iter().zip(future::join_all(writes).await) {
             match result {
                 Err(error) if object.is_tenant => {
@@ -622,8 +626,8 @@ async fn write_status<K: KubeMetadataResource>(
     let cache = &context.metadata;
     let old_status = object.status.as_ref();
     // Put the new status into the cache first, so that the watch event for this write is not seen
-    // as a change. The cache refuses if the object has changed since it was read. The next
-    // reconcile then writes the status.
+    // as a change. If the object has changed since it was read, the cache refuses the new status.
+    // Then leave the write to the next reconcile.
     if !cache.replace_status(key, object, old_status, Some(status)) {
         return Ok(());
     }
@@ -635,14 +639,13 @@ async fn write_status<K: KubeMetadataResource>(
         cache.replace_status(key, object, Some(status), old_status);
     }
 
-    // Publish a warning if the object is stalled now and was not stalled before. The result is
-    // `Ok(None)` if the object has been deleted.
-    if let Some(updated_object) = result?
-        && let Some(stalled) = status.stalled()
-        && old_status
-            .and_then(MetadataResourceStatus::stalled)
-            .is_none()
-    {
+    // The result is `Ok(None)` if the object has been deleted.
+    let Some(updated_object) = result? else {
+        return Ok(());
+    };
+
+    let was_stalled = old_status.is_some_and(|status| status.stalled().is_some());
+    if !was_stalled && let Some(stalled) = status.stalled() {
         let object_ref = reference(&updated_object);
         let reason = &stalled.reason;
         let note = &stalled.message;
@@ -676,8 +679,8 @@ async fn report_missing_for_kind<K: KubeMetadataResource>(
     blocker: &MetadataReconcileBlocker,
 ) -> Result<(), Error> {
     let key = set_key::<K>(namespace, cluster);
-    // The changes can be discarded: if the cluster is recreated, all its objects are examined
-    // anyway.
+    // Discard the cluster's pending object changes. If the cluster is recreated, all its objects
+    // are examined anyway.
     context.metadata.take_changes(&key);
     let declared = objects::<K>(context, &key, None).await?;
     let (tenant_objects, local_objects): (Vec<_>, Vec<_>) =

@@ -2,9 +2,10 @@
 //! module decides which objects to examine, and what to do for each.
 //!
 //! A pass normally examines only the objects that have changed. A *full pass* examines all objects.
-//! It is needed if there is no [`MetadataCheckpoint`], if the cluster has changed, or if the
-//! version of a broker's table has changed since the last full pass. A checkpoint only saves work:
-//! every change is decided from what the brokers have just reported.
+//! A full pass is needed if there is no [`MetadataCheckpoint`], if the cluster has changed, or if
+//! the version of a broker's table has changed since the last full pass. A checkpoint only saves
+//! work. The operator decides on every change from what the brokers have just reported, and not
+//! from the checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use tokio::time::Instant;
 
 use super::cache::MetadataSetKey;
 use super::deletion;
-use super::users::{UserAccounts, note_problem};
+use super::users::{UserAccounts, catch_user_problem};
 use super::{
     EMPTY_RESYNC_INTERVAL, INITIAL_USER_RESYNC_INTERVAL, KubeMetadataResource,
     MetadataReconcileContext, masters, objects, report_blocked, set_key, write_statuses,
@@ -33,18 +34,19 @@ use crate::controller::status::now;
 use crate::controller::{REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL};
 use crate::error::Error;
 
-/// Maximum time between two full passes. Periodic full passes are needed because some events change
-/// no table version. An example is the expiry of the messages in a queue that is to be removed.
+/// Maximum time between two full passes. Periodic full passes are needed because some events do not
+/// change the version of any broker table. For example, no version changes when the messages expire
+/// in a queue that is waiting to be removed.
 pub(super) const FULL_PASS_INTERVAL: Duration = Duration::from_secs(600);
 /// If this many objects have changed at once, the changes count as a burst, which means that more
 /// changes will probably follow.
 const BURST_SIZE: usize = 10;
-/// Minimum duration of a pass during a burst of changes. A broker writes its whole table after each
-/// request, so changes should be collected into a few large requests.
+/// Minimum duration of a pass during a burst of changes. A broker rewrites its whole table after
+/// each request. Slowing down the passes collects the changes into a few large requests.
 const BURST_PASS_TIME: Duration = Duration::from_secs(1);
 
-/// The facts about the cluster on which the status of every object depends, apart from the brokers'
-/// tables.
+/// The facts about the cluster that affect the status of every topic, consumer group and user
+/// object. The brokers' tables also affect that status, but are not included here.
 #[derive(PartialEq)]
 struct ClusterView {
     uid: Option<String>,
@@ -64,8 +66,29 @@ pub(super) struct MetadataCheckpoint {
     versions: Option<MetadataTableVersions>,
     /// The RocketMQ names of the topics, groups or users that still need work.
     pending: BTreeSet<String>,
-    /// When the pending names are retried and the table versions are compared.
+    /// The time at which the next pass is due. That pass retries the names in `pending`, and checks
+    /// whether the versions of the brokers' tables have changed.
     due: Instant,
+}
+
+/// Returns how long after the start of a pass the next pass over the same kind of objects is due.
+fn checkpoint_interval(
+    kind: MetadataResourceKind,
+    pending: &BTreeSet<String>,
+    has_objects: bool,
+    blocker: Option<&MetadataReconcileBlocker>,
+) -> Duration {
+    if !pending.is_empty() {
+        STALLED_REQUEUE_INTERVAL
+    } else if has_objects {
+        RESYNC_INTERVAL
+    } else if kind == MetadataResourceKind::User && blocker.is_none() {
+        // Even if no user objects exist, check periodically whether the password of the cluster's
+        // initial user has changed.
+        INITIAL_USER_RESYNC_INTERVAL
+    } else {
+        EMPTY_RESYNC_INTERVAL
+    }
 }
 
 /// The passes of one reconcile.
@@ -74,7 +97,8 @@ pub(super) struct MetadataPass<'a> {
     cluster: &'a RocketCluster,
     masters: BTreeMap<&'a str, Result<&'a str, String>>,
     tenants: Tenants<'a>,
-    /// The cluster's record, which is read on first use.
+    /// The content of the ConfigMap in which the operator records the cluster's topics, consumer
+    /// groups and users. The ConfigMap is read on first use.
     record: Option<MetadataRecord>,
 }
 
@@ -103,14 +127,17 @@ impl<'a> MetadataPass<'a> {
         }
     }
 
-    /// Runs one pass over the objects of kind `K`. If there is a `blocker`, the pass only reports
-    /// it in the objects' status. Returns the time until the next pass.
+    /// Runs one reconcile pass over the objects of kind `K` (topics, consumer groups or users), and
+    /// returns the time until the next pass. A `blocker` is a reason why nothing can be reconciled
+    /// now. With a blocker, the pass only reports that blocker in the objects' status.
     ///
-    /// Each pass leaves a *checkpoint* for the next one. With a valid checkpoint, a pass examines
-    /// only the names that have changed. Without one, it is a *full pass* over all objects.
+    /// A *full pass* examines all objects, which is expensive. So each pass leaves a *checkpoint*.
+    /// If the next pass finds that checkpoint still valid, it examines only the names that have
+    /// changed.
     ///
-    /// A checkpoint becomes *due* after an interval. The pass then also checks the brokers' tables
-    /// for changes, and retries the *pending* names, for which work remains.
+    /// The checkpoint lists the *pending* names, for which work remains, and it has a time at which
+    /// it is *due*. Once it is due, a pass also retries the pending names, and checks whether the
+    /// brokers' tables of this kind have changed.
     pub(super) async fn run<K: KubeMetadataResource>(
         &mut self,
         blocker: Option<&MetadataReconcileBlocker>,
@@ -127,11 +154,14 @@ impl<'a> MetadataPass<'a> {
         let started_at = Instant::now();
         let cluster_view = self.view(blocker);
         let (mut names_to_examine, stored_checkpoint) = cache.take_changes(&cache_key);
+
+        // A *burst* is a large number of changes at once.
         let is_burst = names_to_examine.len() >= BURST_SIZE;
 
-        // Discard the checkpoint if the cluster has changed, if the last full pass is too long ago,
-        // or if any user has changed. A changed user needs a full pass, because the user's accounts
-        // in the brokers are not named like the user. Brokers send all accounts at once anyway.
+        // Discard the checkpoint, and so run a full pass, if the cluster has changed, if the last
+        // full pass is too long ago, or if any user has changed. A user cannot be examined by name,
+        // because the user's accounts in the brokers have other names. Brokers send all accounts at
+        // once anyway.
         let has_changed_users =
             K::KIND == MetadataResourceKind::User && !names_to_examine.is_empty();
         let mut last_checkpoint = stored_checkpoint.filter(|checkpoint| {
@@ -140,17 +170,19 @@ impl<'a> MetadataPass<'a> {
                 && !has_changed_users
         });
 
-        // When the checkpoint is due, it stays valid only if the brokers' tables have not changed.
-        let is_due = last_checkpoint
-            .as_ref()
-            .is_none_or(|last_checkpoint| started_at >= last_checkpoint.due);
-        let mut current_versions = None;
+        // The brokers' tables may have changed since the last full pass. So a due checkpoint stays
+        // valid only if the versions of those tables are known and unchanged.
+        let is_due = match &last_checkpoint {
+            Some(checkpoint) => started_at >= checkpoint.due,
+            None => true,
+        };
+        let mut table_versions = None;
         if is_due && blocker.is_none() {
             if cache.has_objects(&cache_key) {
-                current_versions = versions(&*shared.brokers, K::KIND, &self.masters).await;
+                table_versions = versions(&*shared.brokers, K::KIND, &self.masters).await;
             }
-            last_checkpoint = last_checkpoint.filter(|last_checkpoint| {
-                current_versions.is_some() && current_versions == last_checkpoint.versions
+            last_checkpoint = last_checkpoint.filter(|checkpoint| {
+                table_versions.is_some() && table_versions == checkpoint.versions
             });
         }
 
@@ -162,51 +194,42 @@ impl<'a> MetadataPass<'a> {
         // A scope of `None` means a full pass.
         let scope = last_checkpoint.is_some().then_some(&names_to_examine);
         let declared = objects::<K>(context, &cache_key, scope).await?;
-        let has_no_objects = declared.is_empty() && !cache.has_objects(&cache_key);
+        let has_objects = !declared.is_empty() || cache.has_objects(&cache_key);
         let mut pending = self
             .reconcile_or_report::<K>(&cache_key, declared, scope, blocker)
             .await?;
 
-        // Pending names that this pass has not examined remain pending.
-        if let Some(last_checkpoint) = &last_checkpoint {
-            pending.extend(
-                last_checkpoint
-                    .pending
-                    .difference(&names_to_examine)
-                    .cloned(),
-            );
-        }
+        let next_due = |pending: &BTreeSet<String>| {
+            started_at + checkpoint_interval(K::KIND, pending, has_objects, blocker)
+        };
+        let checkpoint = match last_checkpoint {
+            // This was a full pass. Only a full pass renews `full_pass_at` and `versions`.
+            None => MetadataCheckpoint {
+                view: cluster_view,
+                full_pass_at: started_at,
+                versions: table_versions,
+                due: next_due(&pending),
+                pending,
+            },
+            Some(last) => {
+                // Pending names that this pass has not examined remain pending.
+                pending.extend(last.pending.difference(&names_to_examine).cloned());
 
-        // Decide when the new checkpoint is due. Even without objects, the cluster's initial user
-        // has to be checked now and then.
-        let interval = if !pending.is_empty() {
-            STALLED_REQUEUE_INTERVAL
-        } else if !has_no_objects {
-            RESYNC_INTERVAL
-        } else if K::KIND == MetadataResourceKind::User && blocker.is_none() {
-            INITIAL_USER_RESYNC_INTERVAL
-        } else {
-            EMPTY_RESYNC_INTERVAL
+                // If the old checkpoint was not due yet, the new one must be due no later.
+                // Otherwise frequent changes could postpone the check of the brokers' tables
+                // forever.
+                let mut due = next_due(&pending);
+                if !is_due {
+                    due = due.min(last.due);
+                }
+                MetadataCheckpoint {
+                    pending,
+                    due,
+                    ..last
+                }
+            }
         };
-        let mut due = started_at + interval;
-        // If the old checkpoint was not due yet, keep its deadline. Otherwise frequent changes
-        // could postpone the comparison of the tables forever.
-        if !is_due && let Some(last_checkpoint) = &last_checkpoint {
-            due = due.min(last_checkpoint.due);
-        }
-
-        // Only a full pass renews the time and the table versions in the checkpoint.
-        let (full_pass_at, versions) = match last_checkpoint {
-            Some(last_checkpoint) => (last_checkpoint.full_pass_at, last_checkpoint.versions),
-            None => (started_at, current_versions),
-        };
-        let checkpoint = MetadataCheckpoint {
-            view: cluster_view,
-            full_pass_at,
-            versions,
-            pending,
-            due,
-        };
+        let due = checkpoint.due;
         cache.set_checkpoint(&cache_key, checkpoint);
 
         // During a burst, let more changes accumulate, so that the brokers get few, large requests.
@@ -216,9 +239,9 @@ impl<'a> MetadataPass<'a> {
         Ok(due - started_at)
     }
 
-    /// Reconciles the objects in `declared`, or only reports why they are blocked. `declared` holds
-    /// the objects whose names are in `scope`, or all objects if `scope` is `None`. Returns the
-    /// names that still need work.
+    /// Reconciles the objects in `declared`. If `blocker` is set, only reports why the objects
+    /// cannot be reconciled. `declared` holds the objects whose names are in `scope`, or all
+    /// objects if `scope` is `None`. Returns the names that still need work.
     async fn reconcile_or_report<K: KubeMetadataResource>(
         &mut self,
         key: &MetadataSetKey,
@@ -232,8 +255,8 @@ impl<'a> MetadataPass<'a> {
             self.cancel_deletions(K::KIND, &declared).await?;
         }
 
-        // An object in a namespace without a grant must reveal nothing about the cluster, not even
-        // that the cluster is paused.
+        // If an object's namespace has no grant for this cluster, the object's status must reveal
+        // nothing about the cluster, not even that the cluster is paused.
         let (granted, ungranted): (Vec<_>, Vec<_>) = declared
             .into_iter()
             .partition(|object| tenants::has_grant(self.cluster, object));
@@ -248,9 +271,12 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Puts `whenDeleted: Retain` into effect even though the cluster is blocked. To do so, removes
-    /// the deletion notes of the retained objects from the cluster's record. This has to happen
-    /// before an object's status reports `Retain`, because the user may then delete the object.
+    /// Puts `whenDeleted: Retain` into effect while the objects cannot be reconciled.
+    ///
+    /// The cluster's record notes which names the operator deletes from the brokers once their
+    /// objects are gone. This method removes the names of retained objects from those notes. It
+    /// must run before an object's status reports `Retain`, because the user may delete the object
+    /// as soon as the status does.
     async fn cancel_deletions(
         &self,
         kind: MetadataResourceKind,
@@ -270,15 +296,20 @@ impl<'a> MetadataPass<'a> {
         let context = &*self.shared.context;
         let mut record = MetadataRecord::read(context, self.cluster).await?;
         let recorded = record.names_mut(kind);
-        tenants::cancel_deletions(objects, &recorded.claims, &mut recorded.notes);
+        tenants::cancel_deletions(objects, &recorded.claims, &mut recorded.noted_names);
         record.write(context, self.cluster).await
     }
 
-    /// Makes the brokers match the objects in `declared`, and writes the objects' statuses. Returns
-    /// the names for which work remains.
+    /// Makes the topics, consumer groups or users in the brokers match the Kubernetes objects in
+    /// `declared`, and writes the objects' statuses. Returns the *pending* names, for which work
+    /// remains.
     ///
     /// Only the names in `scope` are reconciled, or all names if `scope` is `None`. `declared` has
     /// the objects with those names.
+    ///
+    /// Objects outside the cluster's namespace belong to *tenants*. The cluster's spec has
+    /// *grants*, which say what each tenant may declare. A tenant holds a *claim* on each name that
+    /// it uses.
     async fn reconcile<K: KubeMetadataResource>(
         &mut self,
         key: &MetadataSetKey,
@@ -290,26 +321,31 @@ impl<'a> MetadataPass<'a> {
         let kind = K::KIND;
         let context = &*shared.context;
 
-        // The *record* is the state that the operator persists between passes. It holds the *notes*
-        // (names to delete once their objects are gone), the tenants' claims on names, and the
-        // placements of ordered topics.
+        // The *record* is the state that the operator persists between passes. It holds:
+        // - the tenants' claims;
+        // - the *placements*, which say on which broker groups each ordered topic is;
+        // - the *notes* (`noted_names`), each of which says that a name must be deleted from the
+        //   brokers once its object is gone.
         let mut record = match self.record.take() {
             Some(record) => record,
             None => MetadataRecord::read(context, cluster).await?,
         };
 
-        // Withdraw the claims that no grant covers any more, and take the part of the record that
-        // is in `scope`.
+        // Withdraw the claims that no grant covers any more. Then take the part that is in `scope`
+        // out of the record. That part is updated below, and put back after planning.
         let all_recorded = record.names_mut(kind);
-        self.tenants
-            .withdraw(kind, &mut all_recorded.claims, &mut all_recorded.notes);
-        let mut recorded = all_recorded.take(scope);
+        self.tenants.withdraw(
+            kind,
+            &mut all_recorded.claims,
+            &mut all_recorded.noted_names,
+        );
+        let mut recorded_in_scope = all_recorded.take(scope);
 
         // Restrict the objects of tenants to what their grants allow. `refused` gets the objects
         // that are not allowed at all.
         let refused = self
             .tenants
-            .admit(kind, &mut declared, &mut recorded.claims);
+            .admit(kind, &mut declared, &mut recorded_in_scope.claims);
 
         // Some accounts, such as the initial user, have no Kubernetes object. Append these accounts
         // to `declared`, after its `object_count` objects. They are planned like objects, but get
@@ -319,35 +355,48 @@ impl<'a> MetadataPass<'a> {
             users = UserAccounts::prepare(shared, cluster, &mut declared).await?;
         }
         let object_count = declared.len();
-        declared.append(&mut users.without_object);
+        declared.append(&mut users.accounts_without_object);
 
         // Read the brokers' tables, and use them to update the recorded placements and claims.
-        let names = names_to_read(kind, &declared, &recorded, &users, scope);
-        let mut brokers = read_brokers(shared, cluster, kind, &declared, &names).await;
+        let names = names_to_read(kind, &declared, &recorded_in_scope, &users, scope);
+        let mut broker_groups = read_brokers(shared, cluster, kind, &declared, &names).await;
         match kind {
             MetadataResourceKind::Topic => {
-                let placements = &mut recorded.placements;
+                let placements = &mut recorded_in_scope.placements;
                 let rebalanced = &cluster.spec.broker.rebalance_topics;
-                topics::place_ordered_topics(placements, &declared, &mut brokers, rebalanced);
-                tenants::count_queues(&mut recorded.claims, &declared, &brokers);
+                topics::place_ordered_topics(placements, &declared, &mut broker_groups, rebalanced);
+                tenants::count_queues(&mut recorded_in_scope.claims, &declared, &broker_groups);
             }
-            MetadataResourceKind::User => {
-                check_accounts(&mut declared, &mut users, &brokers, &mut recorded)
-            }
+            MetadataResourceKind::User => check_accounts(
+                &mut declared,
+                &mut users,
+                &broker_groups,
+                &mut recorded_in_scope,
+            ),
             MetadataResourceKind::ConsumerGroup => {}
         }
 
-        // Plan, and write the record before any broker is changed. Otherwise a crash could leave a
-        // name in the brokers without the note that later deletes it.
-        let plan = topics::plan(kind, &declared, &brokers, &recorded.notes);
-        recorded.notes = plan.notes;
-        record.names_mut(kind).extend(recorded);
+        // Plan the changes, which also yields the new notes. Write the record before any broker is
+        // changed. Otherwise a crash could leave a name in the brokers without its note, and the
+        // name would never be deleted.
+        let plan = topics::plan(
+            kind,
+            &declared,
+            &broker_groups,
+            &recorded_in_scope.noted_names,
+        );
+        recorded_in_scope.noted_names = plan.noted_names;
+        record.names_mut(kind).extend(recorded_in_scope);
+
+        // The placements must last as long as the stored messages, so make the brokers' volumes
+        // owners of the record's ConfigMap.
         if kind == MetadataResourceKind::Topic {
             let is_full_pass = scope.is_none();
             record
-                .follow_volumes(context, cluster, is_full_pass)
+                .make_volumes_owners(context, cluster, is_full_pass)
                 .await?;
         }
+
         record.write(context, cluster).await?;
 
         // Create and update the topics, consumer groups or users in the brokers.
@@ -370,7 +419,7 @@ impl<'a> MetadataPass<'a> {
             plan.deletions,
             planned_from,
             all_recorded,
-            &mut brokers,
+            &mut broker_groups,
             &mut pending,
         )
         .await?;
@@ -378,8 +427,8 @@ impl<'a> MetadataPass<'a> {
             &mut all_recorded.claims,
             &names,
             &declared,
-            &all_recorded.notes,
-            &brokers,
+            &all_recorded.noted_names,
+            &broker_groups,
         );
         record.write(context, cluster).await?;
         self.record = Some(record);
@@ -392,7 +441,7 @@ impl<'a> MetadataPass<'a> {
                 object_count,
                 &refused,
                 &mut users,
-                &brokers,
+                &broker_groups,
                 &failures,
             )
             .await?;
@@ -405,9 +454,13 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Executes those planned deletions that the API server confirms, because the plan may rest on
-    /// outdated objects. Removes the deleted names from `recorded`, `brokers` and `pending`. The
-    /// names of unconfirmed or failed deletions are added to `pending`.
+    /// Deletes topics, consumer groups or users from the brokers, by name, as planned in
+    /// `deletions`. The plan may rest on outdated objects from the cache, so each deletion is first
+    /// confirmed with the API server.
+    ///
+    /// `pending` has the names to retry. A deleted name is removed from `pending`, from the
+    /// operator's record `recorded`, and from the tables in `brokers`. A name whose deletion is
+    /// unconfirmed or has failed is added to `pending`.
     ///
     /// `planned_from` has the two lists of objects from which the plan was made: the admitted
     /// objects and the refused objects.
@@ -422,14 +475,17 @@ impl<'a> MetadataPass<'a> {
     ) -> Result<(), Error> {
         let context = &*self.shared.context;
 
-        // A *note* in `recorded` says that a name must be deleted once its object is gone. A
-        // removed broker group that returns with its old volumes would bring a deleted user back.
-        // As long as such volumes exist, keep the user's note, so that the user is deleted again.
-        let keeps_notes = K::KIND == MetadataResourceKind::User
+        // A *note* in `recorded` says that a name must be deleted once its object is gone. Normally
+        // the note is removed after the deletion.
+        //
+        // Users are an exception. A removed broker group may have left its volumes behind. If that
+        // group returns, the volumes bring a deleted user back. So keep the user's note as long as
+        // such volumes exist.
+        let keeps_deletion_notes = K::KIND == MetadataResourceKind::User
             && !deletions.is_empty()
             && deletion::has_kept_volumes(context, self.cluster).await?;
-        if keeps_notes {
-            // If no broker has the user, only the note is left, so there is nothing to do.
+        if keeps_deletion_notes {
+            // Skip a user that no broker has. Only the user's note is left, and that note is kept.
             deletions.retain(|planned| !planned.brokers.is_empty());
         }
 
@@ -445,7 +501,7 @@ impl<'a> MetadataPass<'a> {
                 .await
             {
                 Ok(()) => {
-                    if !keeps_notes {
+                    if !keeps_deletion_notes {
                         recorded.remove(name);
                     }
                     for table in brokers.iter_mut().flat_map(|broker| &mut broker.table) {
@@ -459,11 +515,13 @@ impl<'a> MetadataPass<'a> {
         Ok(())
     }
 
-    /// Returns the new status of each object. For each user that is ready, also completes the
-    /// user's Secret.
+    /// Returns the new status of each object, which declares a topic, a consumer group or a user.
+    /// For each user that is ready, also completes the user's Secret by writing any new account to
+    /// it.
     ///
     /// Only the first `object_count` entries of `declared` stand for Kubernetes objects, and so get
-    /// a status. `refused` are the objects that their tenants' grants do not allow.
+    /// a status. `refused` are further objects, which belong to tenants that may not declare them.
+    /// These objects get a status too.
     async fn build_statuses<'o, K: KubeMetadataResource>(
         &self,
         declared: &'o [DesiredMetadata],
@@ -474,7 +532,10 @@ impl<'a> MetadataPass<'a> {
         failures: &MetadataChangeFailures,
     ) -> Result<Vec<(&'o DesiredMetadata, MetadataResourceStatus)>, Error> {
         let context = &*self.shared.context;
+
+        // Several objects may declare the same name. `owners` says which object owns each name.
         let owners = topics::owners(declared);
+
         let time = now();
         let status_of = |object: &DesiredMetadata, owners| {
             topics::status(K::KIND, object, owners, brokers, failures, &time)
@@ -492,12 +553,16 @@ impl<'a> MetadataPass<'a> {
         for object in &declared[..object_count] {
             let mut status = status_of(object, &owners);
             if status.is_ready() {
-                // `publish` writes a user's Secret, and does nothing for other kinds. If the Secret
-                // cannot be written, the status reports that problem instead of being ready.
-                let result = users.publish(context, object, &mut status).await;
-                if result.is_err() {
+                // A user is ready only if its Secret can be completed. For other kinds, the call
+                // does nothing.
+                let secret_result = users
+                    .complete_secret_and_status(context, object, &mut status)
+                    .await;
+                if secret_result.is_err() {
+                    // Store the error in a copy of the object, and compute a status that reports it.
+                    // An error that concerns more than this user ends the pass instead.
                     let mut failed_object = object.clone();
-                    note_problem(&mut failed_object, result)?;
+                    catch_user_problem(&mut failed_object, secret_result)?;
                     status = status_of(&failed_object, &owners);
                 }
             }
@@ -507,10 +572,11 @@ impl<'a> MetadataPass<'a> {
     }
 }
 
-/// Whether an object with this status may still become ready without an edit, so that a retry is
-/// worthwhile.
+/// Whether an object with this status is worth retrying. It is if the object may still become ready
+/// without being edited.
 fn needs_retry(object: &DesiredMetadata, status: &MetadataResourceStatus) -> bool {
-    // A change to another object may free some of the quota.
+    // An object that exceeds a quota is retried, because a change to another object may free some
+    // of that quota.
     let waits_for_quota = matches!(object.problem, Some(MetadataProblem::QuotaExceeded(_)));
     let is_in_progress = !status.is_ready() && status.stalled().is_none();
     waits_for_quota || is_in_progress
@@ -535,7 +601,8 @@ fn names_to_read(
 }
 
 /// Compares the declared users with the accounts on the brokers. Prevents a tenant's new user from
-/// taking over an existing account, and adds deletion notes for superseded accounts.
+/// taking over an existing account. Also marks for deletion the accounts that a password renewal
+/// has superseded.
 fn check_accounts(
     declared: &mut [DesiredMetadata],
     users: &mut UserAccounts,
@@ -547,20 +614,22 @@ fn check_accounts(
         .superseded
         .retain(|name| !foreign_names.contains(accounts::split(name).0));
 
-    // Add a deletion note for every superseded account that a broker still has. A restore may have
-    // lost the earlier note, or may have brought the account back.
+    // Mark every superseded account for deletion if a broker still has it. The account may have
+    // been marked before, but a restore from a backup can lose the mark or bring the account back.
     for table in brokers.iter().flat_map(|broker| &broker.table) {
         let leftovers = users
             .superseded
             .iter()
             .filter(|name| table.contains_key(*name));
-        recorded.notes.extend(leftovers.cloned());
+        recorded.noted_names.extend(leftovers.cloned());
     }
 }
 
-/// Reads the topics, consumer groups or users with these `names` from each broker group in the
-/// cluster's status. Each result also says whether its broker group is being removed, and whether
-/// the status is outdated. If `names` is empty, no broker is queried.
+/// Reads the topics, consumer groups or users with these `names` from each broker group that the
+/// cluster's status lists. If `names` is empty, no broker is queried.
+///
+/// Returns one result for each group. A result also says whether its group is being removed, and
+/// whether the status's list of groups is outdated.
 async fn read_brokers(
     shared: &MetadataReconcileContext,
     cluster: &RocketCluster,
@@ -581,9 +650,9 @@ async fn read_brokers(
         .map(|(name, master)| read_group(&*shared.brokers, kind, name, master, declared, names));
     let mut broker_groups = future::join_all(requests).await;
 
-    // The status has an outdated list of broker groups if it does not reflect the spec yet.
-    // Comparing generations is not enough: after a failed reconcile, the status has the new
-    // generation, but still the old groups.
+    // The list of groups is outdated if the status does not reflect the spec yet. Comparing
+    // generations is not enough, because after a failed reconcile the status has the new generation
+    // but still the old groups. So also check that the status has each group that the spec names.
     let lacks_a_group = cluster
         .spec
         .broker

@@ -391,8 +391,9 @@ async fn objects_deleted_while_the_operator_was_down_are_detected() {
     );
 }
 
-/// The operator crashes before or after each of its writes, and the RocketTopic is then deleted.
-/// The restarted operator must still delete the topic from the brokers.
+/// The operator crashes before or after one of its writes, and the RocketTopic is then deleted. The
+/// restarted operator must still delete the topic from the brokers. The test tries every write as
+/// the point of the crash.
 #[tokio::test]
 async fn no_topic_is_forgotten_when_the_operator_dies() {
     for when in [CrashPoint::Before, CrashPoint::After] {
@@ -636,7 +637,8 @@ async fn nothing_is_deleted_while_restored_objects_arrive() {
         ),
     ];
 
-    // Restore tools drop owner references, keep them, or rewrite them.
+    // A tool that restores Kubernetes objects may drop their owner references, keep them, or
+    // rewrite them. Test all three cases.
     for owner in [None, Some("uid-of-demo"), Some("restored")] {
         let (old, memory, before) = setup();
         with_users(&old, &before).await;

@@ -1,9 +1,10 @@
 //! The Secrets of users. The passwords in these Secrets are applied to the users' accounts on the
 //! brokers ([`operator_core::topics::accounts`]).
 //!
-//! The operator writes one Secret for each user, with addresses, certificates and, on request, a
-//! new password. The Secret in `passwordSecretRef` is only read; if it is missing, the user waits
-//! for it.
+//! The operator writes one Secret for each RocketUser. The Secret holds the cluster's addresses,
+//! certificates and, on request, a new password. The operator never writes the Secret that
+//! `passwordSecretRef` names. If that Secret is missing, the RocketUser waits for it, and is not
+//! ready.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,16 +34,16 @@ use crate::controller::secrets;
 use crate::controller::status::now;
 use crate::error::{Error, KubeResultExt};
 
-/// A Secret is read again after this time, because there is no watch on Secrets.
+/// A cached Secret is read again after this time, because the operator does not watch Secrets.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(120);
 /// Maximum number of cached Secrets. When it is reached, the whole cache is cleared.
 const MAX_CACHE_ENTRIES: usize = 100_000;
-/// The kind that owns the Secret of a user.
+/// The kind of the Kubernetes object that owns a user's Secret.
 const OWNER_KIND: &str = "RocketUser";
 
-/// The cache key of a Secret. The first part is the uid of the object that uses the Secret; a
-/// recreated object has a new uid. The second part is the Secret's name, or `name/key` if only one
-/// key is read.
+/// The cache key of a Secret. The first part is the uid of the object that uses the Secret, so a
+/// recreated object gets a new cache entry. The second part is the Secret's name, or `name/key` if
+/// only one key is read.
 type UserSecretKey = (String, String);
 
 /// The Secret of a user. This type does not implement `Debug`, so that it cannot end up in a log.
@@ -69,16 +70,16 @@ impl UserSecret {
         accounts::split(&self.data[USERNAME]).1
     }
 
-    /// Returns the name of the user's current account if this Secret holds an older account. The
-    /// password of the older account may have been revoked.
-    fn successor<'a>(&self, user: &'a DesiredMetadata) -> Option<&'a str> {
+    /// Returns the account name in the user's status, if that account is newer than the account in
+    /// this Secret. In that case, the password in this Secret may already have been revoked.
+    fn newer_account_in_status<'a>(&self, user: &'a DesiredMetadata) -> Option<&'a str> {
         let current = user.credentials()?.username.as_str();
         let (_, current_generation) = accounts::split(current);
         (current_generation > self.generation()).then_some(current)
     }
 
     /// Whether the spec asks for a newer password generation than this Secret has.
-    fn lacks_renewal(&self, user: &DesiredMetadata) -> bool {
+    fn needs_renewal(&self, user: &DesiredMetadata) -> bool {
         user.options.renewal.generation > self.generation()
     }
 
@@ -107,7 +108,7 @@ impl UserSecret {
     }
 }
 
-/// The usable Secrets of users as they were read last.
+/// A cache of the users' Secrets, each as it was last read. Only usable Secrets are cached.
 #[derive(Default)]
 pub(crate) struct UserSecretCache(Mutex<HashMap<UserSecretKey, (Instant, UserSecret)>>);
 
@@ -160,29 +161,31 @@ impl PasswordOrigin {
 struct PreparedUser {
     secret: UserSecret,
     /// A new account name and password. They are written to the Secret once all brokers have them.
-    renewal: Option<SecretData>,
+    pending_account: Option<SecretData>,
     /// The previous account, which stays valid during the overlap period after a renewal.
-    previous: Option<String>,
+    previous_account: Option<String>,
 }
 
 /// The accounts of a cluster's users.
 #[derive(Default)]
 pub(super) struct UserAccounts {
-    /// The accounts that have no RocketUser of their own: the cluster's initial user, and replaced
-    /// accounts that are still valid during the overlap period after a password renewal.
-    pub(super) without_object: Vec<DesiredMetadata>,
-    /// The names of all accounts that a renewal has replaced.
+    /// The accounts that have no RocketUser of their own. One is the cluster's initial user. The
+    /// others are accounts that a password renewal has replaced, but that stay valid during the
+    /// overlap period.
+    pub(super) accounts_without_object: Vec<DesiredMetadata>,
+    /// The names of all accounts that a password renewal has replaced.
     pub(super) superseded: BTreeSet<String>,
     /// The users whose Secrets can be used, by [`DesiredMetadata::id`].
     prepared: HashMap<(String, String), PreparedUser>,
 }
 
 impl UserAccounts {
-    /// Sets the name and the password of each of `users` to those of its current account in the
-    /// brokers. Creates the missing Secrets.
+    /// Prepares the accounts that the brokers should have for `users`, and creates the users'
+    /// missing Secrets.
     ///
-    /// Each password renewal creates a new account, so the user `billing` may be renamed to
-    /// `billing@2` here.
+    /// Each password renewal gives a user a new *account* in the brokers. For example, the second
+    /// account of the user `billing` is `billing@2`. This function sets each user's name and
+    /// password to those of the user's current account.
     pub(super) async fn prepare(
         shared: &MetadataReconcileContext,
         cluster: &RocketCluster,
@@ -198,38 +201,44 @@ impl UserAccounts {
 
         // The cluster's initial user has an account, but no RocketUser object.
         user_accounts
-            .without_object
+            .accounts_without_object
             .extend(reconciler.initial_user().await?);
         if !users.is_empty() {
             reconciler.ca = reconciler.read_ca().await?;
         }
 
-        let all_users = [&*users, &user_accounts.without_object[..]].concat();
+        let all_users = [&*users, &user_accounts.accounts_without_object[..]].concat();
         let owners = topics::owners(&all_users);
-        let mut current_accounts = HashMap::new();
+        let mut current_account_by_user = HashMap::new();
         for user in users.iter_mut() {
-            // If several RocketUser objects declare the same user name, only the owner of that name
-            // gets a Secret. A placeholder for an unreadable object gets none.
-            if owners[&*user.name].id() == user.id() && !user.is_placeholder {
-                current_accounts.insert(
-                    user.name.clone(),
-                    user_accounts.prepare_user(&reconciler, user).await?,
-                );
+            // Several RocketUser objects may declare the same user name. `owners` picks one of them
+            // as the *owner* of that name, and only the owner gets a Secret. A placeholder, which
+            // stands for an unreadable object, gets no Secret either.
+            let owns_name = owners[&*user.name].id() == user.id();
+            if owns_name && !user.is_placeholder {
+                let account = user_accounts.prepare_user(&reconciler, user).await?;
+                current_account_by_user.insert(user.name.clone(), account);
             }
         }
 
-        // Give every user the name of its current account. This includes the objects that do not
-        // own their user name, so that they still conflict with the owner.
+        // Rename every user to its current account. Rename the objects that do not own their user
+        // name too. They then still have the same name as the owner, so their conflict with the
+        // owner is still detected.
         for user in users {
-            if let Some(account) = current_accounts.get(&user.name) {
+            if let Some(account) = current_account_by_user.get(&user.name) {
                 user.name.clone_from(account);
             }
         }
         Ok(user_accounts)
     }
 
-    /// Loads and updates the Secret of a user, sets the user's password from it, and records the
-    /// user's earlier accounts. Returns the name of the current account.
+    /// Loads and updates the Secret of a user, and sets the user's password from it. Returns the
+    /// name of the user's current account in the brokers.
+    ///
+    /// Each password *renewal* replaces the user's account with a new one. The names of all
+    /// replaced accounts are added to `self.superseded`. The *previous* account, which was replaced
+    /// last, stays valid for an overlap period. No RocketUser object declares that account, so it
+    /// is added to `self.accounts_without_object`.
     ///
     /// A problem with a Secret that concerns only this user is stored in `user.problem`, and is not
     /// returned as an error.
@@ -239,50 +248,52 @@ impl UserAccounts {
         user: &mut DesiredMetadata,
     ) -> Result<String, Error> {
         let origin_result = reconciler.password_origin(user).await;
-        let origin = note_problem(user, origin_result)?.unwrap_or(PasswordOrigin::Unavailable);
-        let load_result = reconciler.load(user, &origin).await;
+        let origin =
+            catch_user_problem(user, origin_result)?.unwrap_or(PasswordOrigin::Unavailable);
+        let load_result = reconciler.load_secret(user, &origin).await;
         // There is no Secret if loading has failed, or if no password is available to create one.
-        let usable_secret = note_problem(user, load_result)?.flatten();
+        let usable_secret = catch_user_problem(user, load_result)?.flatten();
         let Some(mut secret) = usable_secret else {
             // Without a usable Secret, keep the accounts that the user's status records: the
             // current account and the previous one.
             let applied_account = user.credentials().map(|credentials| &credentials.username);
             let account = applied_account.unwrap_or(&user.name).clone();
             let previous_account = user.previous_account(&account, &now());
-            self.without_object
+            self.accounts_without_object
                 .extend(previous_account.map(|name| user.for_account(&name)));
             return Ok(account);
         };
 
-        // During a password renewal, `update` returns the new account if the brokers must get it
-        // before the Secret does. That pending account then counts as the current account.
-        let update_result = reconciler.update(user, &mut secret, &origin).await;
-        let renewal = note_problem(user, update_result)?.flatten();
-        let data = renewal.as_ref().unwrap_or(&secret.data);
+        // During a renewal with an overlap, the brokers must get the new account before the Secret
+        // does. `update_secret` then returns the new account instead of writing it. Such a
+        // *pending* account already counts as the current account.
+        let update_result = reconciler.update_secret(user, &mut secret, &origin).await;
+        let pending_account = catch_user_problem(user, update_result)?.flatten();
+        let data = pending_account.as_ref().unwrap_or(&secret.data);
         let account = data[USERNAME].clone();
         user.set_password(&data[PASSWORD]);
 
-        // After a renewal, the previous account stays valid for an overlap period. While the
-        // renewal is pending, the previous account is the one that is still in the Secret.
-        let previous_account = match renewal {
+        // While an account is pending, the previous account is the one that is still in the Secret.
+        let previous_account = match pending_account {
             Some(_) => Some(secret.data[USERNAME].clone()),
             None => user.previous_account(&account, &now()),
         };
-        self.without_object
+        self.accounts_without_object
             .extend(previous_account.as_ref().map(|name| user.for_account(name)));
         self.superseded.extend(accounts::predecessors(&account));
 
         let prepared = PreparedUser {
             secret,
-            renewal,
-            previous: previous_account,
+            pending_account,
+            previous_account,
         };
         self.prepared.insert(user.id(), prepared);
         Ok(account)
     }
 
-    /// Completes the Secret and the status of a user whose account is on all brokers.
-    pub(super) async fn publish(
+    /// Finishes the reconcile of a user once all brokers have the user's account. Writes a pending
+    /// new account to the user's Secret, and updates `status`.
+    pub(super) async fn complete_secret_and_status(
         &mut self,
         context: &ReconcileContext,
         user: &DesiredMetadata,
@@ -293,13 +304,19 @@ impl UserAccounts {
         };
 
         let secret = &mut prepared.secret;
-        if let Some(renewal) = prepared.renewal {
-            let data = secret.data.clone().into_iter().chain(renewal).collect();
+        if let Some(pending_account) = prepared.pending_account {
+            let data = secret
+                .data
+                .clone()
+                .into_iter()
+                .chain(pending_account)
+                .collect();
             let metadata = ObjectMeta::default();
             secret.replace(context, metadata, data).await?;
         }
 
-        status.credentials = Some(user.applied_credentials(prepared.previous.as_deref(), &now()));
+        status.credentials =
+            Some(user.applied_credentials(prepared.previous_account.as_deref(), &now()));
         let name = secret.key.1.clone();
         let is_bindable = secret.data.contains_key(BINDING_TYPE);
         status.binding = is_bindable.then_some(ServiceBindingReference { name });
@@ -307,12 +324,13 @@ impl UserAccounts {
     }
 }
 
-/// Returns the value of a successful `result`. If it is an error that concerns only this user,
-/// stores the error in `user.problem` and returns `None`, so that the other users can proceed.
+/// Returns the value of a successful `result`. If `result` is an error that concerns only this
+/// user, stores the error in `user.problem` and returns `None`, so that the other users can still
+/// be reconciled.
 ///
-/// An error concerns only this user if a person has to resolve it, or if it occurs in a tenant's
-/// namespace. All other errors are propagated.
-pub(super) fn note_problem<T>(
+/// Two kinds of error are treated as concerning only this user: errors that a person has to
+/// resolve, and errors in a tenant's namespace. All other errors are propagated.
+pub(super) fn catch_user_problem<T>(
     user: &mut DesiredMetadata,
     result: Result<T, Error>,
 ) -> Result<Option<T>, Error> {
@@ -344,7 +362,7 @@ impl UserSecretReconciler<'_> {
         api(&self.shared.context, Some(namespace))
     }
 
-    async fn get(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
+    async fn read_secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
         self.api(namespace)
             .get_opt(name)
             .await
@@ -376,7 +394,7 @@ impl UserSecretReconciler<'_> {
         let secret = match cache.get(&key) {
             Some(cached) => Some(cached),
             None => self
-                .get(&self.namespace, &name)
+                .read_secret(&self.namespace, &name)
                 .await?
                 .map(|secret| UserSecret::new(key, &self.namespace, &secret))
                 .filter(|secret| security::check_user(&secret.data).is_ok())
@@ -404,9 +422,9 @@ impl UserSecretReconciler<'_> {
             format!("{name}/{key}"),
         );
 
-        // Each password renewal raises the *generation* of the user's account. Use the cache only
-        // if the account already has the generation that the spec asks for, because a renewal must
-        // use the latest password in the Secret.
+        // Each password renewal raises the *generation* of the user's account. If the spec asks for
+        // a higher generation than the account has, a renewal is due. A renewal must use the latest
+        // password in the Secret, so it bypasses the cache.
         let desired_generation = user.options.renewal.generation;
         let has_desired_generation = user.credentials().is_some_and(|credentials| {
             let (_, account_generation) = accounts::split(&credentials.username);
@@ -416,26 +434,26 @@ impl UserSecretReconciler<'_> {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
         }
 
-        // Read the Secret, and cache only its password entry. If the Secret or the entry is
-        // missing, `complaint` says so.
-        let complaint = match self.get(&user.namespace, name).await? {
-            Some(live_secret) => {
-                let mut secret = UserSecret::new(cache_key, &user.namespace, &live_secret);
-                secret.data.retain(|other, _| other == key);
-                match security::credential(&secret.data, key) {
-                    Ok(password) => {
-                        cache.insert(&secret);
-                        return Ok(PasswordOrigin::Provided(password.to_owned()));
-                    }
-                    Err(InvalidSecret::MissingKey(_)) => format!("has no key {key}"),
-                    Err(problem) => return Err(secrets::unusable(name, &problem)),
-                }
-            }
-            None => "does not exist".to_owned(),
+        let mut wait_for_secret = |complaint: &str| {
+            let message = format!("the Secret {name} of spec.passwordSecretRef {complaint}");
+            user.problem = Some(MetadataProblem::WaitsForSecret(message));
+            PasswordOrigin::Unavailable
         };
-        let message = format!("the Secret {name} of spec.passwordSecretRef {complaint}");
-        user.problem = Some(MetadataProblem::WaitsForSecret(message));
-        Ok(PasswordOrigin::Unavailable)
+        let Some(live_secret) = self.read_secret(&user.namespace, name).await? else {
+            return Ok(wait_for_secret("does not exist"));
+        };
+
+        // Cache only the Secret's password entry.
+        let mut secret = UserSecret::new(cache_key, &user.namespace, &live_secret);
+        secret.data.retain(|other, _| other == key);
+        match security::credential(&secret.data, key) {
+            Ok(password) => {
+                cache.insert(&secret);
+                Ok(PasswordOrigin::Provided(password.to_owned()))
+            }
+            Err(InvalidSecret::MissingKey(_)) => Ok(wait_for_secret(&format!("has no key {key}"))),
+            Err(problem) => Err(secrets::unusable(name, &problem)),
+        }
     }
 
     /// Returns the Secret that the operator writes for a user, and creates it if it does not exist.
@@ -443,7 +461,7 @@ impl UserSecretReconciler<'_> {
     ///
     /// Fails if the Secret holds the account of another user, or an account that a password renewal
     /// has replaced.
-    async fn load(
+    async fn load_secret(
         &self,
         user: &DesiredMetadata,
         origin: &PasswordOrigin,
@@ -452,10 +470,13 @@ impl UserSecretReconciler<'_> {
         let secret_name = user.secret.clone().unwrap_or_default();
         let cache_key = (user.uid.clone().unwrap_or_default(), secret_name.clone());
 
-        // Each password renewal creates a new generation of the user's account. Bypass the cache if
-        // the cached Secret has an older generation than the spec or the status. The real Secret
-        // may already be renewed, and must not be renewed again with another password.
-        let is_current = |s: &UserSecret| !s.lacks_renewal(user) && s.successor(user).is_none();
+        // Each password renewal creates a new *generation* of the user's account. If the user's
+        // spec or status has a newer generation than the cached Secret, the real Secret may already
+        // be renewed. The outdated copy would then cause a second renewal with another password. So
+        // use the cache only if there is no newer generation.
+        let is_current = |cached: &UserSecret| {
+            !cached.needs_renewal(user) && cached.newer_account_in_status(user).is_none()
+        };
         if let Some(cached) = context.passwords.get(&cache_key).filter(is_current) {
             return Ok(Some(cached));
         }
@@ -464,12 +485,19 @@ impl UserSecretReconciler<'_> {
             return Ok(None);
         };
 
-        // The Secret must name an account of this user, of any generation.
+        // The Secret must name an account of this user. Any generation passes this check, because
+        // the expected name is built with the generation that the Secret itself states.
         let username = secret.data.get(USERNAME);
-        let generation = username.map_or(1, |account| accounts::split(account).1);
+        let first_generation = 1;
+        let generation = username.map_or(first_generation, |account| {
+            let (_user_name, generation) = accounts::split(account);
+            generation
+        });
         security::check_user_named(&accounts::name(&user.name, generation), &secret.data)
             .map_err(|problem| secrets::unusable(&secret_name, &problem))?;
-        if let Some(current_account) = secret.successor(user) {
+
+        // The status shows whether a renewal has already replaced the Secret's account.
+        if let Some(current_account) = secret.newer_account_in_status(user) {
             let problem =
                 format!("its account was replaced by {current_account}: delete the Secret");
             return Err(secrets::unusable(&secret_name, &problem));
@@ -493,14 +521,17 @@ impl UserSecretReconciler<'_> {
         let namespace = &user.namespace;
         let (_, name) = key.clone();
 
-        let Some(existing) = self.get(namespace, &name).await? else {
-            let Some((metadata, data)) = self.build(user, &name, origin).await? else {
+        let Some(existing) = self.read_secret(namespace, &name).await? else {
+            let Some((metadata, data)) = self.build_secret(user, &name, origin).await? else {
                 return Ok(None);
             };
             secrets::create(&self.api(namespace), metadata, secrets::BASIC, data).await?;
 
             // Read the new Secret back, to get its resource version.
-            let created = self.get(namespace, &name).await?.unwrap_or_default();
+            let created = self
+                .read_secret(namespace, &name)
+                .await?
+                .unwrap_or_default();
             return Ok(Some(UserSecret::new(key, namespace, &created)));
         };
 
@@ -511,7 +542,7 @@ impl UserSecretReconciler<'_> {
 
         let mut secret = UserSecret::new(key, namespace, &existing);
         if self.is_leftover(&existing, user).await? {
-            let Some((metadata, data)) = self.build(user, &name, origin).await? else {
+            let Some((metadata, data)) = self.build_secret(user, &name, origin).await? else {
                 return Ok(None);
             };
             secret.replace(&self.shared.context, metadata, data).await?;
@@ -541,7 +572,7 @@ impl UserSecretReconciler<'_> {
 
     /// Builds the metadata and the content of a new Secret for a user. Returns `None` if no
     /// password is available.
-    async fn build(
+    async fn build_secret(
         &self,
         user: &DesiredMetadata,
         name: &str,
@@ -570,8 +601,9 @@ impl UserSecretReconciler<'_> {
         };
 
         // If the user's status records an account, the user had a Secret before, and somebody has
-        // deleted that Secret. Applications still use the old password, so recover it from the
-        // brokers.
+        // deleted that Secret. Applications still use the recorded account and its password. So
+        // keep that account, and recover its password from the brokers. If no broker has the
+        // password, the password that is already in `data` stays.
         //
         // An account that the status does not record may belong to somebody else, so its password
         // is never recovered.
@@ -587,19 +619,21 @@ impl UserSecretReconciler<'_> {
             data.extend(recovered.map(|password| (PASSWORD.to_owned(), password)));
         }
 
-        // Ignore a failure to issue the client certificate. `update` runs next, and reports that
-        // failure.
-        self.add_connection(user, &mut data).ok();
+        // Ignore a failure to issue the client certificate. `update_secret` runs next, and reports
+        // that failure.
+        self.set_connection_details(user, &mut data).ok();
         Ok(Some((metadata, data)))
     }
 
     /// Brings the password, addresses and certificates in a user's Secret up to date.
     ///
-    /// A password *renewal* creates a new account. With an *overlap*, the old account stays valid
-    /// for a while, and the new account must reach the brokers before it is written to the Secret.
-    /// In that case, this function returns the new account's name and password instead of writing
-    /// them. Otherwise it returns `None`.
-    async fn update(
+    /// A password *renewal* replaces the user's account with a new one. The user may ask for an
+    /// *overlap*, during which the old account stays valid. With an overlap, applications should
+    /// see the new account only after the brokers have it.
+    ///
+    /// So a renewal with an overlap returns the new account's name and password, instead of writing
+    /// them to the Secret. In all other cases the result is `None`.
+    async fn update_secret(
         &self,
         user: &mut DesiredMetadata,
         secret: &mut UserSecret,
@@ -609,30 +643,32 @@ impl UserSecretReconciler<'_> {
         let mut data = secret.data.clone();
         let mut new_account = None;
 
-        let needs_renewal = secret.lacks_renewal(user);
-        match (origin, needs_renewal) {
+        if secret.needs_renewal(user) {
             // A renewal with the same password would revoke nothing.
-            (PasswordOrigin::Provided(password), true) if *password == data[PASSWORD] => {
+            if let PasswordOrigin::Provided(password) = origin
+                && *password == data[PASSWORD]
+            {
                 let message = "spec.passwordRenewal waits for another password in the Secret of spec.passwordSecretRef";
                 user.problem = Some(MetadataProblem::WaitsForSecret(message.to_owned()));
+            } else {
+                new_account = origin.new_account(user)?;
             }
-            (_, true) => new_account = origin.new_account(user)?,
+        } else if let PasswordOrigin::Provided(password) = origin {
             // Without a renewal, a provided password replaces the password of the current account.
-            (PasswordOrigin::Provided(password), false) => {
-                data.insert(PASSWORD.to_owned(), password.clone());
-            }
-            (_, false) => {}
+            data.insert(PASSWORD.to_owned(), password.clone());
         }
 
         // Without an overlap, the old password is revoked at once. So write the new account to the
         // Secret now, instead of waiting until every broker has it.
-        if !user.options.has_overlap() {
-            data.extend(new_account.take().into_iter().flatten());
+        if !user.options.has_overlap()
+            && let Some(account) = new_account.take()
+        {
+            data.extend(account);
         }
 
         // If no client certificate can be issued, write the other changes first, and report the
         // failure afterwards.
-        let certificate_result = self.add_connection(user, &mut data);
+        let certificate_result = self.set_connection_details(user, &mut data);
         if data != secret.data {
             let context = &*self.shared.context;
             let no_metadata_changes = ObjectMeta::default();
@@ -642,31 +678,19 @@ impl UserSecretReconciler<'_> {
         Ok(new_account)
     }
 
-    /// Sets what a client needs to connect in the Secret content `data`: the cluster's addresses,
-    /// the trusted CAs and the client certificate. An error says why the certificate cannot be
-    /// issued; the other values are set anyway.
-    fn add_connection(&self, user: &DesiredMetadata, data: &mut SecretData) -> Result<(), String> {
+    /// Writes a client's connection details into the Secret content `data`: the cluster's
+    /// addresses, the trusted CAs and the client certificate. If the certificate cannot be issued,
+    /// returns the reason as an error, but still writes the other values.
+    fn set_connection_details(
+        &self,
+        user: &DesiredMetadata,
+        data: &mut SecretData,
+    ) -> Result<(), String> {
         let cluster_name = self.cluster.name_any();
         let now_seconds = now().0.as_second();
         data.extend(security::binding(self.cluster.status.as_ref()));
 
-        // Remove, keep or issue the client certificate.
-        let certificate_result = match &self.ca {
-            _ if !user.options.client_certificate => {
-                data.remove(CERTIFICATE);
-                data.remove(PRIVATE_KEY);
-                Ok(())
-            }
-            Some(ca) if secrets::is_current(ca, data, now_seconds) => Ok(()),
-            Some(ca) => {
-                security::issue_client_certificate(&cluster_name, &user.name, ca, now_seconds)
-                    .map(|certificate| data.extend(certificate))
-                    .map_err(|error| format!("the CA cannot sign a client certificate: {error}"))
-            }
-            None => Err(format!(
-                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster_name} spec.security.tls without secretRef"
-            )),
-        };
+        let certificate_result = self.update_client_certificate(user, data, now_seconds);
 
         // The user's clients must trust the cluster's own CAs, and the CAs that the operator trusts
         // when it connects to the cluster. While the servers switch to another TLS Secret, the
@@ -682,6 +706,35 @@ impl UserSecretReconciler<'_> {
             None => data.remove(CA_CERTIFICATE),
         };
         certificate_result
+    }
+
+    /// Removes, keeps or issues the client certificate in the Secret content `data`. An error says
+    /// why the certificate cannot be issued.
+    fn update_client_certificate(
+        &self,
+        user: &DesiredMetadata,
+        data: &mut SecretData,
+        now_seconds: i64,
+    ) -> Result<(), String> {
+        if !user.options.client_certificate {
+            data.remove(CERTIFICATE);
+            data.remove(PRIVATE_KEY);
+            return Ok(());
+        }
+
+        let cluster_name = self.cluster.name_any();
+        let Some(ca) = &self.ca else {
+            return Err(format!(
+                "spec.clientCertificate needs the operator's own CA: remove it, or give the RocketCluster {cluster_name} spec.security.tls without secretRef"
+            ));
+        };
+        if !secrets::is_certificate_current(ca, data, now_seconds) {
+            let certificate =
+                security::issue_client_certificate(&cluster_name, &user.name, ca, now_seconds)
+                    .map_err(|error| format!("the CA cannot sign a client certificate: {error}"))?;
+            data.extend(certificate);
+        }
+        Ok(())
     }
 
     /// Asks each master in turn for the password of an account, and returns the first password

@@ -30,7 +30,7 @@ use crate::load::{
 use crate::process;
 
 /// The HTTP/2 flow-control window in bytes. It is large, so that the broker never waits for the
-/// generator.
+/// load generator.
 const WINDOW: u32 = 16 << 20;
 /// The length of the prefix of each gRPC message, which holds a compression flag and the message's
 /// length.
@@ -131,13 +131,15 @@ async fn measure(
         .collect();
     tokio::time::sleep(load.warmup).await;
 
-    // Measure until the time is over or the message limit is reached.
+    // Take the CPU times at the start of the measurement.
     let client_pid = std::process::id();
     let client_cpu_before = process::cpu_seconds(client_pid)?;
     let broker_cpu_before = cpu_of(&load.broker_pids)?;
 
     // Discard the statistics of the warm-up.
     *shared.stats.lock() = LoadGeneratorStats::new()?;
+
+    // Measure until the time is over or the message limit is reached.
     let started_at = Instant::now();
     let _ = tokio::time::timeout(load.duration, shared.limit_reached.notified()).await;
 
@@ -226,8 +228,8 @@ impl GrpcBenchWorker {
         Ok(())
     }
 
-    /// Receives up to `count` messages and acknowledges them, with all acknowledgement calls in
-    /// flight at once. Returns the number of messages.
+    /// Receives up to `count` messages and acknowledges them. All acknowledgement calls are sent
+    /// concurrently. Returns the number of messages received.
     async fn receive(&self, count: u32, acks_per_call: usize) -> Result<u64> {
         let group = &self.consumer_group;
         let topic = &self.topic;
@@ -381,10 +383,12 @@ impl GrpcBenchClient {
         method: &str,
         message: &Q,
     ) -> Result<Vec<A>> {
-        // The boolean arguments say whether the request stream ends. It ends after the only message.
+        // The request stream stays open after the headers, and ends with the only message.
+        let (ends_after_headers, ends_after_message) = (false, true);
         let mut sender = self.requests.clone().ready().await?;
-        let (response, mut request_stream) = sender.send_request(self.request(method)?, false)?;
-        request_stream.send_data(with_length_prefix(message)?, true)?;
+        let (response, mut request_stream) =
+            sender.send_request(self.request(method)?, ends_after_headers)?;
+        request_stream.send_data(with_length_prefix(message)?, ends_after_message)?;
 
         // gRPC reports a failure in the trailers, or in the headers if the response has no body.
         let response = response.await?;
@@ -398,7 +402,7 @@ impl GrpcBenchClient {
             let chunk = chunk?;
             body.flow_control().release_capacity(chunk.len())?;
             bytes.extend_from_slice(&chunk);
-            while let Some(response_message) = take(&mut bytes)? {
+            while let Some(response_message) = take_message(&mut bytes)? {
                 responses.push(response_message);
             }
         }
@@ -505,7 +509,7 @@ fn with_length_prefix(message: &impl prost::Message) -> Result<Bytes> {
 }
 
 /// Removes and decodes the first message in `bytes`, if it is complete.
-fn take<A: prost::Message + Default>(bytes: &mut BytesMut) -> Result<Option<A>> {
+fn take_message<A: prost::Message + Default>(bytes: &mut BytesMut) -> Result<Option<A>> {
     let Some([compressed, length @ ..]) = bytes.first_chunk::<PREFIX_LEN>() else {
         return Ok(None);
     };
@@ -527,9 +531,9 @@ mod tests {
         let status = Status::new(code::OK, "fine");
         let written = with_length_prefix(&status).unwrap();
         let mut bytes = BytesMut::from(&written[..written.len() - 1]);
-        assert_eq!(take::<Status>(&mut bytes).unwrap(), None);
+        assert_eq!(take_message::<Status>(&mut bytes).unwrap(), None);
         bytes.put_u8(written[written.len() - 1]);
-        assert_eq!(take(&mut bytes).unwrap(), Some(status));
+        assert_eq!(take_message(&mut bytes).unwrap(), Some(status));
         assert!(bytes.is_empty());
     }
 }

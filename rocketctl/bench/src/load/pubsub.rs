@@ -1,8 +1,9 @@
 //! A load that runs producers and long-polling consumers at the same time, as real applications do.
 //!
-//! Each send goes to a random queue, with a key and a tag. Every consumer group has a long poll on
-//! every queue, and commits its offset with each pull, as Java's push consumer does. Without a
-//! fixed rate, the next message is sent when the previous one is acknowledged and delivered.
+//! Each message has a key and a tag, and is sent to a random queue. Every consumer group has a long
+//! poll on every queue, and commits its offset with each pull, as Java's push consumer does. If the
+//! load has no fixed rate, each message is sent once the previous one has been acknowledged and
+//! delivered.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -89,7 +90,8 @@ pub(super) struct PubSubStats {
     undelivered: i64,
 }
 
-/// The time at which a measurement began, and the CPU seconds that had been used until then.
+/// The time at which a measurement began, and the CPU seconds that the client and the broker had
+/// used until then.
 pub(super) struct MeasurementStart {
     time: Instant,
     client_cpu: f64,
@@ -211,8 +213,8 @@ impl PubSubStats {
     }
 
     /// Adds the failures of the run to `report`. If any responses or deliveries are still missing,
-    /// they together count as one more failure.
-    pub(super) fn with_failures(&mut self, report: BenchLoadReport) -> BenchLoadReport {
+    /// one more failure is counted, no matter how many are missing.
+    pub(super) fn add_failure_counts(&mut self, report: BenchLoadReport) -> BenchLoadReport {
         if !self.is_idle() {
             let responses = self.unanswered;
             let deliveries = self.undelivered;
@@ -270,7 +272,7 @@ pub(super) fn run(load: &BenchWorkload, subscribers: BenchSubscribers) -> Result
     while !generator.stats.is_idle() && Instant::now() < end {
         generator.poll(end.saturating_duration_since(Instant::now()), None)?;
     }
-    Ok(generator.stats.with_failures(report))
+    Ok(generator.stats.add_failure_counts(report))
 }
 
 impl<'a> PubSubGenerator<'a> {
@@ -295,16 +297,17 @@ impl<'a> PubSubGenerator<'a> {
         };
 
         // The producers' connections come first, followed by the consumers' connections.
+        let tls_config = None;
         for index in 0..load.connections + subscribers.connections {
             let connection =
-                BufferedConnection::connect(load.broker, None, &generator.epoll, index)?;
+                BufferedConnection::connect(load.broker, tls_config, &generator.epoll, index)?;
             generator.connections.push(connection);
         }
 
         // Create a subscription for each queue and consumer group, and ask for the end offset of
-        // its queue. The subscriptions are spread round-robin over the consumers' connections. Each
-        // request carries the index of its subscription as its slot number, so that the response
-        // can be matched to the subscription.
+        // the queue. The subscriptions are spread round-robin over the consumers' connections. Each
+        // request carries the index of its subscription, so that the response can be matched to the
+        // subscription.
         for (topic_index, topic_name) in generator.topics.iter().enumerate() {
             for queue_id in 0..load.queues {
                 for consumer_group in 0..subscribers.consumer_groups {
@@ -339,7 +342,8 @@ impl<'a> PubSubGenerator<'a> {
                 Instant::now() < deadline,
                 "the broker did not report the end offsets of all queues"
             );
-            generator.poll(DRAIN_TIMEOUT, None)?;
+            let send_timer = None;
+            generator.poll(DRAIN_TIMEOUT, send_timer)?;
         }
         Ok(generator)
     }
@@ -457,8 +461,9 @@ impl<'a> PubSubGenerator<'a> {
     /// Handles a response on a consumer's connection. Records the delivery of the messages in the
     /// response, and appends the subscription's next pull to the connection's output.
     ///
-    /// The response answers either a pull, or the GET_MAX_OFFSET request with which a subscription
-    /// starts. The slot number of that request is the index of the subscription.
+    /// A *subscription* reads one queue for one consumer group. It first sends GET_MAX_OFFSET to
+    /// learn where to start, and then sends pulls. `response` answers one of these two kinds of
+    /// request. Its `request_slot_index` is the index of the subscription that sent the request.
     fn handle_consumer_response(
         &mut self,
         connection_index: usize,
@@ -481,9 +486,8 @@ impl<'a> PubSubGenerator<'a> {
             .subscriptions
             .get_mut(subscription_index as usize)
             .context("a response without a pull")?;
-        // Read the offset of the next pull. A subscription that has no offset yet was waiting for
-        // the response to GET_MAX_OFFSET, which names the field differently than a pull response
-        // does.
+        // Read the offset of the next pull. The two kinds of response name this field differently.
+        // If the subscription has no offset yet, this is the response to GET_MAX_OFFSET.
         let offset_field = if subscription.offset.is_some() {
             "nextBeginOffset"
         } else {

@@ -1,6 +1,6 @@
-//! The pages for users with their permissions, and for quotas. Each broker group stores its own
-//! users and quotas, so a row names the brokers to which it applies. If a setting differs between
-//! brokers, each variant gets its own row.
+//! The pages that list users with their permissions, and quotas. Each broker group stores its own
+//! users and quotas, so each table row names the brokers to which the row applies. If a setting
+//! differs between brokers, each variant gets its own row.
 
 use std::collections::BTreeMap;
 

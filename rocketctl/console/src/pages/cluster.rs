@@ -269,11 +269,11 @@ fn group_row(
         .broker_addrs
         .iter()
         .map(|(id, address)| {
-            let standing = roles.get(address).cloned().unwrap_or_default();
+            let role_info = roles.get(address).cloned().unwrap_or_default();
             broker_row(
                 *id,
                 address,
-                standing,
+                role_info,
                 reports.get(address).unwrap_or(&missing_response),
             )
         })
@@ -283,21 +283,15 @@ fn group_row(
     // dledger if any of its brokers has a term.
     let is_dledger = brokers.iter().any(|broker| broker.standing.term.is_some());
     let max_lag = master_report.and_then(|report| max_slave_lag(report, brokers.len()));
-    for ClusterPageBrokerRow { standing, .. } in &mut brokers {
+    for broker in &mut brokers {
+        let role_info = &mut broker.standing;
         if is_dledger {
-            // A member that has not reported its dledger status has the role "master" or "slave".
-            // Show that member as leader or follower, like the other members.
-            if standing.term.is_none() {
-                standing.role = if standing.role == "master" {
-                    "leader"
-                } else {
-                    "follower"
-                };
-            }
+            role_info.role = dledger_role(role_info);
         } else if let Some(max_lag) = max_lag {
-            // The lag is computed from two responses that were received at different times, so
-            // under load it is too high. Cap it at the largest lag that the master itself reports.
-            standing.lag_bytes = standing.lag_bytes.map(|lag| lag.min(max_lag));
+            // A slave's lag is the difference between the log ends that the master and the slave
+            // have reported. They have reported at different times, so under load the lag can be
+            // too high. Cap it at the largest lag that the master itself has measured.
+            role_info.lag_bytes = role_info.lag_bytes.map(|lag| lag.min(max_lag));
         }
     }
 
@@ -318,9 +312,23 @@ fn group_row(
     }
 }
 
+/// Returns the role to show for a member of a dledger group. If a member has not reported its
+/// dledger status, `standing.role` is "master" or "slave". These roles are shown as "leader" and
+/// "follower", to match the other members.
+fn dledger_role(standing: &ReplicaRoleInfo) -> &'static str {
+    let has_reported_status = standing.term.is_some();
+    if has_reported_status {
+        standing.role
+    } else if standing.role == "master" {
+        "leader"
+    } else {
+        "follower"
+    }
+}
+
 /// Returns the replica counts of a group, as its master reports them. `registered` is the number of
-/// the group's brokers in the route. Returns `None` if the broker behind `master` is no longer the
-/// master, or has not reported its replication status.
+/// the group's brokers in the route. Returns `None` if the broker that sent the report `master` is
+/// no longer the master, or has not reported its replication status.
 fn replica_counts(master: &BrokerStatusReport, registered: usize) -> Option<ReplicaCounts> {
     if let Some(health) = &master.runtime.health {
         return health
@@ -372,8 +380,8 @@ mod tests {
         }
     }
 
-    /// Builds the row of a broker group whose master has the report `master`. The group has
-    /// `slaves` slaves with empty logs.
+    /// Builds the row of a broker group from `master`, the status report of its master. The group
+    /// gets as many slaves as `slaves` says, each with an empty log.
     fn group_of(mut master: BrokerStatusReport, slaves: i64) -> BrokerGroupRow {
         let addresses: BTreeMap<_, _> = (0..=slaves).map(|id| (id, format!("b:{id}"))).collect();
         let table = serde_json::json!({"brokerAddrTable": {"a": {"brokerAddrs": addresses}}});

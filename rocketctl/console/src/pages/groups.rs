@@ -95,44 +95,58 @@ pub(crate) fn lag(
         .map(|broker| admin::consumer_lag(&broker.stats))
         .sum();
 
-    // Collect how long the oldest unconsumed message has waited, for each queue and for the lite
-    // topics of each broker. If the wait of any queue is unknown, `wait_times_ms` is `None`.
-    let queues = queues(progress.iter().copied());
-    let lite_wait_times_ms = broker_progress
-        .iter()
-        .filter_map(|broker| broker.stats.lite_lag_ms)
-        .map(Some);
-    let wait_times_ms: Option<Vec<i64>> = queues
-        .iter()
-        .map(|queue| queue.lag_ms)
-        .chain(lite_wait_times_ms)
-        .collect();
-
-    // Compute how the lag changes per second. For ordinary queues, that is the produce rate minus
-    // the consume rate. Lite topics have no such rates, so compare their lag in each broker's last
-    // two responses instead. These responses must be at least half a second apart.
+    // The lag changes by the produce rate minus the consume rate. A group on lite topics has no
+    // such rates. For that group, add up how fast the lag has changed on each broker.
     let queue_rates = rates.produced_per_second.zip(rates.consumed_per_second);
-    let lite_lag_changes = progress
-        .iter()
-        .zip(&broker_progress)
-        .map(|(response, broker)| {
-            let (previous_ms, previous) = response.previous_sample.as_ref()?;
-            let seconds = (response.fetched_at_ms - previous_ms) as f64 / 1000.0;
-            let change = broker.stats.lite_lag? - previous.stats.lite_lag?;
-            (seconds >= 0.5).then(|| change as f64 / seconds)
-        });
-    let lag_change = queue_rates
-        .map(|(produced, consumed)| produced - consumed)
-        .or_else(|| lite_lag_changes.sum());
+    let lag_change_per_second = match queue_rates {
+        Some((produced, consumed)) => Some(produced - consumed),
+        None => progress
+            .iter()
+            .copied()
+            .map(lite_lag_change_per_second)
+            .sum(),
+    };
+    let ms_until_caught_up = lag_change_per_second
+        .filter(|change| *change < 0.0 && lag > 0)
+        .map(|change| (lag as f64 / -change * 1000.0) as i64);
 
     ConsumerGroupLagSummary {
         lag: Some(lag),
-        lag_ms: wait_times_ms.map(|wait_times_ms| wait_times_ms.into_iter().max().unwrap_or(0)),
-        lag_change,
-        gone_in_ms: lag_change
-            .filter(|change| *change < 0.0 && lag > 0)
-            .map(|change| (lag as f64 / -change * 1000.0) as i64),
+        lag_ms: longest_wait_ms(progress, &broker_progress),
+        lag_change: lag_change_per_second,
+        gone_in_ms: ms_until_caught_up,
     }
+}
+
+/// Returns how long the oldest unconsumed message has waited, over all queues and lite topics.
+/// Returns `None` if the wait in any queue is unknown. `broker_progress` must hold the progress
+/// that the brokers have reported in `responses`.
+fn longest_wait_ms(
+    responses: &[&CachedAdminResponse<BrokerConsumeProgress>],
+    broker_progress: &[&BrokerConsumeProgress],
+) -> Option<i64> {
+    let mut waits_ms: Vec<i64> = queues(responses.iter().copied())
+        .iter()
+        .map(|queue| queue.lag_ms)
+        .collect::<Option<_>>()?;
+    waits_ms.extend(
+        broker_progress
+            .iter()
+            .filter_map(|broker| broker.stats.lite_lag_ms),
+    );
+    Some(waits_ms.into_iter().max().unwrap_or(0))
+}
+
+/// How fast the lag in lite topics has changed between a broker's last two responses. Returns
+/// `None` unless both responses report such a lag, and are at least half a second apart.
+fn lite_lag_change_per_second(
+    response: &CachedAdminResponse<BrokerConsumeProgress>,
+) -> Option<f64> {
+    let current = response.value.as_deref()?;
+    let (previous_ms, previous) = response.previous_sample.as_ref()?;
+    let seconds = (response.fetched_at_ms - previous_ms) as f64 / 1000.0;
+    let change = current.stats.lite_lag? - previous.stats.lite_lag?;
+    (seconds >= 0.5).then(|| change as f64 / seconds)
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use serde::Serialize;
 pub(crate) struct LiteParentTopicSummary {
     /// The number of lite topics, or `None` if a broker has not responded.
     pub(crate) count: Option<i64>,
-    /// The shortest time after which a broker removes an idle lite topic; `None` for never.
+    /// How long a lite topic may be idle before a broker removes it, in ms. If the brokers differ,
+    /// this is the shortest time. `None` if idle lite topics are never removed.
     pub(crate) expiration_ms: Option<i64>,
     /// The consumer groups that are bound to the parent topic.
     pub(crate) groups: BTreeSet<String>,

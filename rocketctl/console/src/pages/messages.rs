@@ -12,8 +12,8 @@ use serde::de::IgnoredAny;
 
 /// The maximum number of bytes of a message body that a page shows.
 pub(crate) const MAX_DISPLAY_BYTES: usize = 64 * 1024;
-/// The maximum length of an indented JSON document, as a multiple of the display limit. A document
-/// that would be longer is shown as it was sent.
+/// The maximum length of a JSON body after indentation, as a multiple of the display limit. If
+/// indentation would make the body longer than this, the body is shown as it was sent.
 const MAX_INDENTED: usize = 4;
 /// The number of bytes of a body that a list shows.
 const PREVIEW: usize = 200;
@@ -38,7 +38,7 @@ pub(crate) struct RenderedMessageBody {
     pub(crate) text: String,
     /// The size of the body as it is stored, in bytes.
     pub(crate) size: usize,
-    /// Whether `text` was cut off, so that it shows only the beginning of the body.
+    /// Whether the `text` field was truncated, and so holds only the beginning of the body.
     pub(crate) cut: bool,
     pub(crate) compressed: bool,
     /// Whether the content is not text.
@@ -82,12 +82,6 @@ pub(crate) fn body(
 
     let text = std::str::from_utf8(&content).ok();
     let is_binary = text.is_none_or(|text| text.contains('\0'));
-    let is_cut = content.len() > max_bytes;
-    let common_fields = RenderedMessageBody {
-        binary: is_binary,
-        cut: is_cut,
-        ..common_fields
-    };
 
     // Valid UTF-8 that contains a NUL counts as binary, and is shown as text only on request.
     let prefers_text = match requested_form {
@@ -95,40 +89,39 @@ pub(crate) fn body(
         "hex" => false,
         _ => !is_binary,
     };
-    match text {
-        Some(text) if prefers_text => {
-            // Show the body as JSON only if it is valid and is not cut, because a truncated
-            // document cannot be indented.
-            let is_json = || {
-                text.trim_start().starts_with(['{', '['])
-                    && serde_json::from_str::<IgnoredAny>(text).is_ok()
-            };
-            let shows_json = requested_form != "text" && !is_cut && is_json();
+    let Some(text) = text.filter(|_| prefers_text) else {
+        // A hex dump is about five times as long as its bytes, so show fewer bytes.
+        let max_hex_bytes = max_bytes / 4;
+        return RenderedMessageBody {
+            form: "hex",
+            text: hex(&content[..content.len().min(max_hex_bytes)]),
+            cut: content.len() > max_hex_bytes,
+            binary: is_binary,
+            ..common_fields
+        };
+    };
 
-            // If indentation makes the document too long, `indent` returns `None` and the document
-            // is shown as it was sent.
-            let indented = shows_json
-                .then(|| indent(text, MAX_INDENTED * max_bytes))
-                .flatten();
-            RenderedMessageBody {
-                form: if shows_json { "json" } else { "text" },
-                text: escape_control_chars(
-                    &indented.unwrap_or_else(|| truncate(text, max_bytes).to_owned()),
-                ),
-                ..common_fields
-            }
-        }
-        _ => {
-            // A hex dump is about five times as long as its bytes, so show fewer bytes.
-            let max_hex_bytes = max_bytes / 4;
-            RenderedMessageBody {
-                form: "hex",
-                text: hex(&content[..content.len().min(max_hex_bytes)]),
-                cut: content.len() > max_hex_bytes,
-                ..common_fields
-            }
-        }
+    // A document that is cut cannot be indented, so it is shown as plain text.
+    let is_cut = content.len() > max_bytes;
+    let (form, shown_text) = if requested_form != "text" && !is_cut && is_json_document(text) {
+        // If indentation makes the document too long, show it as it was sent.
+        let indented = indent(text, MAX_INDENTED * max_bytes);
+        ("json", indented.unwrap_or_else(|| text.to_owned()))
+    } else {
+        ("text", truncate(text, max_bytes).to_owned())
+    };
+    RenderedMessageBody {
+        form,
+        text: escape_control_chars(&shown_text),
+        cut: is_cut,
+        binary: is_binary,
+        ..common_fields
     }
+}
+
+/// Whether `text` is a valid JSON object or array.
+fn is_json_document(text: &str) -> bool {
+    text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
 fn truncate(text: &str, max_bytes: usize) -> &str {
@@ -178,10 +171,13 @@ fn indent(json: &str, max_bytes: usize) -> Option<String> {
         if in_string {
             out.push(c);
 
-            // An unescaped quote ends the string, and an unescaped backslash escapes the next
-            // character.
-            in_string = is_escaped || c != '"';
-            is_escaped = !is_escaped && c == '\\';
+            if is_escaped {
+                is_escaped = false;
+            } else if c == '\\' {
+                is_escaped = true;
+            } else if c == '"' {
+                in_string = false;
+            }
             continue;
         }
 
@@ -300,7 +296,8 @@ pub(crate) struct MessageDetailPage {
     pub(crate) store_host: String,
     pub(crate) properties: BTreeMap<String, String>,
     pub(crate) body: RenderedMessageBody,
-    /// `None` if the broker does not list the groups of the topic.
+    /// The consumption state of the message in each consumer group. `None` if the broker does not
+    /// list the consumer groups of the topic.
     pub(crate) groups: Option<Vec<admin::MessageConsumption>>,
     /// The trace records, oldest first. `None` if the trace topic cannot be searched, and empty if
     /// the message has no trace.

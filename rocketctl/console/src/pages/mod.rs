@@ -19,7 +19,7 @@ use serde::Serialize;
 /// shown.
 pub(crate) const PAGE_SIZE: usize = 20;
 
-/// The kind of a topic, by its name.
+/// The kind of a topic, as derived from the topic's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum TopicKind {

@@ -11,8 +11,8 @@ use crate::cache::{BrokerStatusReport, HALF_TOPIC, PendingMessageStats};
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PendingMessagesPage {
-    /// Whether any broker supports timer messages. `None` if none of the responding brokers does,
-    /// and some brokers have not responded.
+    /// Whether any broker supports timer messages. `None` means that this is unknown: some brokers
+    /// have not responded, and none of the others supports timer messages.
     pub(crate) timers: Option<bool>,
     /// The counts of timer messages, by topic. `None` if no broker has reported such messages and
     /// at least one broker has not responded.
@@ -54,25 +54,26 @@ pub(crate) struct PendingTransactionsRow {
     /// The number of undecided transactions, or `None` if the broker has not responded.
     pub(crate) open: Option<i64>,
     /// Whether `open` is only an upper bound. Apache's brokers report only how many half messages
-    /// follow the oldest undecided one, and some of those may be decided.
+    /// follow the oldest undecided half message. Some of those later messages may already be
+    /// committed or rolled back.
     pub(crate) is_upper_bound: bool,
 }
 
-/// The responses of a master. The error is `true` if the master refused the request, and `false` if
-/// it did not respond.
+/// The status report and the pending message statistics of a master. The result is `Err(true)` if
+/// the master refused the request, and `Err(false)` if it did not respond.
 pub(crate) type PendingStatsResult<'a> =
     Result<(&'a BrokerStatusReport, &'a PendingMessageStats), bool>;
 
-/// Builds the page of messages that are waiting for delivery. `brokers` has the name and the
-/// responses of each master.
+/// Builds the page of messages that are waiting for delivery. `brokers` has the name of each
+/// master, with either its status report and pending message statistics, or an error. The error is
+/// `true` if the master refused the request, and `false` if the master did not respond.
 ///
 /// The page sums timer messages by topic and delayed messages by level. It lists undecided
 /// transactions by broker.
 pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessagesPage {
     let mut timer_counts_by_topic: BTreeMap<&str, i64> = BTreeMap::new();
-    // Each value holds the delay of the level, such as `10s`, and the number of its messages.
-    let mut totals_by_level: BTreeMap<u32, (Option<String>, i64)> = BTreeMap::new();
-    let mut has_timers = false;
+    let mut totals_by_level = BTreeMap::new();
+    let mut supports_timers = false;
     let mut page = PendingMessagesPage {
         delay_topic: SCHEDULE_TOPIC,
         half_topic: HALF_TOPIC,
@@ -94,27 +95,12 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
             }
         };
 
-        has_timers |= pending.timer_message_count_by_topic.is_some();
+        supports_timers |= pending.timer_message_count_by_topic.is_some();
         for (topic, count) in pending.timer_message_count_by_topic.iter().flatten() {
             *timer_counts_by_topic.entry(topic).or_default() += count;
         }
 
-        // `delay_levels` lists the delays separated by spaces, starting with level 1. If brokers
-        // disagree on the delay of a level, the page shows the first delay that was reported.
-        let delays: Vec<&str> = pending
-            .delay_levels
-            .iter()
-            .flat_map(|text| text.split(' '))
-            .collect();
-        for (level, message_count) in waiting_by_level(report, pending) {
-            let (level_delay, level_total) = totals_by_level.entry(level).or_default();
-            *level_total += message_count;
-            let delay = delays.get(level.saturating_sub(1) as usize);
-            *level_delay = level_delay
-                .take()
-                .or(delay.map(|delay| (*delay).to_owned()));
-        }
-
+        add_delayed_messages(&mut totals_by_level, report, pending);
         page.transactions
             .extend(open_transactions(name, report, pending));
     }
@@ -131,20 +117,53 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
         .collect();
     let level_rows: Vec<DelayLevelRow> = totals_by_level
         .into_iter()
-        .filter(|(_, (_, message_count))| *message_count > 0)
-        .map(|(level, (delay, message_count))| DelayLevelRow {
+        .filter(|(_, total)| total.message_count > 0)
+        .map(|(level, total)| DelayLevelRow {
             level,
-            delay,
-            messages: have_all_responded.then_some(message_count),
+            delay: total.delay,
+            messages: have_all_responded.then_some(total.message_count),
         })
         .collect();
 
-    // `None` means unknown. An empty result is known to be right only if all brokers have
-    // responded.
-    page.timers = (have_all_responded || has_timers).then_some(has_timers);
-    page.topics = (have_all_responded || !topic_rows.is_empty()).then_some(topic_rows);
-    page.levels = (have_all_responded || !level_rows.is_empty()).then_some(level_rows);
+    // A non-empty result is always shown. An empty result is certain only if all brokers have
+    // responded, and otherwise becomes `None`, which means unknown. The same goes for
+    // `supports_timers`, where `false` is the empty result.
+    let is_known = |has_found_any: bool| has_found_any || have_all_responded;
+    page.timers = is_known(supports_timers).then_some(supports_timers);
+    page.topics = is_known(!topic_rows.is_empty()).then_some(topic_rows);
+    page.levels = is_known(!level_rows.is_empty()).then_some(level_rows);
     page
+}
+
+/// The waiting messages of one delay level, on all brokers.
+#[derive(Default)]
+struct DelayLevelTotal {
+    /// The delay of the level, such as `10s`. If brokers disagree, the first reported delay is kept.
+    delay: Option<String>,
+    message_count: i64,
+}
+
+/// Adds the delayed messages of one broker to `totals_by_level`.
+fn add_delayed_messages(
+    totals_by_level: &mut BTreeMap<u32, DelayLevelTotal>,
+    report: &BrokerStatusReport,
+    pending: &PendingMessageStats,
+) {
+    // `delay_levels` lists the delays separated by spaces, starting with level 1.
+    let delays: Vec<&str> = pending
+        .delay_levels
+        .iter()
+        .flat_map(|text| text.split(' '))
+        .collect();
+
+    for (level, message_count) in waiting_by_level(report, pending) {
+        let total = totals_by_level.entry(level).or_default();
+        total.message_count += message_count;
+        if total.delay.is_none() {
+            let delay = delays.get(level.saturating_sub(1) as usize);
+            total.delay = delay.map(|delay| (*delay).to_owned());
+        }
+    }
 }
 
 /// The row of a broker's undecided transactions, or `None` if it has none.
@@ -173,8 +192,8 @@ fn open_transactions(
 /// The number of waiting messages of each delay level, as `(level, count)`.
 ///
 /// A broker reports the progress of a level as `scheduleMessageOffset_LEVEL=DELIVERED,END`, but
-/// only once it has delivered a message of that level. Until then, all messages of the level are
-/// waiting.
+/// only once it has delivered a message of that level. If a level has no such entry, all its
+/// messages count as waiting.
 fn waiting_by_level(
     report: &BrokerStatusReport,
     pending: &PendingMessageStats,

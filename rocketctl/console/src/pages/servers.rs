@@ -23,7 +23,7 @@ pub(crate) struct NameServerRow {
     latency_ms: Option<u64>,
     /// The number of registered brokers.
     brokers: Option<usize>,
-    /// Addresses of brokers that only other name servers know.
+    /// The addresses of brokers that are registered with other name servers, but not with this one.
     missing_brokers: Vec<String>,
     /// The name server's role in the controller, `leader` or `follower`; `None` if it runs no
     /// controller.

@@ -107,7 +107,7 @@ const MIN_HOT_RATE: f64 = 1.0;
 ///
 /// `stats` has each broker's response, keyed by broker name. `backlog_by_queue` has the backlog of
 /// the consumer group that the user has selected.
-pub(crate) fn queues(
+pub(crate) fn queue_rows(
     stats: &BTreeMap<String, CachedAdminResponse<TopicStatsTable>>,
     backlog_by_queue: &BTreeMap<MessageQueue, i64>,
 ) -> Vec<TopicQueueRow> {
@@ -140,21 +140,27 @@ pub(crate) fn queues(
         }
     }
 
-    // Each row shows three bars: the incoming rate, the stored messages and the backlog. Scale each
-    // kind of bar to its largest value among the queues. The backlog's scale is at least
-    // `SMALL_BACKLOG`, so that a small backlog does not fill its bar.
-    let stored = |row: &TopicQueueRow| (row.max_offset - row.min_offset) as f64;
-    let max_of =
-        |figure: &dyn Fn(&TopicQueueRow) -> f64| queues.iter().map(figure).fold(0.0, f64::max);
-    let max_rate = max_of(&|row| row.in_per_second.unwrap_or(0.0));
-    let max_backlog = max_of(&|row| row.backlog.unwrap_or(0) as f64).max(SMALL_BACKLOG);
-    let max_stored = max_of(&stored);
-    for queue in &mut queues {
-        queue.rate_percent = percent(queue.in_per_second.unwrap_or(0.0), max_rate);
-        queue.stored_percent = percent(stored(queue), max_stored);
-        queue.backlog_percent = percent(queue.backlog.unwrap_or(0) as f64, max_backlog);
-    }
+    set_bar_lengths(&mut queues);
     queues
+}
+
+/// Sets the three bars of each row: the incoming rate, the stored messages and the backlog. Each
+/// kind of bar is scaled to its largest value among the queues.
+fn set_bar_lengths(queues: &mut [TopicQueueRow]) {
+    let in_rate = |row: &TopicQueueRow| row.in_per_second.unwrap_or(0.0);
+    let stored = |row: &TopicQueueRow| (row.max_offset - row.min_offset) as f64;
+    let backlog = |row: &TopicQueueRow| row.backlog.unwrap_or(0) as f64;
+
+    let max_rate = queues.iter().map(in_rate).fold(0.0, f64::max);
+    let max_stored = queues.iter().map(stored).fold(0.0, f64::max);
+    // A small backlog must not fill its bar.
+    let max_backlog = queues.iter().map(backlog).fold(SMALL_BACKLOG, f64::max);
+
+    for queue in queues {
+        queue.rate_percent = percent(in_rate(queue), max_rate);
+        queue.stored_percent = percent(stored(queue), max_stored);
+        queue.backlog_percent = percent(backlog(queue), max_backlog);
+    }
 }
 
 /// The smallest backlog that can be drawn as a full bar. Every running consumer group is a few
@@ -171,7 +177,7 @@ pub(crate) fn percent(value: f64, max: f64) -> u32 {
 
 /// The broker and id of the busiest queue, if it is hot (see [`HOT_FACTOR`]). Returns `None` if the
 /// rate of any queue is unknown.
-pub(crate) fn hot(queues: &[TopicQueueRow]) -> Option<String> {
+pub(crate) fn hot_queue(queues: &[TopicQueueRow]) -> Option<String> {
     let rates: Option<Vec<f64>> = queues.iter().map(|queue| queue.in_per_second).collect();
     let rates = rates.filter(|rates| rates.len() > 1)?;
     let average = rates.iter().sum::<f64>() / rates.len() as f64;
@@ -192,7 +198,7 @@ pub(crate) fn sums<'a>(
     let missing = missing_brokers(
         route_brokers.map(|broker| (broker, stats.get(broker).unwrap_or(&no_response))),
     );
-    let queues = queues(stats, &BTreeMap::new());
+    let queues = queue_rows(stats, &BTreeMap::new());
     let is_complete = missing.silent.is_empty();
     TopicTotals {
         messages: is_complete.then(|| queues.iter().map(|q| q.max_offset - q.min_offset).sum()),
@@ -238,14 +244,14 @@ mod tests {
             ..CachedAdminResponse::default()
         };
         let stats = BTreeMap::from([("a".to_owned(), known)]);
-        let queues = queues(
+        let queues = queue_rows(
             &stats,
             &BTreeMap::from([(MessageQueue::new("T", "a", 1), 7)]),
         );
         assert_eq!(queues[3].in_per_second, Some(99.0 + 1.0));
         assert_eq!((queues[3].rate_percent, queues[0].rate_percent), (100, 1));
         assert_eq!((queues[1].backlog, queues[0].backlog), (Some(7), None));
-        assert_eq!(hot(&queues).as_deref(), Some("a 3"));
+        assert_eq!(hot_queue(&queues).as_deref(), Some("a 3"));
 
         let [a, b] = ["a".to_owned(), "b".to_owned()];
         assert_eq!(sums([&a].into_iter(), &stats).messages, Some(1_030));

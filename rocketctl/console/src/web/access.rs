@@ -9,7 +9,8 @@ use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::{CacheReader, missing_brokers};
 use crate::pages::access::{self, AccessPage, BrokerQuotas};
 
-/// Returns the name of a master if its configuration says that it does not authenticate clients.
+/// Returns the name of the given master, but only if the master's configuration says that it does
+/// not authenticate clients.
 async fn name_if_unauthenticated(
     cache: &CacheReader,
     (broker, address): &(String, String),
@@ -97,23 +98,34 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
             );
         }
 
-        // Collect the broker's quotas as `(scope, owner, limits)`.
+        // Collect the broker's quotas as `(scope, owner, limits)`, beginning with those of users.
         let user_settings = users.value.as_deref().into_iter().flatten();
         let mut quotas: Vec<_> = user_settings
             .map(|(name, user)| ("user", name.as_str(), user.quota))
             .filter(|(_, _, quota)| !quota.is_empty())
             .collect();
+
         // A broker that does not authenticate clients cannot enforce the quotas of users. Warn
-        // about such a broker only if it has user quotas, which are all that `quotas` holds so far.
-        if !quotas.is_empty() {
-            without_authentication.extend(unauthenticated_name.clone());
+        // about such a broker only if it has user quotas.
+        let has_user_quotas = !quotas.is_empty();
+        if has_user_quotas && let Some(name) = unauthenticated_name {
+            without_authentication.push(name.clone());
         }
 
-        // A table of topics or groups is a pair of its version and its quotas.
-        let topic_quotas = topics.value.iter().flat_map(|table| &table.1);
-        quotas.extend(topic_quotas.map(|(name, quota)| ("topic", name.as_str(), *quota)));
-        let group_quotas = groups.value.iter().flat_map(|table| &table.1);
-        quotas.extend(group_quotas.map(|(name, quota)| ("group", name.as_str(), *quota)));
+        if let Some((_version, topic_quotas)) = topics.value.as_deref() {
+            quotas.extend(
+                topic_quotas
+                    .iter()
+                    .map(|(name, quota)| ("topic", name.as_str(), *quota)),
+            );
+        }
+        if let Some((_version, group_quotas)) = groups.value.as_deref() {
+            quotas.extend(
+                group_quotas
+                    .iter()
+                    .map(|(name, quota)| ("group", name.as_str(), *quota)),
+            );
+        }
 
         // The broker's health report says which quotas are exhausted.
         let health = report

@@ -10,7 +10,7 @@ use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use serde::Serialize;
 
 use super::check_name;
-use super::messages::{find, read};
+use super::messages::{read, scan_topic};
 use super::mutation::{ChangeForm, ChangeResultsPage, TargetOutcome};
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use super::topics::{ConsoleSendError, PRODUCER, encoded, route, send_outcome, stats};
@@ -125,10 +125,10 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
 
     let cache = visit.cluster.reader();
     let search_result = match route(&cache, &topic).await {
-        Ok(route) => find(&visit, &route, &topic).await,
+        Ok(route) => scan_topic(&visit, &route, &topic).await,
         Err(problem) => {
-            // The topic has no route. Rule out the other causes of that: name servers that do not
-            // answer, an invalid group name, and a cluster without registered brokers.
+            // The route lookup has failed. Conclude that the topic is absent only if the name
+            // servers have answered, the group name is valid, and brokers are registered.
             let is_topic_absent = problem.status() != StatusCode::SERVICE_UNAVAILABLE
                 && check_name(&group).is_ok()
                 && cache.masters().await.is_ok();

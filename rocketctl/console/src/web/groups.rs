@@ -24,8 +24,8 @@ use crate::pages::groups;
 /// Adds the offsets that the masters report for a consumer group to the group's history, and
 /// returns that history.
 ///
-/// `progress` has one response for each master. If any of them has no value, the totals would be
-/// incomplete, so nothing is recorded and an empty history is returned.
+/// `progress` has one response for each master. If any response has no value, the totals would be
+/// incomplete. In that case nothing is recorded, and an empty history is returned.
 fn record_history(
     cache: &CacheReader,
     group: &str,
@@ -54,43 +54,27 @@ pub(super) async fn list(context: ConsoleRequestContext) -> Response {
         .filter(|name| shows_all || !is_system_group(name));
     let paged = context.paginate(names);
 
-    // Each row combines the responses of all masters about one group.
     let masters = cache.masters().await.unwrap_or_default();
     let rows = paged.names.iter().map(async |name| {
-        let progress = join_all(
+        // Each row combines the responses of all masters about one group.
+        let progress_requests = join_all(
             masters
                 .iter()
                 .map(|(_, address)| cache.progress(address, name, LIST_TTL)),
         );
-        let members = join_all(
+        let member_requests = join_all(
             masters
                 .iter()
                 .map(|(_, address)| cache.members(address, name, LIST_TTL)),
         );
-        let (progress, members, dead_letters) =
-            futures::join!(progress, members, cache.dead_letters(name));
+        let (progress_responses, member_responses, dead_letters) =
+            futures::join!(progress_requests, member_requests, cache.dead_letters(name));
 
-        // A client connects to several masters, so count distinct client ids. The count is `None`
-        // unless every master has responded.
-        let connections_per_master: Option<Vec<_>> = members
-            .iter()
-            .map(|response| response.value.as_deref())
-            .collect();
-        let client_count = connections_per_master.map(|connections_per_master| {
-            connections_per_master
-                .into_iter()
-                .flatten()
-                .flat_map(|connection| &connection.connection_set)
-                .map(|client| &client.client_id)
-                .collect::<BTreeSet<_>>()
-                .len()
-        });
-
-        let progress: Vec<_> = progress.iter().collect();
+        let progress: Vec<_> = progress_responses.iter().collect();
         let rates = record_history(&cache, name, &progress).trend();
         groups::ConsumerGroupRow {
             name: name.clone(),
-            members: client_count,
+            members: count_distinct_clients(&member_responses),
             is_failing: rates.is_failing(dead_letters, crate::cache::now_ms()),
             lag: groups::lag(&progress, rates),
             rates,
@@ -105,8 +89,30 @@ pub(super) async fn list(context: ConsoleRequestContext) -> Response {
     context.show("groups.html", &page)
 }
 
-/// Adds the three responses of the master `broker` to `snapshot`. `snapshot.queue_progress` must
-/// already contain the queues of all masters.
+/// Counts the clients in the responses of all masters. A client that is connected to several
+/// masters counts once. Returns `None` unless every master has responded.
+fn count_distinct_clients(
+    responses: &[CachedAdminResponse<Option<ConsumerConnection>>],
+) -> Option<usize> {
+    let mut client_ids = BTreeSet::new();
+    for response in responses {
+        if let Some(connections) = response.value.as_deref()? {
+            client_ids.extend(
+                connections
+                    .connection_set
+                    .iter()
+                    .map(|client| &client.client_id),
+            );
+        }
+    }
+    Some(client_ids.len())
+}
+
+/// Adds the responses of the master `broker` about a consumer group to `snapshot`. The master was
+/// sent three requests: for the group's `progress`, `members` and `config`. A response has no
+/// `value` if the master has refused the request or has not answered.
+///
+/// `snapshot.queue_progress` must already contain the queues of all masters.
 fn add_broker_responses(
     snapshot: &mut ConsumerGroupSnapshot,
     broker: &str,
@@ -114,16 +120,13 @@ fn add_broker_responses(
     members: &CachedAdminResponse<Option<ConsumerConnection>>,
     config: &CachedAdminResponse<Option<SubscriptionGroupConfig>>,
 ) {
-    // If the group consumes no queues, only its config shows whether the group exists. So in that
-    // case a master that has not answered the config request is listed as unresponsive. Otherwise
-    // the page could wrongly report that the group does not exist.
-    let is_existence_unknown =
-        snapshot.queue_progress.is_empty() && config.value.is_none() && !config.is_refused();
+    // If the group consumes no queues, only its config shows whether the group exists. Without an
+    // answer to the config request, the page could then wrongly say that the group does not exist.
+    // So in that case, list the master as unresponsive even if it has reported the progress.
+    let is_config_unanswered = config.value.is_none() && !config.is_refused();
+    let is_existence_unknown = snapshot.queue_progress.is_empty() && is_config_unanswered;
     match progress.value.as_deref() {
-        Some(_) if is_existence_unknown => {
-            let has_refused = false;
-            snapshot.unresponsive_brokers.add(broker, has_refused);
-        }
+        Some(_) if is_existence_unknown => snapshot.unresponsive_brokers.add_unreachable(broker),
         Some(progress) => snapshot.stats.push(progress.stats.clone()),
         None => snapshot
             .unresponsive_brokers
@@ -174,32 +177,40 @@ async fn detail_page(
         snapshot.master_address_by_broker.insert(broker, address);
     }
 
-    // Diagnose the group. The diagnosis fetches more data on demand, through two callbacks. The
-    // first returns a member's running info, and the second returns the tags of a queue's newest
-    // messages.
-    let group = snapshot
-        .describe(
-            |broker, client| async move {
-                let running_info = cache.consumer_running_info(&broker, name, &client).await;
-                running_info.value.as_deref().cloned()
-            },
-            |broker, queue| async move {
-                let tags = cache.newest_tags(&broker, &queue).await;
-                tags.value.as_deref().cloned()
-            },
-        )
-        .await
-        .ok_or_else(|| {
-            ConsolePageError::not_found(format!("No broker has the consumer group {name}."))
-        })?;
+    let group = diagnose(cache, name, snapshot).await.ok_or_else(|| {
+        ConsolePageError::not_found(format!("No broker has the consumer group {name}."))
+    })?;
 
     let lag = groups::lag(&progress, group.rates);
     Ok(groups::ConsumerGroupDetailPage {
         name: name.to_owned(),
-        trend: cache.record_trend_sample(name.to_owned(), lag.lag),
+        trend: cache.record_lag_sample(name.to_owned(), lag.lag),
         lag,
         group,
     })
+}
+
+/// Diagnoses and describes the consumer group `name`. Data that the diagnosis needs beyond
+/// `snapshot` is fetched through `cache`. Returns `None` if no broker has the group.
+async fn diagnose(
+    cache: &CacheReader,
+    name: &str,
+    snapshot: ConsumerGroupSnapshot,
+) -> Option<admin::ConsumerGroupDescription> {
+    snapshot
+        .describe(
+            |address, client_id| async move {
+                let running_info = cache
+                    .consumer_running_info(&address, name, &client_id)
+                    .await;
+                running_info.value.as_deref().cloned()
+            },
+            |address, queue| async move {
+                let tags = cache.newest_tags(&address, &queue).await;
+                tags.value.as_deref().cloned()
+            },
+        )
+        .await
 }
 
 pub(super) async fn detail(Path(name): Path<String>, visit: ConsoleRequestContext) -> Response {
@@ -251,29 +262,16 @@ pub(super) async fn preview_reset(
         Err(problem) => return problem.show(&context),
     };
 
-    // Read the form. The topic defaults to the first of the group's topics that is not a retry
-    // topic.
     let topics: BTreeSet<String> = description
         .queues
         .iter()
-        .map(|queue| queue.queue.topic.clone())
+        .map(|row| row.queue.topic.clone())
         .collect();
-    let default_topic = || {
-        topics
-            .iter()
-            .find(|topic| !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
-    };
     let topic = match context.get("topic") {
-        "" => default_topic().cloned().unwrap_or_default(),
+        "" => first_non_retry_topic(&topics).cloned().unwrap_or_default(),
         chosen_topic => chosen_topic.to_owned(),
     };
-
-    // The target is `start`, `end` or a time. For a time, the form sends `to=time`, and the time
-    // itself is in the field `time`.
-    let target_text = match context.get("to") {
-        "time" => context.get("time"),
-        target_text => target_text,
-    };
+    let target_text = chosen_target_text(&context);
 
     // Until a topic and a target are chosen, the page shows only the form.
     let mut preview = OffsetResetPreviewPage {
@@ -320,6 +318,21 @@ pub(super) async fn preview_reset(
             context.show("reset.html", &preview)
         }
         Err(error) => ConsolePageError::bad_gateway(error).show(&context),
+    }
+}
+
+fn first_non_retry_topic(topics: &BTreeSet<String>) -> Option<&String> {
+    topics
+        .iter()
+        .find(|topic| !topic.starts_with(RETRY_GROUP_TOPIC_PREFIX))
+}
+
+/// Returns the target that is chosen in the reset form: `start`, `end` or a time. For a time, the
+/// form sends `to=time`, and the time itself is in the field `time`.
+fn chosen_target_text(context: &ConsoleRequestContext) -> &str {
+    match context.get("to") {
+        "time" => context.get("time"),
+        target_text => target_text,
     }
 }
 

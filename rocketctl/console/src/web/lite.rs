@@ -1,4 +1,4 @@
-//! The section of a topic's page that shows its lite topics.
+//! The section of a topic's page that shows the topic's lite topics.
 
 use futures::future::join_all;
 use protocol::lite::is_parent;

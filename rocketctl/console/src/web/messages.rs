@@ -52,7 +52,7 @@ struct MessageSearchPage {
 }
 
 /// Finds the newest messages that match the query parameters of the request.
-pub(super) async fn find(
+pub(super) async fn scan_topic(
     visit: &ConsoleRequestContext,
     route: &TopicRouteData,
     topic: &str,
@@ -77,8 +77,8 @@ fn search_criteria(
     };
     let from_ms = time_param("from", 0)?;
 
-    // The link "Load older messages" continues a search with `before` and `skip`. `before` then
-    // replaces the end of the time range.
+    // The link "Load older messages" continues a search by adding the parameters `before` and
+    // `skip`. If `before` is present, it replaces the end of the time range.
     let to_ms = match visit.number("before") {
         Some(before_ms) => before_ms,
         None => time_param("to", i64::MAX)?,
@@ -100,6 +100,8 @@ fn search_criteria(
 /// `id`, it scans the topic for messages that match the other parameters.
 pub(super) async fn search(request: ConsoleRequestContext) -> Response {
     let topic = request.get("topic").to_owned();
+
+    // The template lists the saved searches, which it calls `kept`.
     let saved_searches = request.cluster.reader().saved_searches().await.value;
     let mut page = MessageSearchPage {
         kept: saved_searches.as_deref().cloned().unwrap_or_default(),
@@ -136,7 +138,7 @@ pub(super) async fn search(request: ConsoleRequestContext) -> Response {
     // The scan may take a long time. A client that asks for JSON gets all results at once, when the
     // scan has ended.
     if request.is_json() {
-        page.found = match find(&request, &route, &page.topic).await {
+        page.found = match scan_topic(&request, &route, &page.topic).await {
             Ok(results) => results,
             Err(problem) => return problem.show(&request),
         };
@@ -185,9 +187,9 @@ pub(super) async fn save_search(change: ChangeForm) -> Response {
 
 /// Streams the page while the search runs.
 ///
-/// The top of the page is sent first, then the messages as they are found, along with the number of
-/// messages read so far, and finally the rest of the page. The search is cancelled when the browser
-/// stops loading.
+/// The top of the page is sent first. Then the messages are sent as they are found, along with the
+/// number of messages read so far. The rest of the page is sent last. The search is cancelled when
+/// the browser stops loading.
 fn stream_results(
     context: ConsoleRequestContext,
     route: &TopicRouteData,
@@ -210,7 +212,8 @@ fn stream_results(
         context,
     };
 
-    // The state of the stream is the search, or `None` once it has produced its last chunk.
+    // The state of the stream is the running search. It becomes `None` once the search has produced
+    // its last chunk.
     let chunks = stream::unfold(Some(search), async |state| Some(state?.next_chunk().await));
     let whole_page = stream::once(future::ready(page_top)).chain(chunks);
     let body = Body::from_stream(whole_page.map(Ok::<_, Infallible>));

@@ -44,8 +44,8 @@ use self::request_context::{ConsolePageError, ConsoleUrlPrefix, JsonRequested, T
 use self::sign_in::ConsoleSessionStore;
 use crate::cache::ClusterCache;
 
-/// The console's default port. No server of Apache RocketMQ or RocketCluster uses it, whereas 8080
-/// to 8082 belong to RocketMQ's proxy and dashboard.
+/// The console's default port. No server of Apache RocketMQ or RocketCluster uses this port. The
+/// ports 8080 to 8082 were avoided, because RocketMQ's proxy and dashboard use them.
 pub const DEFAULT_PORT: u16 = 8090;
 
 /// The maximum number of open connections. One browser opens up to six.
@@ -60,14 +60,14 @@ const MAX_SIGN_IN_FORM_BYTES: usize = 16 << 10;
 pub struct ConsoleSettings {
     /// Whether pages may change the cluster. If not, the console is read-only.
     pub allow_changes: bool,
-    /// Whether everybody must sign in as a user of the brokers. That user's permissions then
-    /// determine what a page shows and may change.
+    /// Whether visitors must sign in with the credentials of a RocketMQ user. That user's
+    /// permissions on the brokers then determine what a page shows and may change.
     pub requires_sign_in: bool,
     /// An authenticating proxy that passes on the name of the signed-in user. Takes effect only
     /// with `requires_sign_in`.
     pub auth_proxy: Option<AuthProxySettings>,
-    /// If the console listens on a loopback address, the host names that browsers may use to reach
-    /// it, in addition to `localhost`.
+    /// The host names that browsers may use to reach the console, in addition to `localhost`. This
+    /// setting applies only if the console listens on a loopback address.
     pub allowed_hosts: BTreeSet<String>,
     /// The path under which a proxy serves the console, such as `/console`, or empty for the root.
     /// This setting applies only if the proxy does not send `X-Forwarded-Prefix`. See
@@ -134,10 +134,10 @@ fn token() -> io::Result<String> {
 
 fn router(app: Arc<ConsoleAppState>) -> Router {
     // A layer applies only to the routes that were added before it. The pages therefore pass
-    // through `sign_in::check`, while the routes added afterwards need no session.
+    // through `sign_in::require_user`, while the routes added afterwards need no session.
     let sign_in_limit = DefaultBodyLimit::max(MAX_SIGN_IN_FORM_BYTES);
     let routes = page_routes()
-        .layer(map_request_with_state(app.clone(), sign_in::check))
+        .layer(map_request_with_state(app.clone(), sign_in::require_user))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .route(
             "/sign-in",
@@ -201,9 +201,11 @@ fn page_routes() -> Router<Arc<ConsoleAppState>> {
         .fallback(request_context::not_found_page)
 }
 
-/// Middleware that checks the request's host name, and normalizes its path. It strips the `.json`
-/// suffix, and the path prefix under which a reverse proxy serves the console. The request
-/// extensions [`ConsoleUrlPrefix`] and [`JsonRequested`] record what was stripped.
+/// Middleware that checks the request's host name, and normalizes the request's path.
+///
+/// Two things are stripped from the path: the `.json` suffix, and the prefix under which a reverse
+/// proxy serves the console. The request extensions [`ConsoleUrlPrefix`] and [`JsonRequested`]
+/// record what was stripped.
 async fn normalize_request(
     app: axum::extract::State<Arc<ConsoleAppState>>,
     mut request: Request,
@@ -247,7 +249,8 @@ fn normalize_path<'a>(full_path: &'a str, prefix: &str) -> (&'a str, bool) {
         .filter(|rest| rest.starts_with('/') || rest.is_empty())
         .unwrap_or(full_path);
 
-    // The page at `/` has no name to append the suffix to, so its JSON is at `/cluster.json`.
+    // The JSON form of a page is at the page's path plus `.json`. The page at `/` has no name, so
+    // its JSON form is at `/cluster.json`.
     let (path, wants_json) = match local_path.strip_suffix(".json") {
         Some("/cluster") => ("/", true),
         Some(stem) => (stem, true),
@@ -296,7 +299,8 @@ async fn add_security_headers(mut response: Response) -> Response {
     response
 }
 
-/// Returns the content of a template or an asset, which is normally `embedded`.
+/// Returns the content of a template or an asset. Normally, this is the argument `embedded`, which
+/// was compiled into the program.
 ///
 /// Under `cargo run -p rocketctl` in a debug build, the file is read from the checkout instead, so
 /// that edits show without a rebuild.

@@ -135,8 +135,9 @@ impl CsrfVerifiedForm {
 }
 
 impl ChangeForm {
-    /// Returns a cache reader with a longer timeout than the reader for ordinary pages. A page can
-    /// fetch missing data when it is refreshed, but a change is not retried.
+    /// Returns a cache reader with a longer timeout than the reader for ordinary pages. A change
+    /// needs the longer timeout because it is not retried, whereas a page gets another chance at
+    /// its next refresh.
     pub(super) fn reader(&self) -> CacheReader {
         self.context.cluster.reader_within(AdminClient::TIMEOUT)
     }
@@ -171,7 +172,7 @@ impl ChangeForm {
 pub(super) struct ChangeResultsPage {
     pub(super) title: &'static str,
     pub(super) subject: String,
-    /// The path of the page that the user continues with after seeing the results. It does not
+    /// The path of the page to which the user returns after seeing the results. The path does not
     /// include the reverse proxy's path prefix.
     pub(super) back: String,
     pub(super) failed: usize,

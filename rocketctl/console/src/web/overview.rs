@@ -1,5 +1,5 @@
-//! Serves the console pages about brokers, about producers, and about messages that the brokers
-//! have not yet released for delivery.
+//! Serves the console pages about brokers, about producers, and about waiting messages. A message
+//! waits until its delivery time, or until its transaction is decided.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +98,8 @@ pub(super) async fn clients(context: ConsoleRequestContext) -> Response {
     context.show("clients.html", &page)
 }
 
-/// Serves the page about the messages that the masters have not yet released for delivery.
+/// Serves the page about the messages that the masters hold back: delayed messages, and the
+/// messages of undecided transactions.
 pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
     let cache = visit.cluster.reader();
     let masters = match cache.masters().await {

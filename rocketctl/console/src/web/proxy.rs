@@ -2,8 +2,8 @@
 //! and the proxy sends the user's name to the console in a header.
 //!
 //! The console then signs its requests as the broker user of the same name, so that user's
-//! permissions apply in the console too. To sign them, the console fetches the user's password from
-//! a broker. Brokers reveal passwords only to a super user.
+//! permissions apply in the console too. To sign the requests, the console needs the user's
+//! password, which it fetches from a broker. Brokers reveal passwords only to a super user.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -100,7 +100,7 @@ impl AuthProxyUserCache {
     ///
     /// If the brokers are unavailable, a stale entry is still used. Any other failure, such as a
     /// deleted or disabled user, removes the entry.
-    pub(super) async fn viewer(
+    pub(super) async fn user_context(
         &self,
         app: &ConsoleAppState,
         user: &str,
@@ -183,9 +183,9 @@ async fn fetch_password(app: &ConsoleAppState, user: &str) -> Result<String, Con
         .await
         .map_err(ConsolePageError::offline)?;
 
-    // Use the answer of the first master that has the user. If no master has the user, report a
-    // failure. In that case, the answer "no such user" from one master takes precedence over a
-    // failed request to another.
+    // Use the answer of the first master that has the user. If no master has the user, return
+    // `failure`. The answer "no such user" overwrites an earlier failure, whereas a failed request
+    // does not.
     let mut failure = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {

@@ -34,20 +34,20 @@ pub(super) struct JsonRequested(pub(super) bool);
 const PREFERENCE_PARAMS: [&str; 3] = ["lang", "zone", "theme"];
 const YEAR_SECONDS: u32 = 31_536_000;
 
-/// The user who has signed in, and the cluster as this user sees it.
+/// A signed-in user, with that user's view of the cluster.
 #[derive(Clone)]
 pub(super) struct ConsoleUserContext {
     pub(super) user: String,
     /// Whether a proxy has authenticated the user. If so, the user can sign out only at the proxy.
     pub(super) is_proxy_authenticated: bool,
     pub(super) cluster: Arc<ClusterCache>,
-    /// The CSRF token, which only the pages of this session contain.
+    /// The session's CSRF token. It appears only in the pages that are served to this session.
     pub(super) csrf_token: String,
 }
 
 impl ConsoleUserContext {
-    /// Creates the context of a user. If another session has the same credentials, `cluster` is
-    /// that session's response cache, which the two sessions then share.
+    /// Creates the context of a user. If another session has the same credentials, pass that
+    /// session's response cache as `cluster`, so that the two sessions share the cache.
     pub(super) fn new(
         app: &ConsoleAppState,
         credentials: &Credentials,
@@ -137,14 +137,15 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
         // Each preference is stored in a cookie. A value in the query overrides the cookie, and the
         // response then saves that value in the cookie.
         let mut set_cookie_headers = Vec::new();
-        let [language, zone_name, theme] = PREFERENCE_PARAMS.map(|name| {
-            let Some(raw_value) = query.remove(name) else {
-                return cookie(&parts.headers, name);
-            };
-            let value = sanitize_preference(&raw_value);
-            set_cookie_headers.extend(preference_cookie(name, &value, &path_prefix));
-            Some(value)
-        });
+        let take_preference = |name: &str| match query.remove(name) {
+            Some(raw_value) => {
+                let value = sanitize_preference(&raw_value);
+                set_cookie_headers.extend(preference_cookie(name, &value, &path_prefix));
+                Some(value)
+            }
+            None => cookie(&parts.headers, name),
+        };
+        let [language, zone_name, theme] = PREFERENCE_PARAMS.map(take_preference);
 
         let accept_language = parts
             .headers
@@ -189,7 +190,8 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
     }
 }
 
-/// Reduces the value of a preference to at most 64 characters that are safe in a cookie.
+/// Makes the value of a preference safe for a cookie: keeps only safe characters, and at most 64 of
+/// them.
 fn sanitize_preference(value: &str) -> String {
     let is_plain = |c: &char| c.is_ascii_alphanumeric() || "/_+-".contains(*c);
     value.chars().filter(is_plain).take(64).collect()
@@ -268,7 +270,7 @@ impl ConsoleRequestContext {
             }
         };
 
-        // Do not overwrite the status of an internal error.
+        // If building the response has failed with an internal error, keep that error's status.
         if response.status() == StatusCode::OK {
             *response.status_mut() = status;
         }

@@ -32,10 +32,11 @@ use super::{ConsoleAppState, mutation, proxy};
 
 /// A session expires when it has not been used for this long.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(8 * 3600);
-/// The maximum number of sessions. At this limit, the user with the most sessions loses one.
+/// The maximum number of sessions. When a session is started at this limit, one session of the user
+/// with the most sessions is ended.
 const MAX_SESSIONS: usize = 1_000;
-/// The maximum number of sessions of one user. At this limit, the user's least recently used
-/// session ends.
+/// The maximum number of sessions of one user. When a user at this limit starts another session,
+/// the user's least recently used session is ended.
 const MAX_SESSIONS_PER_USER: usize = 50;
 /// The default of [`super::ConsoleSettings::session_check_interval`].
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -73,8 +74,9 @@ impl Default for ConsoleSessionStore {
 }
 
 impl ConsoleSessionStore {
-    /// Returns the session for which `is_match` holds, and marks it as used. `is_match` gets each
-    /// session with its key. Also removes all expired sessions.
+    /// Returns the session for which `is_match` returns true, and marks that session as used.
+    /// `is_match` is called with the key and the value of each session. This function also removes
+    /// all expired sessions.
     fn find(&self, is_match: impl Fn(&str, &ConsoleSession) -> bool) -> Option<ConsoleSession> {
         let mut sessions = self.by_cookie.lock();
         sessions.retain(|_, session| session.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT);
@@ -88,7 +90,7 @@ impl ConsoleSessionStore {
     /// If the session's credentials are due for a check and the brokers reject them, all sessions
     /// with these credentials end. If no broker responds, the sessions stay valid, and the pages
     /// report the outage.
-    async fn viewer(
+    async fn user_context(
         &self,
         app: &ConsoleAppState,
         is_match: impl Fn(&str, &ConsoleSession) -> bool,
@@ -157,7 +159,8 @@ impl ConsoleSessionStore {
     }
 }
 
-/// Returns the key of the session to evict before `user` gets another one, if a limit is reached.
+/// Returns the key of the session that must end before `user` can start a new session. Returns
+/// `None` if no session limit is reached.
 ///
 /// Each element of `sessions` is a session's key, its user, and the time of its last use.
 fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Option<&'a str> {
@@ -207,7 +210,7 @@ async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool 
 /// The user is identified by the first of these that is present: the header of an authenticating
 /// reverse proxy, the session cookie, or HTTP Basic authentication. Without a user, a request for
 /// JSON gets status 401, and a browser is redirected to the sign-in page.
-pub(super) async fn check(
+pub(super) async fn require_user(
     State(app): State<Arc<ConsoleAppState>>,
     mut request: Request,
 ) -> Result<Request, Response> {
@@ -217,7 +220,7 @@ pub(super) async fn check(
 
     // If the authenticating reverse proxy has named a user, the other methods are not tried.
     if let Some(user_name) = proxy::user(&app, &request) {
-        return match app.proxy_users.viewer(&app, &user_name).await {
+        return match app.proxy_users.user_context(&app, &user_name).await {
             Ok(user_context) => {
                 request.extensions_mut().insert(user_context);
                 Ok(request)
@@ -231,15 +234,13 @@ pub(super) async fn check(
         };
     }
 
-    let has_json_suffix = request
-        .extensions()
-        .get::<JsonRequested>()
-        .is_some_and(|json| json.0);
-    let query = request.uri().query().unwrap_or_default();
-    let wants_json = has_json_suffix || query.split('&').any(|pair| pair == "format=json");
+    let wants_json = asks_for_json(&request);
 
     let cookie_key = cookie(request.headers(), COOKIE).unwrap_or_default();
-    let mut user_context = app.sessions.viewer(&app, |key, _| key == cookie_key).await;
+    let mut user_context = app
+        .sessions
+        .user_context(&app, |key, _| key == cookie_key)
+        .await;
 
     // Scripts have no session cookie, so they may use HTTP Basic authentication.
     if user_context.is_none()
@@ -263,6 +264,16 @@ pub(super) async fn check(
     Err(redirect_to_sign_in(&request))
 }
 
+/// Whether the request asks for JSON, by the suffix of its path or by `format=json` in its query.
+fn asks_for_json(request: &Request) -> bool {
+    let has_json_suffix = request
+        .extensions()
+        .get::<JsonRequested>()
+        .is_some_and(|json| json.0);
+    let query = request.uri().query().unwrap_or_default();
+    has_json_suffix || query.split('&').any(|pair| pair == "format=json")
+}
+
 /// Redirects to the sign-in page, which then leads back to the requested page.
 fn redirect_to_sign_in(request: &Request) -> Response {
     let target = request.uri().path_and_query().map_or("/", |to| to.as_str());
@@ -284,7 +295,7 @@ async fn authenticate_script(
     credentials: Credentials,
 ) -> Result<ConsoleUserContext, ConsolePageError> {
     let has_credentials = |_: &str, session: &ConsoleSession| session.credentials == credentials;
-    if let Some(viewer) = app.sessions.viewer(app, has_credentials).await {
+    if let Some(viewer) = app.sessions.user_context(app, has_credentials).await {
         return Ok(viewer);
     }
 
@@ -408,8 +419,8 @@ pub(super) async fn log_out(
     let headers = request.headers().clone();
     let key = cookie(&headers, COOKIE).unwrap_or_default();
     if let Some(session) = app.sessions.find(|session_key, _| session_key == key) {
-        // The token of the sign-in form is accepted too, because ending a session needs no more
-        // proof than starting one.
+        // The CSRF token of the sign-in form is accepted as well as the session's own token. Ending
+        // a session needs no more proof than starting one.
         let tokens = [session.user_context.csrf_token.as_str(), &app.csrf_token];
         if let Err(problem) = mutation::read(request, &headers, &tokens).await {
             return problem.show(&visit);

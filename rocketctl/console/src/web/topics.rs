@@ -194,7 +194,7 @@ async fn detail_page(
         Some(selected_group) => lag_by_queue(cache, &brokers, selected_group).await,
         None => BTreeMap::new(),
     };
-    let queues = topics::queues(&stats, &lags);
+    let queues = topics::queue_rows(&stats, &lags);
 
     // If this topic is the parent of lite topics, also list the groups that consume those lite
     // topics.
@@ -209,7 +209,7 @@ async fn detail_page(
             route.queue_datas.iter().map(|data| &data.broker_name),
             &stats,
         ),
-        hot: topics::hot(&queues),
+        hot: topics::hot_queue(&queues),
         brokers,
         queues,
         groups: groups.into_iter().collect(),

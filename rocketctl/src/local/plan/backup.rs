@@ -1,7 +1,8 @@
 //! Runs the restore init container and the backup sidecar as local processes.
 //!
-//! Each S3 bucket is replaced by a local directory, as each volume is. Otherwise, running a
-//! production manifest locally would restore production's messages and then write into its backups.
+//! Like each volume, each S3 bucket is replaced by a local directory. Otherwise, a local run of a
+//! production manifest would restore the production cluster's messages, and then write into the
+//! production backups.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,12 +12,13 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use operator_core::build::{BACKUP_PORT, DesiredKubeObjects, RESTORE};
 
-use super::{PlacedPod, environment, expand, map_argument, pod_spec};
+use super::{PlacedPod, environment, expand, localize_argument, pod_spec};
 use crate::state::BUCKETS;
 use crate::state::network::PodAddressAllocator;
 use crate::state::secrets::KubeSecretsByName;
 
-/// The index of the sidecar's port in its pod's block of ports, after the broker's ports.
+/// The index of the backup sidecar's port within the block of ports that each pod gets. The
+/// broker's ports come first in that block.
 const PORT_INDEX: usize = 6;
 
 /// A `rocketctl` process that replaces a pod's init container or sidecar.
@@ -37,7 +39,7 @@ pub(super) fn is_ours(container: &Container, name: &str) -> bool {
 
 pub(super) fn sidecar_port(addresses: &PodAddressAllocator, pod: &PlacedPod<'_>) -> Result<u16> {
     let in_kubernetes = u16::try_from(BACKUP_PORT)?;
-    Ok(addresses.port(pod.loopback_address_index, PORT_INDEX, in_kubernetes))
+    Ok(addresses.port(pod.address_slot, PORT_INDEX, in_kubernetes))
 }
 
 /// Plans the helper containers of one pod. The fields are arguments of [`super::make_pod`].
@@ -105,7 +107,7 @@ impl HelperPlanner<'_> {
                 None if argument.starts_with("--listen=") => {
                     format!("--listen={}", self.sidecar_address(self.pod)?)
                 }
-                None => map_argument(&argument, &mounts),
+                None => localize_argument(&argument, &mounts),
             });
         }
 

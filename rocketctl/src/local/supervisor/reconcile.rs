@@ -34,8 +34,8 @@ use crate::state::{LocalClusterPhase, LocalPodPhase, LocalPodState};
 
 /// The time until the next reconcile, unless a pod changes first.
 const REQUEUE_INTERVAL: Duration = Duration::from_millis(250);
-/// If a ready server returns no report for this long, it is assumed to reject the supervisor's
-/// requests.
+/// If a ready server returns no status report for this long, the supervisor assumes that the server
+/// rejects its requests.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The fixed revision name that is reported for every StatefulSet, and for each pod that needs no
 /// restart.
@@ -65,6 +65,14 @@ fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) ->
     let are_all_ready = observed.pods.iter().all(|p| p.ready && !p.terminating);
 
     !has_elections && !is_migrating && keeps_all_groups && are_all_ready
+}
+
+/// Whether the plan has nothing left to do or to wait for.
+fn is_finished(plan: &ReconcilePlan) -> bool {
+    plan.is_converged()
+        && plan.config_updates.is_empty()
+        && plan.cluster.broker.interim_group_sizes.is_empty()
+        && plan.cluster.failover.is_settled()
 }
 
 /// If the removal of a broker group cannot continue without the user, returns a description of the
@@ -107,7 +115,7 @@ impl Supervisor {
         // are no longer desired.
         self.remove_surplus_pods().await;
 
-        let mut security_step = self.begin_step(manifest, &self.observe_pods())?;
+        let mut security_step = self.begin_security_step(manifest, &self.observe_pods())?;
         let final_plan = self
             .converge(manifest, &cluster, &mut security_step, is_first_manifest)
             .await?;
@@ -130,9 +138,11 @@ impl Supervisor {
     /// Repeats observing, planning and executing until nothing is left to do, and returns the last
     /// plan. Fails if the planner puts all changes on hold.
     ///
-    /// `cluster` is the manifest's spec, adapted to running locally. `security_step` is replaced
-    /// whenever the rollout of new security settings reaches its next step. `is_first_manifest`
-    /// says whether this is the first manifest since the supervisor started.
+    /// `cluster` is the manifest's spec, adapted to running locally. `is_first_manifest` says
+    /// whether this is the first manifest since the supervisor started.
+    ///
+    /// Changes to users or TLS are rolled out in steps. `security_step` holds the settings, Secrets
+    /// and admin client of the current step. This function replaces it when the next step begins.
     async fn converge(
         &mut self,
         manifest: &ClusterManifest,
@@ -140,28 +150,34 @@ impl Supervisor {
         security_step: &mut SecurityStep,
         is_first_manifest: bool,
     ) -> Result<ReconcilePlan> {
-        let mut all_reported_at = Instant::now();
+        let mut last_complete_reports_at = Instant::now();
         loop {
             // Subscribe before observing, so that no change is missed.
             let mut pod_changes = self.status_store.subscribe();
             let mut observed = self.observe_pods();
             if effective_security(cluster, &observed) != security_step.settings {
-                *security_step = self.begin_step(manifest, &observed)?;
+                *security_step = self.begin_security_step(manifest, &observed)?;
             }
             observe(&*security_step.admin, cluster, &mut observed).await;
-            self.adapt_reports(&mut observed);
+            self.make_reports_match_kubernetes(&mut observed);
 
             // Normally every ready server reports its status. If a server keeps refusing to report,
-            // the planner would wait forever. In that case, rely on the pods' health probes alone,
-            // if that is safe.
-            if observed.pods.iter().all(|p| !p.ready || p.server.is_some()) {
-                all_reported_at = Instant::now();
+            // the planner would wait forever. After `REPORT_TIMEOUT`, therefore, rely on the pods'
+            // health probes alone, if that is safe.
+            let have_all_reported = observed
+                .pods
+                .iter()
+                .filter(|pod| pod.ready)
+                .all(|pod| pod.server.is_some());
+            if have_all_reported {
+                last_complete_reports_at = Instant::now();
             }
-            let relies_on_probes =
-                all_reported_at.elapsed() > REPORT_TIMEOUT && probes_suffice(cluster, &observed);
+            let relies_on_probes = last_complete_reports_at.elapsed() > REPORT_TIMEOUT
+                && probes_suffice(cluster, &observed);
             if relies_on_probes {
-                // Hide the existing StatefulSets, so that the planner treats the cluster as new. It
-                // then yields the final objects at once, and plans no restarts.
+                // Hide the existing StatefulSets and the planner's records of them, so that the
+                // planner treats the cluster as new. The planner then yields the final objects at
+                // once, and plans no restarts.
                 observed.stateful_sets.clear();
                 observed.records.clear();
             }
@@ -173,13 +189,14 @@ impl Supervisor {
                 bail!(refusal.message.clone());
             }
 
-            // If applying the plan's objects changes anything, plan again. This plan has compared
-            // the pods with the previous objects, so its other actions are outdated.
+            // Apply the plan's Kubernetes objects to the local pods. If that changes anything, plan
+            // again. The rest of this plan is then outdated, because it was based on the previous
+            // objects.
             if self.apply_objects(&plan, &security_step.secrets).await? {
                 continue;
             }
 
-            self.adapt_member_address(&mut plan);
+            self.localize_added_member_address(&mut plan);
             let execution_report = execute(&*security_step.admin, &plan, &observed).await;
             for restart in plan.restarts() {
                 self.restart(&restart.pod);
@@ -192,8 +209,9 @@ impl Supervisor {
                 continue;
             }
 
-            // The plan lists the conditions that it still waits for. Ignore them when relying on
-            // probes, and also at the initial start once all pods are ready.
+            // `plan.waiting` lists the conditions that must hold before the plan counts as
+            // finished. Ignore them when relying on probes, and also at the initial start once all
+            // pods are ready.
             let is_initial_start_complete =
                 is_first_manifest && observed.pods.iter().all(|p| p.ready && !p.terminating);
             if relies_on_probes || is_initial_start_complete {
@@ -201,11 +219,7 @@ impl Supervisor {
             }
             self.report_progress(&plan, execution_report);
 
-            let is_finished = plan.is_converged()
-                && plan.config_updates.is_empty()
-                && plan.cluster.broker.staged.is_empty()
-                && plan.cluster.failover.is_settled();
-            if is_finished {
+            if is_finished(&plan) {
                 return Ok(plan);
             }
             let _ = tokio::time::timeout(REQUEUE_INTERVAL, pod_changes.changed()).await;
@@ -223,9 +237,9 @@ impl Supervisor {
     /// Returns the next outdated pod to restart when only health probes are available. Slaves
     /// restart before their master.
     ///
-    /// A pod is outdated if its spec has changed in a way that needs a restart. A pod that returns
-    /// no status reports is also outdated if its dynamic config keys have changed, because the keys
-    /// cannot be set at runtime on such a pod.
+    /// A pod is outdated if its spec has changed in a way that needs a restart. If a pod returns no
+    /// status reports, its dynamic config keys cannot be set at runtime. So a change to those keys
+    /// makes such a pod outdated too.
     fn next_outdated(
         &self,
         cluster: &ValidatedClusterSpec,
@@ -240,8 +254,8 @@ impl Supervisor {
         })
     }
 
-    /// Reconstructs the Kubernetes objects that the supervisor's previous run had applied, if there
-    /// was such a run. They are derived from that run's broker groups, failover stage and
+    /// If the supervisor has run before, reconstructs the Kubernetes objects that the previous run
+    /// applied. The objects are derived from that run's broker groups, failover stage and
     /// migration.
     ///
     /// The planner then sees the new manifest as a change to a running cluster. So a newly added
@@ -271,7 +285,7 @@ impl Supervisor {
     /// Stores the Secrets that the servers need in this step, and creates an admin client that uses
     /// these Secrets. Also increments the revision in the cluster's status, because `rocketctl up`
     /// waits for a new revision.
-    fn begin_step(
+    fn begin_security_step(
         &self,
         manifest: &ClusterManifest,
         observed: &ObservedCluster,
@@ -286,15 +300,17 @@ impl Supervisor {
             secrets::prepare(path, &cluster, &manifest.secrets, &users, now, should_write)?;
 
         let access = LocalCredentialPaths::new(path, &cluster.name, &cluster.security);
-        // If the cluster has neither users nor TLS, use the credentials from the command line.
-        // Name no servers, so that no local cluster's credentials are looked up.
+
+        // If the cluster has neither users nor TLS (`is_open`), use the credentials from the
+        // command line. Pass no servers to `client_config`, because it would otherwise add the
+        // credentials of the local cluster that those servers belong to.
         let mut client_config = if access.is_open() {
             let no_servers = "";
-            crate::client::client(no_servers)
+            crate::client::client_config(no_servers)
         } else {
             operator_executor::client_config()
         };
-        access.complete(&mut client_config)?;
+        access.fill_in_client_config(&mut client_config)?;
 
         self.status_store.change(|status| {
             // Revision 0 is the initial start, which keeps the phase `Starting`.
@@ -359,7 +375,7 @@ impl Supervisor {
             port: Some(pod.address.port().into()),
             revision: self
                 .desired_pod(&pod.name)?
-                .needs_no_restart(pod)
+                .can_update_in_place_to(pod)
                 .then(|| CURRENT_REVISION.to_owned()),
             ready: state.phase == LocalPodPhase::Ready,
             terminating: state.revision != handle.revision,
@@ -373,11 +389,11 @@ impl Supervisor {
 
     /// Adjusts the parts of the servers' reports that differ from what they would report in
     /// Kubernetes.
-    fn adapt_reports(&self, observed: &mut ObservedCluster) {
+    fn make_reports_match_kubernetes(&self, observed: &mut ObservedCluster) {
         // When pods share one address, a broker learns of a new name server only by restarting. But
-        // the planner delays that restart until the broker has registered with all name servers and
-        // the new name server is ready. That would never happen, so pretend that both conditions
-        // already hold.
+        // the planner delays that restart until two conditions hold: the broker has registered with
+        // all name servers, and the new name server is ready. Without the restart, the planner
+        // would wait forever. So pretend that both conditions already hold.
         let has_stale_list = |pod: &LocalPodSpec| {
             self.desired_pod(&pod.name)
                 .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
@@ -399,7 +415,7 @@ impl Supervisor {
 
     /// If the plan adds a DLedger member, replaces the member's address in the plan with its local
     /// address. When pods share one address, members do not use the standard port.
-    fn adapt_member_address(&self, plan: &mut ReconcilePlan) {
+    fn localize_added_member_address(&self, plan: &mut ReconcilePlan) {
         if let Some(DisruptivePlanStep::ChangeMembers(step)) = &mut plan.disruption
             && let PlannedMembershipChange::Add { id, address } = &mut step.change
             && let Some(leader) = self.desired_pod(&step.leader)
@@ -424,14 +440,16 @@ impl Supervisor {
             local_plan::plan(&plan.objects, secrets, &mut addresses, &directory.path)?;
         let desired_pods: Vec<_> = local_cluster.pods.into_iter().map(Arc::new).collect();
 
-        // Return early if nothing has changed. The previous call may have been cancelled before it
-        // had updated every pod, so check the running pods too.
-        let needs_no_update = |pod: &Arc<LocalPodSpec>| {
-            self.pods.get(&pod.name).is_some_and(|handle| {
-                let has_desired_spec = handle.pod == *pod;
-                // Restarts are the planner's job, so this function leaves such a pod alone.
-                let needs_restart = || !handle.pod.needs_no_restart(pod);
-                has_desired_spec || needs_restart()
+        // Return early if the objects are the same as in the previous call. That call may have been
+        // cancelled before it had updated every pod, so also check that no running pod needs an
+        // update.
+        let needs_no_update = |desired: &Arc<LocalPodSpec>| {
+            self.pods.get(&desired.name).is_some_and(|running| {
+                let is_up_to_date = running.pod == *desired;
+                // A pod that needs a restart gets no update here, because restarts are the
+                // planner's job.
+                let needs_restart = || !running.pod.can_update_in_place_to(desired);
+                is_up_to_date || needs_restart()
             })
         };
         if self.applied_objects == plan.objects
@@ -469,7 +487,7 @@ impl Supervisor {
     async fn start_or_update_pods(&mut self, desired: &[Arc<LocalPodSpec>]) {
         for pod in desired {
             match self.pods.get_mut(&pod.name) {
-                Some(handle) if handle.pod != *pod && handle.pod.needs_no_restart(pod) => {
+                Some(handle) if handle.pod != *pod && handle.pod.can_update_in_place_to(pod) => {
                     handle.update(pod)
                 }
                 Some(_) => {}

@@ -2,8 +2,8 @@ use serde_json::json;
 
 use super::*;
 
-/// YAML values, each with the JSON that `kubectl` 1.36 sends for it, or with `!` if `kubectl`
-/// rejects the file.
+/// Pairs of a YAML value and the JSON that `kubectl` 1.36 sends for that value. The second element
+/// is `!` if `kubectl` rejects the file.
 #[rustfmt::skip]
 const SENT: &[(&str, &str)] = &[
     ("04", "4"),
@@ -158,13 +158,13 @@ fn values_are_parsed_like_kubectl() {
         let read = documents(&format!("v: {written}\n")).map(|mut d| d.remove(0)["v"].take());
         let expected: Option<Value> = serde_json::from_str(sent).ok();
         let same = match (&read, &expected) {
-            // Numbers with more than 64 bits become floating-point numbers, in whatever notation
-            // they are written.
+            // A number that needs more than 64 bits is read as a floating-point number, regardless
+            // of its notation. Compare such numbers by their value.
             (Ok(read), Some(expected)) => {
                 read == expected || read.is_f64() && read.as_f64() == expected.as_f64()
             }
-            // `expected` is `None` both for `null` and for a rejected file, so check the text
-            // itself.
+            // `expected` is `None` both if `sent` is `null` and if `kubectl` rejects the file. To
+            // tell these cases apart, check the text of `sent`.
             (Ok(read), None) => read.is_null() && *sent == "null",
             (Err(_), _) => *sent == "!",
         };

@@ -1,6 +1,6 @@
-//! The minimal server (the "floor") for gRPC clients. It has one thread, uses the same HTTP/2
-//! library as our broker, and makes one `pwrite` per message. It does not track leases of received
-//! messages, so it responds to acknowledgements without processing them.
+//! The minimal server (the "floor") for gRPC clients. The server has one thread, uses the same
+//! HTTP/2 library as our broker, and makes one `pwrite` per message. It keeps no leases for the
+//! messages that it delivers, so it responds to acknowledgements without processing them.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};

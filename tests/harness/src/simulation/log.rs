@@ -39,9 +39,9 @@ pub(super) fn init() {
     HostSubscriber { events }.init();
 }
 
-/// A subscriber that forwards events, but does not store spans. It takes only the host's name from
-/// a span. `turmoil` creates a span for each host in each tick, and storing these spans would be a
-/// large part of the cost of an idle tick.
+/// A `tracing` subscriber that forwards events, but does not store spans. It only reads the
+/// simulated host's name from each span. `turmoil` creates a span for each host in each tick, and
+/// storing these spans would be a large part of the cost of an idle tick.
 struct HostSubscriber<S> {
     events: S,
 }

@@ -14,7 +14,7 @@ use runtime::task::Handle;
 pub use self::runner::replay_seeds;
 pub use self::runner::{run_seeds, step};
 pub use self::server::SimulatedServer;
-pub use seeds::selected_seeds;
+pub use seeds::{replay_assignment, selected_seeds};
 
 /// The Unix time at which a simulation starts. Real files have later timestamps, so no file expires
 /// during a simulation unless a test makes it expire.
@@ -53,9 +53,10 @@ pub fn run_on_one_host(seed: u64, test: fn() -> std::pin::Pin<Box<dyn Future<Out
     }
 }
 
-/// `#[apply(simulated_test!)]` replaces `#[tokio::test]`. The test and the servers that it starts
-/// on loopback then run deterministically on simulated time. The test must take its tasks, sockets
-/// and wall clock from `runtime`. `SIMULATION_SEEDS=from..to` tries other schedules.
+/// An alternative to `#[tokio::test]`, written as `#[apply(simulated_test!)]`. The test, and the
+/// servers that it starts on loopback, run deterministically on simulated time. The test must take
+/// its tasks, sockets and wall clock from `runtime`. Set `SIMULATION_SEEDS=from..to` to try other
+/// schedules.
 #[macro_export]
 macro_rules! simulated_test {
     ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {

@@ -1,6 +1,9 @@
-//! Runs each history (one simulation run) in a process of its own. That way counters and hash keys
-//! always start with the same values, a panic in any task ends the history, and whatever killed
-//! servers have leaked is freed.
+//! Runs each history (one simulation run) in a process of its own. A separate process has three
+//! advantages:
+//!
+//! - Counters and hash keys always start with the same values.
+//! - A panic in any task ends the history.
+//! - Resources that killed servers have leaked are freed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -121,7 +124,8 @@ fn enter(history: fn(u64)) -> String {
     setrlimit(Resource::Nofile, limit).unwrap();
     IS_SEEDED.store(true, Ordering::Relaxed);
 
-    // Use a new thread, because it has not drawn its random hash keys yet.
+    // Run the history on a new thread. A new thread has not drawn its random hash keys yet, so it
+    // will get them from the seeded generator.
     thread::spawn(move || {
         fastrand::seed(seed);
         log::init();

@@ -17,9 +17,9 @@ pub struct SimulatedServer {
 }
 
 impl SimulatedServer {
-    /// Starts a server by running `start`, and blocks until `start` has returned. The result of
-    /// `start` is the function to run on `SIGTERM`. For each pair in `proxies`, the server's
-    /// connections to the first address are redirected to the second.
+    /// Starts a server by running `start`, and blocks until `start` has returned. `start` returns
+    /// the function that runs when the server gets `SIGTERM`. For each pair of addresses in
+    /// `proxies`, the server's connections to the first address are redirected to the second.
     pub fn start<F: Future<Output = ()> + Send>(
         proxies: &[(SocketAddr, SocketAddr)],
         start: impl Future<Output = impl FnOnce() -> F + Send> + Send + 'static,

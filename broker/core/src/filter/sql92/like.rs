@@ -64,42 +64,36 @@ impl SqlLikePattern {
         let mut token_index = 0;
         // For the most recent `%`: the text position at which its match ends, and the index of the
         // next token.
-        let mut backtrack = None;
+        let mut backtrack: Option<(usize, usize)> = None;
 
         loop {
-            let is_match = match tokens.get(token_index) {
-                None => position == text.len(),
+            // The number of bytes that the next token matches, or `None` after a mismatch.
+            let matched_len = match tokens.get(token_index) {
+                None if position == text.len() => return true,
+                None => None,
                 Some(SqlLikeToken::AnyText) => {
-                    token_index += 1;
-                    backtrack = Some((position, token_index));
-                    continue;
+                    backtrack = Some((position, token_index + 1));
+                    Some(0)
                 }
-                Some(SqlLikeToken::AnyCharacter) => position < text.len(),
-                Some(SqlLikeToken::Byte(byte)) => text.get(position) == Some(byte),
+                Some(SqlLikeToken::AnyCharacter) => {
+                    (position < text.len()).then(|| character_len(&text[position..]))
+                }
+                Some(SqlLikeToken::Byte(byte)) => (text.get(position) == Some(byte)).then_some(1),
             };
 
-            if !is_match {
-                match backtrack {
-                    Some((retry_position, retry_index)) if retry_position < text.len() => {
-                        position = retry_position + 1;
-                        token_index = retry_index;
-                        backtrack = Some((position, retry_index));
-                        continue;
-                    }
-                    _ => return false,
-                }
+            if let Some(len) = matched_len {
+                position += len;
+                token_index += 1;
+            } else if let Some((wildcard_end, token_after_wildcard)) = &mut backtrack
+                && *wildcard_end < text.len()
+            {
+                // Let the `%` match one more byte, and try again.
+                *wildcard_end += 1;
+                position = *wildcard_end;
+                token_index = *token_after_wildcard;
+            } else {
+                return false;
             }
-
-            // Consume the matched token. If no token is left, the pattern and the text have both
-            // ended.
-            let Some(token) = tokens.get(token_index) else {
-                return true;
-            };
-            position += match token {
-                SqlLikeToken::AnyCharacter => character_len(&text[position..]),
-                _ => 1,
-            };
-            token_index += 1;
         }
     }
 }

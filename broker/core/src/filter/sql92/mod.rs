@@ -53,7 +53,7 @@ enum SqlNode {
     Negated(usize),
     /// A property that is used as a condition on its own. Upstream never evaluates such a condition
     /// to true, whatever the property's value (`UnaryExpression.createBooleanCast`).
-    Flag(usize),
+    PropertyAsCondition(usize),
     Not(Box<SqlNode>),
     And(SqlLogicalOperands),
     Or(SqlLogicalOperands),
@@ -64,10 +64,10 @@ enum SqlNode {
     In(usize, Vec<Box<[u8]>>),
     /// `CONTAINS`, `STARTSWITH` or `ENDSWITH`, optionally with `NOT`. If the property is missing,
     /// the condition is false, with or without `NOT`.
-    Part {
-        whole: Box<SqlNode>,
-        part: SqlSubstringMatcher,
-        not: bool,
+    Substring {
+        operand: Box<SqlNode>,
+        matcher: SqlSubstringMatcher,
+        is_negated: bool,
     },
     Like(Box<SqlNode>, SqlLikePattern),
 }
@@ -76,8 +76,9 @@ enum SqlNode {
 #[derive(Debug)]
 struct SqlLogicalOperands {
     operands: Vec<SqlNode>,
-    /// The index of the operand that last decided the result. It is evaluated first, because it is
-    /// the most likely to decide the result for the next message, too.
+    /// The index of the operand that most recently decided the result of the AND or OR. This
+    /// operand is evaluated first, because it is the most likely to decide the result for the next
+    /// message as well.
     last_decisive_index: AtomicUsize,
 }
 
@@ -166,14 +167,11 @@ impl SqlNode {
     /// typically results from a missing property.
     fn evaluate<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
         match self {
-            // `Flag` is a property name that stands alone as a condition. As in upstream, it is
-            // false if the property is present, and unknown otherwise.
-            Self::Flag(name) => message.get(*name).map(|_| false),
+            // As in upstream, a property is never true on its own.
+            Self::PropertyAsCondition(name) => message.get(*name).map(|_| false),
             Self::Not(condition) => condition.evaluate(message).map(|holds| !holds),
-            // The second argument of `evaluate` is the decisive value: a single false operand
-            // decides an AND, and a single true operand decides an OR.
-            Self::And(conditions) => conditions.evaluate(message, false),
-            Self::Or(conditions) => conditions.evaluate(message, true),
+            Self::And(conditions) => conditions.evaluate_and(message),
+            Self::Or(conditions) => conditions.evaluate_or(message),
             Self::Compare(operator, left, right) => match (&**left, &**right) {
                 // Fast paths for the most common comparisons.
                 (Self::Property(name), Self::Text(text))
@@ -187,40 +185,29 @@ impl SqlNode {
                 }
                 (left, right) => operator.compare(left.value(message), right.value(message)),
             },
-            Self::Between(value, low, high) => {
-                let value = value.value(message);
-                let is_above_low =
-                    SqlComparisonOperator::GreaterOrEqual.compare(value, low.value(message));
-                if is_above_low == Some(false) {
-                    return is_above_low;
-                }
-
-                let is_below_high =
-                    SqlComparisonOperator::LessOrEqual.compare(value, high.value(message));
-                if is_below_high == Some(false) {
-                    return is_below_high;
-                }
-
-                // Neither bound is violated. The result is unknown if either comparison is unknown,
-                // and true otherwise.
-                is_above_low.and(is_below_high)
-            }
+            Self::Between(value, low, high) => value.evaluate_between(low, high, message),
             Self::IsNull(value) => Some(matches!(value.value(message), SqlValue::Null)),
             Self::In(name, texts) => {
                 let value = message.get(*name)?;
                 Some(texts.binary_search_by(|text| (**text).cmp(value)).is_ok())
             }
-            // `CONTAINS`, `STARTSWITH` or `ENDSWITH`: searches for `part` in `whole`. `not` negates
-            // the result.
-            Self::Part { whole, part, not } => {
-                let SqlValue::Text(whole) = whole.value(message) else {
+            Self::Substring {
+                operand,
+                matcher,
+                is_negated,
+            } => {
+                let SqlValue::Text(text) = operand.value(message) else {
                     // A missing property makes the condition false, with or without NOT.
                     return Some(false);
                 };
 
                 // An empty search text never matches, with or without NOT (upstream
                 // `ContainsExpression`).
-                Some(!part.text().is_empty() && part.is_in(whole) != *not)
+                if matcher.text().is_empty() {
+                    return Some(false);
+                }
+                let is_found = matcher.is_in(text);
+                Some(if *is_negated { !is_found } else { is_found })
             }
             Self::Like(value, pattern) => match value.value(message) {
                 SqlValue::Text(text) => Some(pattern.matches(text)),
@@ -236,6 +223,30 @@ impl SqlNode {
                 _ => None,
             },
         }
+    }
+
+    /// Evaluates `self BETWEEN low AND high`.
+    #[inline]
+    fn evaluate_between<'m>(
+        &'m self,
+        low: &'m Self,
+        high: &'m Self,
+        message: &SqlEvaluationContext<'m>,
+    ) -> Option<bool> {
+        let value = self.value(message);
+        let is_above_low = SqlComparisonOperator::GreaterOrEqual.compare(value, low.value(message));
+        if is_above_low == Some(false) {
+            return Some(false);
+        }
+
+        let is_below_high = SqlComparisonOperator::LessOrEqual.compare(value, high.value(message));
+        if is_below_high == Some(false) {
+            return Some(false);
+        }
+
+        // Neither bound is violated. The result is unknown if either comparison is unknown, and
+        // true otherwise.
+        is_above_low.and(is_below_high)
     }
 
     /// Evaluates the node as an operand.
@@ -268,7 +279,7 @@ impl SqlNode {
             | Self::Number(_)
             | Self::Property(_)
             | Self::Negated(_)
-            | Self::Flag(_) => 0,
+            | Self::PropertyAsCondition(_) => 0,
             Self::Text(value) => text_bytes(value),
             Self::Not(node) | Self::IsNull(node) => boxed_bytes(node),
             Self::And(SqlLogicalOperands { operands, .. })
@@ -284,10 +295,9 @@ impl SqlNode {
                 let value_bytes: usize = values.iter().map(|value| text_bytes(value)).sum();
                 size_of::<Box<[u8]>>() * values.capacity() + value_bytes
             }
-            Self::Part { whole, part, .. } => {
-                // `whole` is the operand to search in, and `part` the substring matcher.
-                boxed_bytes(whole) + size_of::<Finder<'_>>() + text_bytes(part.text())
-            }
+            Self::Substring {
+                operand, matcher, ..
+            } => boxed_bytes(operand) + size_of::<Finder<'_>>() + text_bytes(matcher.text()),
             Self::Like(value, pattern) => {
                 boxed_bytes(value) + ALLOCATION_BYTES + pattern.heap_bytes()
             }
@@ -297,7 +307,7 @@ impl SqlNode {
     /// Whether this condition cannot be true for any message.
     fn is_never_true(&self) -> bool {
         match self {
-            Self::Flag(_) | Self::Null | Self::Bool(false) => true,
+            Self::PropertyAsCondition(_) | Self::Null | Self::Bool(false) => true,
             Self::And(conditions) => conditions.operands.iter().any(Self::is_never_true),
             Self::Or(conditions) => conditions.operands.iter().all(Self::is_never_true),
             _ => false,
@@ -311,6 +321,16 @@ impl SqlLogicalOperands {
             operands,
             last_decisive_index: AtomicUsize::new(0),
         }
+    }
+
+    #[inline]
+    fn evaluate_and<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
+        self.evaluate(message, false)
+    }
+
+    #[inline]
+    fn evaluate_or<'m>(&'m self, message: &SqlEvaluationContext<'m>) -> Option<bool> {
+        self.evaluate(message, true)
     }
 
     /// Evaluates AND (if `decisive` is false) or OR (if it is true).

@@ -45,7 +45,7 @@ pub enum SqlSyntaxError {
         /// The position in characters, starting at 1.
         at: usize,
     },
-    /// A property is followed by a word that is not an operator.
+    /// A property name is followed by a word that is not an operator.
     #[error("{0} is not an operator of SQL92 filters")]
     UnknownOperator(String),
     /// A number does not fit into 64 bits.
@@ -62,7 +62,7 @@ pub enum SqlSyntaxError {
     /// A boolean is compared with a number or text, as in `TRUE = 5`.
     #[error("TRUE and FALSE cannot be compared with a number or text")]
     BoolOperand,
-    /// The first value of BETWEEN is the larger one.
+    /// The lower bound of BETWEEN is greater than its upper bound.
     #[error("the first value of BETWEEN must not be larger than the second")]
     ReversedBounds,
     /// The left operand of IN is not a property, as in `5 IN ('a')`.
@@ -133,13 +133,16 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
     parser.advance()?;
     let root = into_condition(parser.parse_or()?)?;
 
-    // Like upstream, ignore any text after a complete expression, with one exception. In
-    // `a EQUALS 1`, the complete expression is just `a`, which can never match. In such a case the
-    // next word was probably meant as an operator, so report it as an unknown operator.
-    let has_unparsed_text = parser.token != SqlToken::End;
-    let first_unparsed_word = match has_unparsed_text.then(|| parser.token_text()) {
-        Some(word) if root.is_never_true() => return Err(SqlSyntaxError::UnknownOperator(word)),
-        word => word,
+    // Like upstream, ignore any text after a complete expression. The exception is an expression
+    // that can never be true, because the next word was then probably meant as an operator. For
+    // example, the complete expression in `a EQUALS 1` is just `a`, so `EQUALS` is reported as an
+    // unknown operator.
+    let first_unparsed_word = if parser.token == SqlToken::End {
+        None
+    } else if root.is_never_true() {
+        return Err(SqlSyntaxError::UnknownOperator(parser.token_text()));
+    } else {
+        Some(parser.token_text())
     };
 
     // Build a finder for each property that the filter mentions, and estimate the memory that the
@@ -164,7 +167,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
 /// Converts a node that is used as a condition. A bare property is accepted as a boolean flag.
 fn into_condition(node: SqlNode) -> SqlParseResult {
     match node {
-        SqlNode::Property(name) => Ok(SqlNode::Flag(name)),
+        SqlNode::Property(name) => Ok(SqlNode::PropertyAsCondition(name)),
         SqlNode::Number(_) | SqlNode::Text(_) | SqlNode::Negated(_) => {
             Err(SqlSyntaxError::NoCondition)
         }
@@ -193,16 +196,22 @@ fn equality_node(mut left: SqlNode, right: SqlNode, is_inequality: bool) -> SqlP
     // NOT binds tighter than `=`, so upstream reads `NOT region = 'us'` as `(NOT region) = 'us'`,
     // which matches no message. Parse such a filter as its author intends, `NOT (region = 'us')`,
     // by moving the NOT from the property to the whole comparison.
+    let should_move_not = match right {
+        SqlNode::Text(_) => true,
+        // Before a number, NOT is moved only for `=`. Upstream's reading of `NOT a <> 7` does match
+        // messages, so that reading is kept.
+        SqlNode::Number(_) => !is_inequality,
+        _ => false,
+    };
+
+    // `<>` is built as a negated `=`. A moved NOT flips that negation.
     let mut is_negated = is_inequality;
-    let is_compared_with_literal = matches!(right, SqlNode::Text(_))
-        || (!is_inequality && matches!(right, SqlNode::Number(_)));
-    // A `Flag` is a property that is used as a condition.
     if let SqlNode::Not(operand) = &left
-        && let SqlNode::Flag(property_index) = **operand
-        && is_compared_with_literal
+        && let SqlNode::PropertyAsCondition(property_index) = **operand
+        && should_move_not
     {
         left = SqlNode::Property(property_index);
-        is_negated = !is_inequality;
+        is_negated = !is_negated;
     }
 
     let comparison = SqlNode::Compare(
@@ -222,8 +231,9 @@ fn negate_if(is_negated: bool, node: SqlNode) -> SqlNode {
     }
 }
 
-/// Builds the node for `value BETWEEN low AND high`. `is_negated` is set for NOT BETWEEN, and only
-/// skips the check that `low` is at most `high`. The caller must wrap the node in a NOT itself.
+/// Builds the node for `value BETWEEN low AND high`. For NOT BETWEEN, set `is_negated`. The flag's
+/// only effect is to skip the check that `low` is at most `high`. The caller must still wrap the
+/// node in a NOT.
 fn between_node(value: SqlNode, low: SqlNode, high: SqlNode, is_negated: bool) -> SqlParseResult {
     if let (SqlNode::Number(low), SqlNode::Number(high)) = (&low, &high)
         && !is_negated
@@ -312,40 +322,10 @@ impl<'t> SqlParser<'t> {
                     ordering_operand(left)?,
                     ordering_operand(self.parse_unary()?)?,
                 )
+            } else if self.is_at_word_operator() {
+                self.parse_word_comparison(left)?
             } else {
-                let is_negated = self.take("NOT")?;
-                if let Some(matcher) = self.parse_substring_matcher()? {
-                    // If the property is missing, both `CONTAINS` and `NOT CONTAINS` are false, and
-                    // likewise for the other substring operators. A separate NOT node cannot
-                    // express that, so this node applies the negation itself.
-                    SqlNode::Part {
-                        whole: Box::new(left),
-                        part: matcher,
-                        not: is_negated,
-                    }
-                } else if self.take("BETWEEN")? {
-                    let low = self.parse_unary()?;
-                    let separator = "AND";
-                    self.expect(separator, separator)?;
-                    let high = self.parse_unary()?;
-                    negate_if(is_negated, between_node(left, low, high, is_negated)?)
-                } else if self.take("IN")? {
-                    let SqlNode::Property(name) = left else {
-                        return Err(SqlSyntaxError::NotAName);
-                    };
-                    negate_if(is_negated, SqlNode::In(name, self.parse_text_list()?))
-                } else if self.take("LIKE")? {
-                    negate_if(
-                        is_negated,
-                        SqlNode::Like(Box::new(left), self.parse_like_pattern()?),
-                    )
-                } else if is_negated {
-                    let expected = "BETWEEN, IN, LIKE, CONTAINS, STARTSWITH or ENDSWITH after NOT";
-                    return Err(self.unexpected(expected));
-                } else {
-                    // No further comparison follows.
-                    return Ok(left);
-                }
+                return Ok(left);
             };
 
             // If comparisons are chained, each one after the first nests the tree one level deeper.
@@ -354,6 +334,57 @@ impl<'t> SqlParser<'t> {
             }
             is_chained = true;
         }
+    }
+
+    /// Whether the current token begins a comparison operator that is a word.
+    fn is_at_word_operator(&self) -> bool {
+        [
+            "NOT",
+            "CONTAINS",
+            "STARTSWITH",
+            "ENDSWITH",
+            "BETWEEN",
+            "IN",
+            "LIKE",
+        ]
+        .into_iter()
+        .any(|word| self.is_at(word))
+    }
+
+    /// Parses the rest of a comparison of `left` whose operator is a word, such as `NOT IN (...)`.
+    fn parse_word_comparison(&mut self, left: SqlNode) -> SqlParseResult {
+        let is_negated = self.take("NOT")?;
+
+        // If the property is missing, both `CONTAINS` and `NOT CONTAINS` are false, and likewise
+        // for the other substring operators. A separate NOT node cannot express that, so this node
+        // applies the negation itself.
+        if let Some(matcher) = self.parse_substring_matcher()? {
+            return Ok(SqlNode::Substring {
+                operand: Box::new(left),
+                matcher,
+                is_negated,
+            });
+        }
+
+        let comparison = if self.take("BETWEEN")? {
+            let low = self.parse_unary()?;
+            let keyword = "AND";
+            let description_in_error = keyword;
+            self.expect(keyword, description_in_error)?;
+            let high = self.parse_unary()?;
+            between_node(left, low, high, is_negated)?
+        } else if self.take("IN")? {
+            let SqlNode::Property(property_index) = left else {
+                return Err(SqlSyntaxError::NotAName);
+            };
+            SqlNode::In(property_index, self.parse_text_list()?)
+        } else if self.take("LIKE")? {
+            SqlNode::Like(Box::new(left), self.parse_like_pattern()?)
+        } else {
+            let expected = "BETWEEN, IN, LIKE, CONTAINS, STARTSWITH or ENDSWITH after NOT";
+            return Err(self.unexpected(expected));
+        };
+        Ok(negate_if(is_negated, comparison))
     }
 
     /// Consumes `<`, `<=`, `>` or `>=`, if it is the current token.

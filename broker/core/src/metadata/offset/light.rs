@@ -1,10 +1,10 @@
 //! Consumer offsets of light queues, of which there may be millions.
 //!
-//! The offset of a light queue has a *cell* (its own locked entry, like any other offset) only
-//! while there is more to store than its value. For example, the offset may not be in the state log
-//! yet, or a reset may be pending. Afterwards the offset becomes *idle*, and is stored as a plain
-//! number in a compact map. An offset is never in both places, and moves only while the table of
-//! cells is locked for writing.
+//! The offset of a light queue is stored in one of two places. While there is more to store than
+//! its value, the offset has a *cell*: its own locked entry, like any other offset. For example,
+//! the offset may not be in the state log yet, or a reset may be pending. Afterwards the offset
+//! becomes *idle*: it is stored as a plain number in a compact map. An offset is never in both
+//! places, and moves only while the table of cells is locked for writing.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use store::LightQueueMap;
 
 use super::{ConsumerOffsetManager, GroupTopicOffsets, OffsetCell};
 
-/// The maximum number of light queue offsets that are exported. If there are more, and the state
-/// log has them, they are all omitted from the JSON file and from the response to
-/// GET_ALL_CONSUMER_OFFSET (43). The value is the number of light queues that Apache's broker
-/// allowed before 5.5.
+/// The maximum number of light queue offsets that are exported, both in the JSON file and in the
+/// response to GET_ALL_CONSUMER_OFFSET (43). If there are more offsets and they are stored in the
+/// state log, none of them is exported. The value is the number of light queues that Apache's
+/// broker allowed before 5.5.
 const MAX_EXPORTED: usize = 20_000;
-/// Cells that could not become idle are retried in later rounds, oldest first. This is the number
-/// of such cells that one round retries.
+/// The maximum number of cells that one round of compaction retries. A cell that could not become
+/// idle in one round is retried in later rounds, oldest cell first.
 const RETRIED_CELLS: usize = 4096;
 /// How many cells or offsets are handled for each acquisition of a lock.
 const PAGE: usize = 512;
@@ -106,7 +106,7 @@ impl ConsumerOffsetManager {
         match groups.get(group).and_then(|topics| topics.get(topic)) {
             Some(cell) => OffsetLocation::Cell(Arc::clone(cell)),
             None => {
-                let idle_offsets = self.compact_light_queue_offsets.read();
+                let idle_offsets = self.idle_light_queue_offsets.read();
                 OffsetLocation::Idle(
                     idle_offsets
                         .get(group)
@@ -127,8 +127,7 @@ impl ConsumerOffsetManager {
                 .new_keys
                 .push((group.into(), topic.into()));
 
-            let idle_offset =
-                take_idle(&mut self.compact_light_queue_offsets.write(), group, topic);
+            let idle_offset = take_idle(&mut self.idle_light_queue_offsets.write(), group, topic);
             cell.offsets
                 .lock()
                 .committed
@@ -146,14 +145,14 @@ impl ConsumerOffsetManager {
     }
 
     /// Calls `select` with the queue and the value of each idle offset, and creates a cell for each
-    /// offset that it accepts. The cells cannot become idle again until the returned vector is
-    /// dropped.
+    /// offset that `select` accepts. The cells cannot become idle again until the returned vector
+    /// is dropped.
     pub(super) fn create_cells_for_idle(
         &self,
         select: impl Fn(&str, i64) -> bool,
     ) -> Vec<Arc<OffsetCell>> {
         let mut keys = Vec::new();
-        for (group, queues) in self.compact_light_queue_offsets.read().iter() {
+        for (group, queues) in self.idle_light_queue_offsets.read().iter() {
             queues.visit(|queue, offset| {
                 keys.extend(select(queue, *offset).then(|| (group.clone(), queue.to_owned())));
             });
@@ -163,24 +162,15 @@ impl ConsumerOffsetManager {
             .collect()
     }
 
-    /// Frees the cells of light queue offsets that no longer need one. A *cell* is the locked entry
-    /// that holds an offset together with its other state. The offset becomes *idle*: it moves into
-    /// the compact map as a plain number.
+    /// Saves memory by storing the consumer offsets of light queues (LMQ) compactly. An offset in
+    /// use lives in a *cell*: a locked entry that also holds the offset's other state. This
+    /// function frees the cells that are no longer needed. Their offsets become *idle*: plain
+    /// numbers in `idle_light_queue_offsets`.
     ///
-    /// Only the state log (which persists the offsets) calls this function. So no offset moves
-    /// while the state log reads or replaces all offsets.
+    /// The state log, which persists the offsets, is the only caller of this function. So an offset
+    /// cannot become idle while the state log reads or replaces all offsets.
     pub(crate) fn release_light_cells(&self) {
-        // Examine all new cells, and some of the cells that earlier calls could not free.
-        let keys = {
-            let CompactionQueue {
-                new_keys,
-                keys_to_retry,
-            } = &mut *self.light_queue_compaction_queue.lock();
-            let retry_count = keys_to_retry.len().min(RETRIED_CELLS);
-            let mut keys = std::mem::take(new_keys);
-            keys.extend(keys_to_retry.drain(..retry_count));
-            keys
-        };
+        let keys = self.take_light_cell_keys_to_examine();
 
         // Release the lock of `offsets_by_group` after each page, so that commits are not blocked
         // for long.
@@ -212,7 +202,7 @@ impl ConsumerOffsetManager {
                 };
 
                 set_idle(
-                    &mut self.compact_light_queue_offsets.write(),
+                    &mut self.idle_light_queue_offsets.write(),
                     group,
                     queue,
                     offset,
@@ -225,16 +215,30 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Visits all *idle* offsets of light queues: those that are stored as plain numbers in the
-    /// compact map. `visit` is called once for each page, with a group name and a list of (queue
-    /// name, offset) pairs.
+    /// Takes the keys of all new cells, and of some of the cells that earlier calls of
+    /// [`Self::release_light_cells`] could not free.
+    fn take_light_cell_keys_to_examine(&self) -> Vec<(Box<str>, Box<str>)> {
+        let CompactionQueue {
+            new_keys,
+            keys_to_retry,
+        } = &mut *self.light_queue_compaction_queue.lock();
+        let retry_count = keys_to_retry.len().min(RETRIED_CELLS);
+        let mut keys = std::mem::take(new_keys);
+        keys.extend(keys_to_retry.drain(..retry_count));
+        keys
+    }
+
+    /// Visits all idle consumer offsets of light queues (LMQ). An offset is *idle* if it is stored
+    /// as a plain number in `idle_light_queue_offsets`. The offsets are read in pages. `visit` is
+    /// called once for each page, with a group name and a list of (queue name, offset) pairs.
     ///
-    /// Commits are not blocked between pages. A commit moves its offset out of the compact map, so
-    /// an offset that is committed during the visit may be missed.
+    /// Commits are not blocked between pages, and a committed offset stops being idle. So the visit
+    /// may miss an offset that is committed meanwhile.
     pub(crate) fn visit_idle(&self, mut visit: impl FnMut(&str, Vec<(String, i64)>)) {
-        // The offsets are paged by group and parent topic, so list these pairs first.
+        // Each light queue belongs to a parent topic. A page holds offsets of one group in one
+        // parent topic, so list these pairs first.
         let mut groups_and_parents = Vec::new();
-        for (group, queues) in self.compact_light_queue_offsets.read().iter() {
+        for (group, queues) in self.idle_light_queue_offsets.read().iter() {
             groups_and_parents.extend(
                 queues
                     .parents()
@@ -249,7 +253,7 @@ impl ConsumerOffsetManager {
             while let Some(position) = cursor {
                 let mut page = Vec::new();
                 cursor = self
-                    .compact_light_queue_offsets
+                    .idle_light_queue_offsets
                     .read()
                     .get(group)
                     .and_then(|queues| {
@@ -278,13 +282,13 @@ impl ConsumerOffsetManager {
                 offsets.pending_resets.clear();
                 self.mark_unlogged((group, queue), &mut offsets, 0);
                 drop(offsets);
-                self.changed_backwards();
+                self.mark_changed_backwards();
             }
         }
     }
 
-    /// Takes the parent topics of these lite queues, and returns the groups that have an offset on
-    /// any lite topic of those parents.
+    /// Returns the groups that have an offset on any lite topic that shares its parent topic with
+    /// one of `queues`.
     fn groups_on_parents_of(&self, queues: &[&str]) -> BTreeSet<Box<str>> {
         let parents: BTreeSet<&str> = queues
             .iter()
@@ -293,7 +297,7 @@ impl ConsumerOffsetManager {
 
         // Groups with idle offsets.
         let mut groups = BTreeSet::new();
-        for (group, idle_offsets) in self.compact_light_queue_offsets.read().iter() {
+        for (group, idle_offsets) in self.idle_light_queue_offsets.read().iter() {
             if idle_offsets
                 .parents()
                 .any(|parent| parents.contains(parent))
@@ -317,7 +321,7 @@ impl ConsumerOffsetManager {
     /// The number of consumer offsets on light queues, summed over all groups. The number is
     /// approximate while offsets are changing.
     pub fn light_offset_count(&self) -> usize {
-        let idle_count = count(&self.compact_light_queue_offsets.read());
+        let idle_count = count(&self.idle_light_queue_offsets.read());
         idle_count + self.light_cell_count()
     }
 

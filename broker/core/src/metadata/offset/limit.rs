@@ -33,9 +33,10 @@ fn has_reached(count: &AtomicUsize, limit: i32) -> bool {
 }
 
 impl ConsumerOffsetManager {
-    /// Checks that the group may commit offsets for the topic: either it already has offsets there,
-    /// or the limit leaves room for new ones. The group's retry topic is always allowed, because
-    /// retried messages would otherwise be stuck.
+    /// Checks that the group may commit offsets for the topic. A commit is allowed if the group
+    /// already has offsets for the topic, or if the limit leaves room for new offsets. Commits for
+    /// the group's retry topic are always allowed, because retried messages would otherwise be
+    /// stuck.
     ///
     /// # Errors
     ///

@@ -14,10 +14,10 @@ use crate::metadata::merge::{self, NO_OFFSET};
 pub(crate) struct ConsumerOffsetRow {
     pub(crate) group: String,
     pub(crate) topic: String,
-    /// Queue id and offset; `None` removes the offset.
+    /// Pairs of a queue id and its consumer offset. An offset of `None` removes the queue's offset.
     pub(crate) queues: Vec<(i32, Option<i64>)>,
-    /// The ids of the queues in `queues` that have a pending reset: their offset was reset, and no
-    /// consumer has received the new offset yet.
+    /// The ids of the queues in `queues` that have a pending reset. A reset is pending if the
+    /// queue's offset was reset, but no consumer has received the new offset yet.
     #[serde(rename = "resets", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) reset_queue_ids: Vec<i32>,
 }
@@ -44,8 +44,8 @@ impl StateLogConsumerOffset {
 pub(crate) struct StateLogOffsetTable {
     /// All offsets that are not in [`Self::light_queues`], by group, topic and queue id.
     by_group_topic_queue: HashMap<String, HashMap<String, BTreeMap<i32, StateLogConsumerOffset>>>,
-    /// The offsets of light queues that have no pending reset, in compact form. [`NO_OFFSET`] marks
-    /// a removed offset.
+    /// The offsets of light queues, in compact form. An offset with a pending reset is not stored
+    /// here. [`NO_OFFSET`] marks a removed offset.
     pub(super) light_queues: LightQueueOffsetsByGroup,
 }
 
@@ -56,8 +56,9 @@ impl StateLogOffsetTable {
         for (queue_id, offset) in row.queues {
             let is_reset_pending = row.reset_queue_ids.contains(&queue_id);
 
-            // A light queue's offset is stored in the compact table. But that table cannot
-            // represent a pending reset, so such an offset moves to the regular table.
+            // A light queue's offset is normally stored in the compact table `light_queues`. That
+            // table cannot represent a pending reset, so an offset with a pending reset moves to
+            // the regular table.
             if queue_id == 0 && store::is_light_queue(&row.topic) {
                 if !is_reset_pending {
                     self.push_light(&row.group, &row.topic, offset.unwrap_or(NO_OFFSET));
@@ -113,9 +114,9 @@ impl StateLogOffsetTable {
 }
 
 impl GroupTopicOffsets {
-    /// Applies an offset that the master has logged. If a consumer has committed an offset to this
-    /// slave, that commit is kept instead, unless the master has since reset, deleted or overtaken
-    /// the offset.
+    /// On a slave, applies an offset that the master has logged. If a consumer has committed an
+    /// offset directly to this slave, the slave normally keeps that offset. The logged offset wins
+    /// only if the master has since reset or deleted its offset, or has advanced past the slave's.
     fn apply(&mut self, queue_id: i32, logged: StateLogConsumerOffset) {
         let commit_base = self.master_offsets_at_slave_commit.remove(&queue_id);
         let offset = match (self.committed.remove(&queue_id), commit_base) {
@@ -126,8 +127,9 @@ impl GroupTopicOffsets {
             _ => logged.offset,
         };
 
-        // If the slave's offset has won, it still has to reach the master. Keep it marked as a
-        // commit to this slave, with the logged offset as its new base.
+        // If the slave has kept its own offset, that offset still has to reach the master. So keep
+        // it marked as a commit to this slave. Record the logged offset as the base, against which
+        // the master's later offsets are compared.
         if offset != logged.offset {
             self.master_offsets_at_slave_commit
                 .insert(queue_id, logged.offset.unwrap_or(NO_OFFSET));
@@ -143,7 +145,8 @@ impl GroupTopicOffsets {
         }
     }
 
-    /// Rows for these queues, with at most `per_row` queues each.
+    /// Returns the state log rows for the offsets of `queue_ids`. Each row has at most `per_row`
+    /// queues.
     fn rows(
         &self,
         (group, topic): (&str, &str),
@@ -175,12 +178,13 @@ impl ConsumerOffsetManager {
         remove_deleted(&mut logged.light_queues);
         let _groups = self.offsets_by_group.write();
         if self.light_offset_count() == 0 {
-            *self.compact_light_queue_offsets.write() = logged.light_queues;
+            *self.idle_light_queue_offsets.write() = logged.light_queues;
         }
     }
 
-    /// The queue offset in the state log at which snapshots become newer than this table. A
-    /// snapshot at or after this offset replaces the table, and an earlier snapshot does not.
+    /// Returns the first queue offset in the state log that this table does not reflect. A snapshot
+    /// at or after this offset is newer than the table and replaces it. An earlier snapshot does
+    /// not.
     ///
     /// Returns `None` if the table comes from a file that another program has written. The table is
     /// then newer than the whole log.
@@ -218,18 +222,19 @@ impl ConsumerOffsetManager {
         self.may_have_slave_commits.load(Ordering::Acquire)
     }
 
-    /// How far the state log has been checked against the offsets that consumers committed to this
-    /// slave. The value is a queue offset in the state log.
+    /// Returns the queue offset up to which this slave has checked the state log. The slave checks
+    /// the log for records that supersede offsets that consumers committed directly to this slave.
     pub(crate) fn slave_commits_checked_offset(&self) -> &AtomicI64 {
-        &self.slave_commits_state_log_offset
+        &self.slave_commits_checked_until
     }
 
-    /// Filters the offset commits that this slave still has to pass on to the master. A commit
-    /// stays pending only if `keep` accepts its group, topic and queue id. The committed offset
-    /// itself is always kept.
+    /// Filters the pending commits: the offset commits that this slave still has to pass on to the
+    /// master. A commit stays pending only if `keep` returns true for its group, topic and queue
+    /// id. The committed offset itself stays in the table either way.
     ///
-    /// A commit that equals the master's logged offset also stops being pending, because the master
-    /// would write no record to confirm it.
+    /// A commit also stops being pending if its offset equals the offset that the master has
+    /// logged. The master would see no change, so it would never write a record that confirms the
+    /// commit.
     pub(crate) fn retain_slave_commits(&self, keep: impl Fn(&str, &str, i32) -> bool) {
         if !self.may_have_slave_commits.swap(false, Ordering::AcqRel) {
             return;
@@ -258,7 +263,8 @@ impl ConsumerOffsetManager {
         !self.group_topics_pending_state_log.lock().is_empty()
     }
 
-    /// Forgets which offsets have changed, because a snapshot includes or replaces all offsets.
+    /// Forgets which offsets have changed and still have to be logged. This is for use with a state
+    /// log snapshot, which includes or replaces all offsets.
     pub(crate) fn clear_unlogged(&self) {
         let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         for cell in keys
@@ -296,8 +302,8 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// The rows for all offsets except the [idle](Self::visit_idle) ones, sorted by group and
-    /// topic.
+    /// Returns the state log rows for all offsets, sorted by group and topic. The
+    /// [idle](Self::visit_idle) offsets of light queues are left out.
     pub(crate) fn rows(&self, queues_per_row: usize) -> Vec<ConsumerOffsetRow> {
         let mut rows = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
@@ -311,17 +317,19 @@ impl ConsumerOffsetManager {
         rows
     }
 
-    /// Replaces all consumer offsets with those of a state log snapshot. The exception is an offset
-    /// that a client committed to this slave and that the master does not have yet: it is kept.
+    /// On a slave, replaces all consumer offsets with those of a state log snapshot. But an offset
+    /// is kept if a client has committed it directly to this slave and the master does not have it
+    /// yet.
     ///
-    /// An offset is stored in a *cell*, the locked entry for one group and topic. The offset of a
-    /// light queue may instead be *idle*: a plain number in a compact map.
+    /// Offsets are stored in two places. A *cell* is a locked entry of `offsets_by_group` for one
+    /// group and topic. If a light queue (an LMQ) has no cell, its offset is an *idle offset*: a
+    /// plain number in a separate, compact map.
     pub(crate) fn replace_from_log(&self, mut snapshot: StateLogOffsetTable) {
         self.clear_unlogged();
         let mut idle_offsets = std::mem::take(&mut snapshot.light_queues);
         remove_deleted(&mut idle_offsets);
 
-        // First remove from the existing cells the offsets that the snapshot lacks.
+        // First go through the existing cells, and remove each offset that the snapshot lacks.
         // `offsets_by_group` stays locked until the idle offsets are replaced, so that no offset
         // moves between a cell and the idle map.
         let mut shrunk_cells = Vec::new();
@@ -334,30 +342,33 @@ impl ConsumerOffsetManager {
                     .and_then(|snapshot_topics| snapshot_topics.get(&**topic));
                 let mut offsets = cell.offsets.lock();
 
-                // A light queue that has a cell must not also have an idle offset, so move the
-                // snapshot's offset into the cell. A light queue has only the queue id 0.
+                // The cell may belong to a light queue, which must not have both a cell and an idle
+                // offset. So move the snapshot's offset for that queue out of `idle_offsets` and
+                // into the cell.
+                const LIGHT_QUEUE_ID: i32 = 0;
                 let light_offset = take_idle(&mut idle_offsets, group, topic);
                 if let Some(offset) = light_offset {
-                    offsets.apply(0, StateLogConsumerOffset::of_light(offset));
+                    offsets.apply(LIGHT_QUEUE_ID, StateLogConsumerOffset::of_light(offset));
                 }
 
-                // Find the queues that the snapshot lacks, and apply the default value, which means
-                // "no offset". This removes the queue's offset, unless it is a commit to this slave
-                // that the master does not have yet.
                 let is_in_snapshot = |id: &i32| {
                     snapshot_queues.is_some_and(|queues| queues.contains_key(id))
-                        || (*id == 0 && light_offset.is_some())
+                        || (*id == LIGHT_QUEUE_ID && light_offset.is_some())
                 };
-                let missing_ids: Vec<i32> = offsets
+                let ids_not_in_snapshot: Vec<i32> = offsets
                     .committed
                     .keys()
                     .copied()
                     .filter(|id| !is_in_snapshot(id))
                     .collect();
-                for queue_id in &missing_ids {
-                    offsets.apply(*queue_id, StateLogConsumerOffset::default());
+
+                // Remove the offsets of these queues by applying `no_offset`. `apply` keeps an
+                // offset that was committed to this slave and that the master does not have yet.
+                let no_offset = StateLogConsumerOffset::default();
+                for queue_id in &ids_not_in_snapshot {
+                    offsets.apply(*queue_id, no_offset);
                 }
-                if !missing_ids.is_empty() {
+                if !ids_not_in_snapshot.is_empty() {
                     shrunk_cells.push((group.clone(), topic.clone()));
                 }
             }
@@ -366,7 +377,7 @@ impl ConsumerOffsetManager {
         // Then replace the idle offsets. The old map may be large, so it is freed after the lock is
         // released.
         let old_idle_offsets =
-            std::mem::replace(&mut *self.compact_light_queue_offsets.write(), idle_offsets);
+            std::mem::replace(&mut *self.idle_light_queue_offsets.write(), idle_offsets);
         drop(groups);
         drop(old_idle_offsets);
 
@@ -378,10 +389,11 @@ impl ConsumerOffsetManager {
 
     /// Applies the changes of consumer offsets that the master has written to the state log.
     pub(crate) fn update_from_log(&self, changes: &StateLogOffsetTable) {
-        // The offset of a light queue is stored in one of two places: in a cell (a locked entry of
-        // `offsets_by_group`) if one exists, or else in the compact map of idle offsets. The lock
-        // on `offsets_by_group` is held during the update, so that no cell can be created
-        // meanwhile.
+        // A light queue is a topic with a single queue. A group's offset in it is stored in one of
+        // two places. If `offsets_by_group` has an entry (a *cell*) for the group and the light
+        // queue, the offset is there. Otherwise the offset is in the compact map
+        // `idle_light_queue_offsets`. `offsets_by_group` stays locked while an offset is updated,
+        // so that no cell can be created meanwhile.
         for (group, queues) in &changes.light_queues {
             queues.visit(|queue, offset| {
                 let groups = self.offsets_by_group.read();
@@ -392,7 +404,7 @@ impl ConsumerOffsetManager {
                         .lock()
                         .apply(0, StateLogConsumerOffset::of_light(*offset)),
                     None => set_idle(
-                        &mut self.compact_light_queue_offsets.write(),
+                        &mut self.idle_light_queue_offsets.write(),
                         group,
                         queue,
                         *offset,

@@ -2,9 +2,10 @@
 //! replicates them ([`crate::state_log`]); `config/consumerOffset.json` is written for Apache's
 //! broker.
 //!
-//! When an offset is reset on the broker (request 222), the target offset of the reset stays
-//! pending. The next pull of that queue receives the target, exactly once. Until then, commits for
-//! the queue are ignored. The offset up to which each group has *pulled* is kept only in memory.
+//! When an offset is reset on the broker (request 222), the reset stays *pending* until the next
+//! pull of that queue. That pull receives the reset's target offset, and no later pull does. While
+//! the reset is pending, commits for the queue are ignored. The offset up to which each group has
+//! *pulled* is kept only in memory.
 //!
 //! # Locks
 //!
@@ -14,7 +15,7 @@
 //! 1. `persist_lock`
 //! 2. `data_version`
 //! 3. `offsets_by_group`, the table of cells
-//! 4. `compact_light_queue_offsets`, `light_queue_compaction_queue` or `offsets_to_clamp_by_topic`
+//! 4. `idle_light_queue_offsets`, `light_queue_compaction_queue` or `offsets_to_clamp_by_topic`
 //! 5. a cell
 //! 6. `group_topics_pending_state_log`
 
@@ -43,8 +44,8 @@ use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
 use crate::metadata::merge::{ConsumerOffsetTable, NO_OFFSET};
 
-/// As upstream's `consumerOffsetUpdateVersionStep`: the data version changes after this many
-/// commits.
+/// The data version of the offset table advances after this many commits (upstream
+/// `consumerOffsetUpdateVersionStep`).
 const COMMITS_PER_VERSION: u64 = 500;
 
 /// Separates topic and group in the keys of the file (upstream `TOPIC_GROUP_SEPARATOR`).
@@ -57,8 +58,8 @@ static NO_OFFSETS: ConsumerOffsetsByQueue = ConsumerOffsetsByQueue::new();
 
 type ConsumerOffsetsByTopic = HashMap<Box<str>, Arc<OffsetCell>>;
 
-/// A cell: the offsets of one group on one topic. A request finds the cell with two lookups, and
-/// then changes it under the cell's own lock.
+/// A *cell*, which holds the offsets of one group on one topic. A request finds the cell by looking
+/// up the group and then the topic. It then changes the offsets under the cell's own lock.
 #[derive(Debug, Default)]
 struct OffsetCell {
     offsets: Mutex<GroupTopicOffsets>,
@@ -69,15 +70,36 @@ struct GroupTopicOffsets {
     committed: ConsumerOffsetsByQueue,
     pulled: ConsumerOffsetsByQueue,
     pending_resets: ConsumerOffsetsByQueue,
-    /// On a slave: the queues whose offset was committed to this slave and has not reached the
-    /// master yet. The value for each queue is the offset that the master had at the time of the
-    /// commit.
+    /// Used on a slave. Has an entry for each queue whose offset was committed to this slave and
+    /// has not reached the master yet. The entry's value is the offset that the master had at the
+    /// time of the commit.
     master_offsets_at_slave_commit: ConsumerOffsetsByQueue,
     /// On a master: the queues whose committed offset or pending reset has not been written to the
     /// state log yet.
     queue_ids_pending_state_log: BTreeSet<i32>,
     /// Whether the topic is among the group's [`ConsumerOffsetManager::active_topics`].
     has_consumed_here: bool,
+}
+
+impl GroupTopicOffsets {
+    /// Merges the master's offsets into those of a slave; see [`merge::from_master`]. Returns
+    /// `true` if a committed offset has changed, or if a commit to this slave no longer has to be
+    /// sent to the master.
+    fn merge_from_master(
+        &mut self,
+        previous_master: Option<&ConsumerOffsetsByQueue>,
+        master: &ConsumerOffsetsByQueue,
+    ) -> bool {
+        let commit_bases = &mut self.master_offsets_at_slave_commit;
+        let pending_count_before = commit_bases.len();
+        let merged = merge::from_master(&self.committed, commit_bases, previous_master, master);
+
+        let has_changed = merged != self.committed || commit_bases.len() != pending_count_before;
+        if has_changed {
+            self.committed = merged;
+        }
+        has_changed
+    }
 }
 
 /// An offset that was committed to a slave and that its master does not have yet.
@@ -87,7 +109,7 @@ pub struct SlaveOffsetCommit {
     pub topic: String,
     pub queue_id: i32,
     pub offset: i64,
-    /// The master's offset that this commit has replaced, or [`NO_OFFSET`].
+    /// The offset that the master had when this commit was made, or [`NO_OFFSET`].
     pub replaced_master_offset: i64,
 }
 
@@ -101,7 +123,7 @@ pub struct ConsumerOffsetManager {
     offsets_by_group: RwLock<HashMap<Box<str>, ConsumerOffsetsByTopic>>,
     /// The offsets of light queues that have no cell (see [`light`]). Locked after
     /// [`Self::offsets_by_group`].
-    compact_light_queue_offsets: RwLock<LightQueueOffsetsByGroup>,
+    idle_light_queue_offsets: RwLock<LightQueueOffsetsByGroup>,
     light_queue_compaction_queue: Mutex<CompactionQueue>,
     /// Whether the state log has all offsets; see [`Self::set_logged`].
     uses_state_log: AtomicBool,
@@ -114,22 +136,23 @@ pub struct ConsumerOffsetManager {
     /// Held while the table is encoded and queued for writing, so that an older version of the file
     /// never replaces a newer one.
     persist_lock: Mutex<()>,
-    /// Whether this table is a copy of a master's table. If so, each offset that is committed to
-    /// this broker is tracked until the master has it.
+    /// Whether this table is a copy of a master's table. If so, this broker tracks each offset that
+    /// consumers commit to it, until the master has that offset too.
     is_replica: AtomicBool,
     /// Whether any cell may have entries in [`GroupTopicOffsets::master_offsets_at_slave_commit`].
     may_have_slave_commits: AtomicBool,
-    /// The queue offset in the state log up to which the commits to this slave have been checked.
-    /// See [`Self::slave_commits_checked_offset`].
-    slave_commits_state_log_offset: AtomicI64,
-    /// The offsets that [`Self::clamp_to_queue_ends`] could not check yet, by topic. The end of
-    /// their queue is not known yet, so they may lie past that end.
+    /// How far the state log has been checked against the offsets that consumers committed to this
+    /// slave. The value is a queue offset in the state log. See
+    /// [`Self::slave_commits_checked_offset`].
+    slave_commits_checked_until: AtomicI64,
+    /// The consumer offsets that [`Self::clamp_to_queue_ends`] could not check yet, by topic. These
+    /// offsets may lie past the end of their queues, but the queue ends are not known yet.
     offsets_to_clamp_by_topic: Mutex<HashMap<Box<str>, ConsumerOffsetsToClamp>>,
     /// The `(group, topic)` pairs whose [`GroupTopicOffsets::queue_ids_pending_state_log`]
     /// is not empty. Locked after a cell.
     group_topics_pending_state_log: Mutex<Vec<(Box<str>, Box<str>)>>,
-    /// The queue offset in the state log from which snapshots are newer than this table. See
-    /// [`Self::state_log_offset`].
+    /// A queue offset in the state log. A snapshot at or after this offset is newer than this
+    /// table. See [`Self::state_log_offset`].
     state_log_resume_queue_offset: Mutex<Option<i64>>,
     /// Size of the file when it was last written.
     file_bytes: AtomicUsize,
@@ -138,11 +161,25 @@ pub struct ConsumerOffsetManager {
 
 #[derive(Debug, Default)]
 struct ConsumerOffsetsToClamp {
-    /// The highest offset of any group in each queue, at the time when the clamping began. Later
-    /// commits need no check, because they come from consumers that have read from this broker's
-    /// log.
+    /// For each queue, the highest offset that any group had committed when the clamping began.
+    /// Offsets that are committed later need no clamping, because they come from consumers that
+    /// have read from this broker's log.
     max_offset_by_queue: BTreeMap<i32, i64>,
     groups: Vec<(Box<str>, Arc<OffsetCell>)>,
+}
+
+/// Where the JSON form of the offsets will be used: in the offset file or in a response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OffsetJsonForm<'a> {
+    /// `consumerOffset.json`, which has some fields that a response lacks.
+    File,
+    FullResponse,
+    /// One page of a response. The page holds the `topic@group` keys that sort after `after_key`,
+    /// and has a size of up to about `max_bytes`.
+    ResponsePage {
+        after_key: &'a str,
+        max_bytes: usize,
+    },
 }
 
 /// A copy of the offsets, arranged as the tables of the JSON format.
@@ -158,6 +195,36 @@ struct ExportedTables {
     topics_by_group: BTreeMap<String, BTreeSet<String>>,
 }
 
+impl ExportedTables {
+    /// Adds the offset of queue 0, because `lmqOffsetTable` has only one offset for each key.
+    fn add_to_lmq_table(&mut self, key: String, offsets: &GroupTopicOffsets) {
+        if let Some(offset) = offsets.committed.get(&0) {
+            self.lmq_offsets.insert(key, *offset);
+        }
+    }
+
+    /// Adds the committed offsets of a group on a topic, if any, and its pending slave commits.
+    fn add_to_offset_table(
+        &mut self,
+        key: String,
+        (group, topic): (&str, &str),
+        offsets: &GroupTopicOffsets,
+    ) {
+        if offsets.committed.is_empty() {
+            return;
+        }
+
+        let slave_commits = &offsets.master_offsets_at_slave_commit;
+        if !slave_commits.is_empty() {
+            self.slave_commits
+                .insert(key.clone(), slave_commits.clone());
+        }
+        self.offsets.insert(key, offsets.committed.clone());
+        let group_topics = self.topics_by_group.entry(group.to_owned()).or_default();
+        group_topics.insert(topic.to_owned());
+    }
+}
+
 /// The result of an offset commit, whether sent as UPDATE_CONSUMER_OFFSET (15) or with a pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetCommitOutcome {
@@ -167,7 +234,8 @@ pub enum OffsetCommitOutcome {
     ResetPending,
 }
 
-/// The names of a group's topics whose offsets satisfy `predicate`, excluding lite queues.
+/// Returns the names of a group's topics for which the group's offsets satisfy `predicate`. Lite
+/// queues are excluded.
 fn topics_where(
     topics: Option<&ConsumerOffsetsByTopic>,
     predicate: impl Fn(&GroupTopicOffsets) -> bool,
@@ -194,7 +262,7 @@ impl ConsumerOffsetManager {
     ///
     /// With light queues (`enableLmq`), all offsets are saved in `lmqConsumerOffset.json` instead
     /// of `consumerOffset.json` (upstream `LmqConsumerOffsetManager`). Reading the newer file
-    /// ensures that no offset is rewound when that setting changes.
+    /// ensures that no offset is rewound when `enableLmq` is turned on or off.
     pub fn load_newer_file(
         directory: &Path,
         has_light_queues: bool,
@@ -208,7 +276,8 @@ impl ConsumerOffsetManager {
             (plain_path, lmq_path)
         };
 
-        // A missing file has the time `None`, which is older than any other.
+        // The modification time of a missing file is `None`, which compares as older than any real
+        // time.
         let modified_at = |path: &Path| {
             let time = std::fs::metadata(path).and_then(|data| data.modified());
             config_file::if_exists(path, time)
@@ -225,8 +294,8 @@ impl ConsumerOffsetManager {
         })
     }
 
-    /// Reads the table from the file `source`, or starts with an empty table if it is missing.
-    /// Later changes are saved to `path`.
+    /// Reads the table of consumer offsets from the file `source`, or starts with an empty table if
+    /// the file is missing. Later changes are saved to `path`.
     fn read(
         source: &Path,
         path: PathBuf,
@@ -234,26 +303,30 @@ impl ConsumerOffsetManager {
     ) -> Result<Self, config_file::ConfigFileError> {
         let contents: Option<ConsumerOffsetSerializeWrapper> = config_file::read(source)?;
 
-        // Find the first offset in the state log whose snapshots are newer than the file. It is
-        // `None` if another program has written the file, because such a file is newer than the
-        // whole state log. It is 0 if there is no file, because then every snapshot is newer.
+        // The master also writes snapshots of this table to the state log. Later, a snapshot that
+        // is newer than the file will replace what is read here. So find the state log offset at
+        // which the newer snapshots begin. `None` means that the file is newer than all snapshots.
         let is_from_other_program = config_file::is_foreign(source)?;
-        let state_log_offset = if is_from_other_program {
-            None
-        } else {
-            contents.as_ref().map_or(Some(0), |file| file.state_log)
+        let first_newer_snapshot_offset = match &contents {
+            // A file that another program has written counts as newer than all snapshots.
+            _ if is_from_other_program => None,
+
+            // This broker records the offset in the file when it saves the file.
+            Some(file) => file.state_log,
+            // Without a file, every snapshot is newer.
+            None => Some(0),
         };
 
         let manager = Self {
             group_topics_pending_state_log: Mutex::default(),
-            state_log_resume_queue_offset: Mutex::new(state_log_offset),
+            state_log_resume_queue_offset: Mutex::new(first_newer_snapshot_offset),
             file_bytes: AtomicUsize::new(0),
             counts: ConsumerOffsetCounts::default(),
             path,
             has_lmq_file_format: false,
             clock,
             offsets_by_group: RwLock::default(),
-            compact_light_queue_offsets: RwLock::default(),
+            idle_light_queue_offsets: RwLock::default(),
             light_queue_compaction_queue: Mutex::default(),
             uses_state_log: AtomicBool::new(false),
             exports_light_queue_offsets: AtomicBool::new(false),
@@ -263,7 +336,7 @@ impl ConsumerOffsetManager {
             persist_lock: Mutex::new(()),
             is_replica: AtomicBool::new(false),
             may_have_slave_commits: AtomicBool::new(false),
-            slave_commits_state_log_offset: AtomicI64::new(0),
+            slave_commits_checked_until: AtomicI64::new(0),
             offsets_to_clamp_by_topic: Mutex::default(),
         };
 
@@ -278,16 +351,19 @@ impl ConsumerOffsetManager {
 
     /// Fills this table, which must be empty, with the parsed contents of `consumerOffset.json`.
     fn fill_from_file(&self, file: ConsumerOffsetSerializeWrapper) {
-        // A slave's file also lists the commits that have not reached its master yet.
+        // A slave's file also lists its *slave commits*: the offsets that consumers have committed
+        // to the slave, and that have not reached the master yet. The file also says how far the
+        // state log has been checked against these commits.
         let mut slave_commits = file.slave_commit_table.unwrap_or_default();
         self.may_have_slave_commits
             .store(!slave_commits.is_empty(), Ordering::Release);
         let slave_commits_checked_offset = file.slave_commits_checked.unwrap_or(0);
-        self.slave_commits_state_log_offset
+        self.slave_commits_checked_until
             .store(slave_commits_checked_offset, Ordering::Release);
 
-        // The file has two offset tables, both with `topic@group` keys. The table for light queues
-        // has a single offset for each key, which belongs to queue 0.
+        // The file has two offset tables, both with `topic@group` keys. The ordinary table has an
+        // offset for each queue id. The table for light queues has a single offset, so treat it as
+        // that of queue 0.
         let light_offsets = file
             .lmq_offset_table
             .unwrap_or_default()
@@ -302,28 +378,15 @@ impl ConsumerOffsetManager {
                 continue;
             };
 
+            // For a queue with a slave commit, the file holds the master's offset as the slave last
+            // knew it.
             let offsets = GroupTopicOffsets {
                 committed,
                 master_offsets_at_slave_commit: slave_commits.remove(&key).unwrap_or_default(),
                 ..GroupTopicOffsets::default()
             };
 
-            // If a light queue has no state but a committed offset, that offset is stored as a
-            // plain number (an *idle* offset). Everything else is stored in a cell. So is an offset
-            // for which an earlier entry of the file has created a cell.
-            match offsets.as_idle() {
-                Some(offset)
-                    if store::is_light_queue(topic) && self.cell(group, topic).is_none() =>
-                {
-                    set_idle(
-                        &mut self.compact_light_queue_offsets.write(),
-                        group,
-                        topic,
-                        offset,
-                    );
-                }
-                _ => *self.cell_or_insert(group, topic).offsets.lock() = offsets,
-            }
+            self.insert_loaded_offsets(group, topic, offsets);
         }
 
         if let Some(version) = file.data_version {
@@ -332,13 +395,30 @@ impl ConsumerOffsetManager {
         self.dirty.store(true, Ordering::Relaxed);
     }
 
+    /// Stores the offsets of one entry that was loaded from the offset file.
+    ///
+    /// If the entry is for a light queue and contains only a committed offset, that offset is
+    /// stored as a plain number (an *idle* offset). All other entries are stored in a cell. If an
+    /// earlier entry of the file has already created a cell for the light queue, that cell is used.
+    fn insert_loaded_offsets(&self, group: &str, topic: &str, offsets: GroupTopicOffsets) {
+        if let Some(offset) = offsets.as_idle()
+            && store::is_light_queue(topic)
+            && self.cell(group, topic).is_none()
+        {
+            let mut idle_offsets = self.idle_light_queue_offsets.write();
+            set_idle(&mut idle_offsets, group, topic, offset);
+        } else {
+            *self.cell_or_insert(group, topic).offsets.lock() = offsets;
+        }
+    }
+
     fn is_replica(&self) -> bool {
         self.is_replica.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the broker is the master. On any other broker, this table is a replica. When a
-    /// slave becomes master, the offsets that were committed to it in the meantime are queued for
-    /// the state log.
+    /// Sets whether the broker is the master. If it is not, this table is a replica of the master's
+    /// table. When a slave becomes master, the offsets that consumers committed to it while it was
+    /// a slave are queued for the state log.
     pub(crate) fn set_role(&self, is_master: bool) {
         self.is_replica.store(!is_master, Ordering::Relaxed);
         if !is_master {
@@ -359,7 +439,7 @@ impl ConsumerOffsetManager {
 
     /// Sets a committed offset, and returns the previous one. A master queues the new offset for
     /// the state log, and a slave queues it to be sent to the master. `key` is `(group, topic)`.
-    fn set(
+    fn set_committed(
         &self,
         key: (&str, &str),
         offsets: &mut GroupTopicOffsets,
@@ -393,9 +473,9 @@ impl ConsumerOffsetManager {
         Some(target)
     }
 
-    /// Updates a slave's table from its master's response to GET_ALL_CONSUMER_OFFSET (43).
-    /// `previous_master` is the master's previous response. See [`merge::from_master`] for the
-    /// rules.
+    /// Updates a slave's table of consumer offsets from `master`, which is its master's response to
+    /// GET_ALL_CONSUMER_OFFSET (43). `previous_master` is the table in the response before that.
+    /// See [`merge::from_master`] for the rules.
     ///
     /// Only committed offsets are merged. The offsets up to which groups have pulled from this
     /// slave are left unchanged.
@@ -404,17 +484,19 @@ impl ConsumerOffsetManager {
         previous_master: Option<&ConsumerOffsetTable>,
         master: &ConsumerOffsetSerializeWrapper,
     ) {
-        // The merge works on cells, but an *idle* offset of a light queue is stored as a plain
-        // number. So create a cell for each idle offset, and for each key of the master's table.
-        // Holding `_cells` keeps offsets from becoming idle again.
-        let _cells = self.create_cells_for_idle(|_, _| true);
+        // The merge works only on *cells*, each of which holds one group's offsets in one topic.
+        // Two kinds of offsets have no cell yet, so create their cells first:
+        // - *Idle* offsets of light queues, which are stored as plain numbers. Holding
+        //   `_pinned_cells` keeps them from becoming idle again.
+        // - Offsets that only the master has.
+        let _pinned_cells = self.create_cells_for_idle(|_queue, _offset| true);
         for key in master.offset_table.keys() {
             if let Some((topic, group)) = split_key(key) {
                 self.cell_or_insert(group, topic);
             }
         }
 
-        let mut is_changed = false;
+        let mut has_table_changed = false;
         let mut emptied_cells = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
@@ -423,29 +505,17 @@ impl ConsumerOffsetManager {
                 let previous_offsets =
                     previous_master.map(|table| table.get(&key).unwrap_or(&NO_OFFSETS));
                 let mut offsets = cell.offsets.lock();
-                // Drop the pending resets. A reset ends when a consumer has received it, and only
-                // the state log reports that. This slave copies the master's responses instead of
-                // following the state log, so its resets would stay pending forever.
+
+                // An offset reset stays pending until a consumer has received it. The master
+                // reports the receipt only in the state log, which a slave that runs this function
+                // does not follow. The slave's resets would therefore stay pending forever, so drop
+                // them.
                 offsets.pending_resets.clear();
 
-                let GroupTopicOffsets {
-                    committed,
-                    master_offsets_at_slave_commit: slave_commit_bases,
-                    ..
-                } = &mut *offsets;
-                let slave_commit_count_before = slave_commit_bases.len();
-                let merged = merge::from_master(
-                    committed,
-                    slave_commit_bases,
-                    previous_offsets,
-                    master_offsets,
-                );
-                let has_resolved_slave_commits =
-                    slave_commit_bases.len() != slave_commit_count_before;
-                if merged != *committed || has_resolved_slave_commits {
-                    *committed = merged;
-                    is_changed = true;
-                    if committed.is_empty() {
+                let has_cell_changed = offsets.merge_from_master(previous_offsets, master_offsets);
+                if has_cell_changed {
+                    has_table_changed = true;
+                    if offsets.committed.is_empty() {
                         emptied_cells.push((group.clone(), topic.clone()));
                     }
                 }
@@ -456,7 +526,7 @@ impl ConsumerOffsetManager {
         if let Some(version) = master.data_version {
             *self.data_version.lock() = version;
         }
-        if is_changed {
+        if has_table_changed {
             self.dirty.store(true, Ordering::Relaxed);
         }
     }
@@ -503,19 +573,23 @@ impl ConsumerOffsetManager {
         commits
     }
 
-    /// Updates the table of a returning master from its slaves' responses to
-    /// GET_ALL_CONSUMER_OFFSET (43); see [`merge::returning_master_offsets`]. `is_from_state_log`
-    /// says whether this table was rebuilt from the state log.
+    /// Merges the slaves' offsets into the table of a master that returns after an outage. That is
+    /// needed because consumers commit their offsets to the slaves while the master is down. See
+    /// [`merge::returning_master_offsets`] for the rules.
+    ///
+    /// `slaves` are the slaves' responses to GET_ALL_CONSUMER_OFFSET (43). `is_from_state_log` says
+    /// whether this table was rebuilt from the state log.
     pub fn recover_from_slaves(
         &self,
         slaves: &[ConsumerOffsetSerializeWrapper],
         is_from_state_log: bool,
     ) {
-        // The merge works on cells, but an *idle* offset of a light queue is stored as a plain
-        // number. So create a cell for each light queue that a slave lists. Holding `_cells` keeps
-        // these offsets from becoming idle until the merge has finished.
+        // The merge works on *cells*, each of which holds one group's offsets in one topic. An
+        // *idle* offset of a light queue is a plain number instead. So create a cell for each light
+        // queue that a slave lists. Holding `_pinned_cells` keeps these offsets from becoming idle
+        // during the merge.
         let keys = slaves.iter().flat_map(|slave| slave.offset_table.keys());
-        let _cells: Vec<_> = keys
+        let _pinned_cells: Vec<_> = keys
             .filter_map(|key| split_key(key).filter(|(topic, _)| store::is_light_queue(topic)))
             .map(|(topic, group)| self.cell_or_insert(group, topic))
             .collect();
@@ -530,28 +604,12 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // A table from the state log is newer than any copy on a slave, so it is passed without a
-        // version.
+        // The merge prefers the table with the newer version. If this table was rebuilt from the
+        // state log, no slave can have a newer one. The version `None` tells the merge so.
         let master_version = (!is_from_state_log).then_some(version.counter);
         merge::returning_master_offsets(&mut merged_table, master_version, slaves);
 
-        // Write back the offsets that have changed, except where a reset is pending.
-        for (key, committed) in merged_table {
-            if committed.is_empty() {
-                continue;
-            }
-            let Some((topic, group)) = split_key(&key) else {
-                continue;
-            };
-            let cell = self.cell_or_insert(group, topic);
-            let mut offsets = cell.offsets.lock();
-            for (queue_id, offset) in committed {
-                let is_reset_pending = offsets.pending_resets.contains_key(&queue_id);
-                if offsets.committed.get(&queue_id) != Some(&offset) && !is_reset_pending {
-                    self.set((group, topic), &mut offsets, queue_id, offset);
-                }
-            }
-        }
+        self.store_merged_offsets(merged_table);
 
         // This table's version must exceed the versions of all slaves, so that the slaves copy this
         // table.
@@ -565,13 +623,37 @@ impl ConsumerOffsetManager {
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Lowers each offset that is past the end of its queue to that end. Consumers would otherwise
-    /// skip the next messages. Such offsets occur if the log was removed, truncated or replaced, or
-    /// if the offset table came from another broker. Call this before a master accepts its first
-    /// message.
+    /// Commits each offset in `merged_table` that differs from the offset in this table. Queues
+    /// with a pending reset are skipped.
+    fn store_merged_offsets(&self, merged_table: ConsumerOffsetTable) {
+        for (key, merged_offsets) in merged_table {
+            if merged_offsets.is_empty() {
+                continue;
+            }
+            let Some((topic, group)) = split_key(&key) else {
+                continue;
+            };
+
+            let cell = self.cell_or_insert(group, topic);
+            let mut offsets = cell.offsets.lock();
+            for (queue_id, offset) in merged_offsets {
+                let has_changed = offsets.committed.get(&queue_id) != Some(&offset);
+                let is_reset_pending = offsets.pending_resets.contains_key(&queue_id);
+                if has_changed && !is_reset_pending {
+                    self.set_committed((group, topic), &mut offsets, queue_id, offset);
+                }
+            }
+        }
+    }
+
+    /// *Clamps* the consumer offsets: lowers each offset that is past the end of its queue to that
+    /// end. Consumers would otherwise skip the next messages. An offset can be past the end if the
+    /// log was removed, truncated or replaced, or if the offset table came from another broker.
+    /// Call this before a master accepts its first message.
     ///
-    /// `cached_end_offset` returns `None` for a queue whose files have not been read yet. Such a
-    /// queue is clamped later, when the caller reports its end with [`Self::report_queue_end`].
+    /// `cached_end_offset` returns the end of a queue, or `None` if the queue's files have not been
+    /// read yet. Such a queue is clamped later, when the caller reports its end with
+    /// [`Self::clamp_deferred_offsets`].
     ///
     /// Before a queue is checked, `extend_queue` is called with the queue's topic and highest
     /// committed offset. The callback may move the end of the queue to that offset, so that nothing
@@ -581,28 +663,31 @@ impl ConsumerOffsetManager {
         cached_end_offset: impl Fn(&str, i32) -> Option<i64>,
         extend_queue: impl Fn(&str, i64),
     ) {
-        // Only offsets in cells can be clamped. Idle light queues have no cell, so create one for
-        // each idle offset that may be past the end of its queue.
-        let _cells = self.create_cells_for_idle(|queue, offset| {
+        // Clamping works only on *cells*, each of which holds one group's offsets in one topic. An
+        // *idle* offset of a light queue is stored as a plain number instead. So create a cell for
+        // each idle offset that may be past the end of its queue. Holding `_pinned_cells` keeps
+        // these offsets from becoming idle again.
+        let _pinned_cells = self.create_cells_for_idle(|queue, offset| {
             cached_end_offset(queue, 0).is_none_or(|end| offset > end)
         });
-        let unchecked = self.collect_offsets_to_clamp();
+        let offsets_to_clamp = self.collect_offsets_to_clamp();
 
         let mut queues = Vec::new();
-        for (topic, topic_offsets) in &unchecked {
-            for (&queue_id, &max_offset) in &topic_offsets.max_offset_by_queue {
-                queues.push((topic.clone(), queue_id, max_offset));
+        for (topic, topic_offsets) in &offsets_to_clamp {
+            for (&queue_id, &highest_group_offset) in &topic_offsets.max_offset_by_queue {
+                queues.push((topic.clone(), queue_id, highest_group_offset));
             }
         }
 
-        // Store the unchecked offsets before asking for the queue ends. The files of a queue may be
-        // read at any time. That triggers a call of `report_queue_end`, which must find these
-        // offsets.
-        *self.offsets_to_clamp_by_topic.lock() = unchecked;
-        for (topic, queue_id, max_offset) in queues {
-            extend_queue(&topic, max_offset);
+        // `clamp_deferred_offsets` does the actual clamping, and finds its work in
+        // `offsets_to_clamp_by_topic`. Fill that field before asking for the queue ends. Otherwise
+        // the store could load a queue in between, and the resulting call of
+        // `clamp_deferred_offsets` would find nothing to do.
+        *self.offsets_to_clamp_by_topic.lock() = offsets_to_clamp;
+        for (topic, queue_id, highest_group_offset) in queues {
+            extend_queue(&topic, highest_group_offset);
             if let Some(end) = cached_end_offset(&topic, queue_id) {
-                self.report_queue_end(&topic, queue_id, end);
+                self.clamp_deferred_offsets(&topic, queue_id, end);
             }
         }
     }
@@ -631,14 +716,15 @@ impl ConsumerOffsetManager {
         by_topic
     }
 
-    /// Cancels the clamping that [`Self::clamp_to_queue_ends`] has left pending, because another
-    /// broker's log now determines where the queues end.
+    /// Cancels the clamping that [`Self::clamp_to_queue_ends`] has left pending. Call this when
+    /// another broker is the master, because that broker's log then determines where the queues
+    /// end.
     fn cancel_clamping(&self) {
         self.offsets_to_clamp_by_topic.lock().clear();
     }
 
     /// Whether [`Self::clamp_to_queue_ends`] is still waiting for the end of this queue.
-    pub fn is_unchecked(&self, topic: &str, queue_id: i32) -> bool {
+    pub fn awaits_clamping(&self, topic: &str, queue_id: i32) -> bool {
         let unchecked = self.offsets_to_clamp_by_topic.lock();
         unchecked
             .get(topic)
@@ -648,49 +734,55 @@ impl ConsumerOffsetManager {
     /// Reports that the next message of this queue will get the offset `end`. If
     /// [`Self::clamp_to_queue_ends`] has deferred this queue because its end was unknown, the
     /// consumer offsets past `end` are clamped now.
-    pub fn report_queue_end(&self, topic: &str, queue_id: i32, end: i64) {
+    pub fn clamp_deferred_offsets(&self, topic: &str, queue_id: i32, end: i64) {
         let mut deferred_by_topic = self.offsets_to_clamp_by_topic.lock();
         let Some(deferred) = deferred_by_topic.get_mut(topic) else {
             return;
         };
-        let Some(max_offset) = deferred.max_offset_by_queue.remove(&queue_id) else {
+        let Some(highest_group_offset) = deferred.max_offset_by_queue.remove(&queue_id) else {
             return;
         };
 
-        // `max_offset` is the highest offset of any group in this queue. The groups need to be
-        // checked only if that offset is past the end.
-        let groups_to_check = if max_offset > end {
-            &deferred.groups[..]
-        } else {
-            &[]
-        };
-        for (group, cell) in groups_to_check {
-            let mut offsets = cell.offsets.lock();
-            let Some(offset) = offsets.committed.get_mut(&queue_id).filter(|o| **o > end) else {
-                continue;
-            };
-            tracing::warn!(
-                %group,
-                topic,
-                queue_id,
-                offset,
-                end,
-                "a consumer offset lay beyond the end of its queue"
-            );
-
-            // Clamp the committed offset, and also the target of a pending reset.
-            *offset = end;
-            offsets
-                .pending_resets
-                .entry(queue_id)
-                .and_modify(|target| *target = end);
-            self.mark_unlogged((group, topic), &mut offsets, queue_id);
-            self.dirty.store(true, Ordering::Relaxed);
+        if highest_group_offset > end {
+            for (group, cell) in &deferred.groups {
+                self.clamp_group_offset((group, topic), cell, queue_id, end);
+            }
         }
 
         if deferred.max_offset_by_queue.is_empty() {
             deferred_by_topic.remove(topic);
         }
+    }
+
+    /// If a group's committed offset is past `end`, lowers it to `end`. In that case, the target
+    /// offset of a pending reset is also set to `end`.
+    fn clamp_group_offset(
+        &self,
+        (group, topic): (&str, &str),
+        cell: &OffsetCell,
+        queue_id: i32,
+        end: i64,
+    ) {
+        let mut offsets = cell.offsets.lock();
+        let Some(offset) = offsets.committed.get_mut(&queue_id).filter(|o| **o > end) else {
+            return;
+        };
+        tracing::warn!(
+            %group,
+            topic,
+            queue_id,
+            offset,
+            end,
+            "a consumer offset lay beyond the end of its queue"
+        );
+
+        *offset = end;
+        offsets
+            .pending_resets
+            .entry(queue_id)
+            .and_modify(|target| *target = end);
+        self.mark_unlogged((group, topic), &mut offsets, queue_id);
+        self.dirty.store(true, Ordering::Relaxed);
     }
 
     /// Commits a group's offset for a queue. Refuses the commit while an offset reset for that
@@ -709,7 +801,7 @@ impl ConsumerOffsetManager {
             return OffsetCommitOutcome::ResetPending;
         }
 
-        let previous = self.set((group, topic), &mut offsets, queue_id, offset);
+        let previous = self.set_committed((group, topic), &mut offsets, queue_id, offset);
         drop(offsets);
 
         // If the offset moves backwards, advance the table's version at once. The newer version
@@ -725,9 +817,9 @@ impl ConsumerOffsetManager {
                 offset,
                 "a consumer committed less than before"
             );
-            self.changed_backwards();
+            self.mark_changed_backwards();
         } else if previous != Some(offset) {
-            self.changed();
+            self.mark_changed();
         }
         OffsetCommitOutcome::Stored
     }
@@ -740,9 +832,9 @@ impl ConsumerOffsetManager {
         if committed.is_none_or(|committed| *committed < offset)
             && !offsets.pending_resets.contains_key(&queue_id)
         {
-            self.set((group, topic), &mut offsets, queue_id, offset);
+            self.set_committed((group, topic), &mut offsets, queue_id, offset);
             drop(offsets);
-            self.changed();
+            self.mark_changed();
         }
     }
 
@@ -756,9 +848,14 @@ impl ConsumerOffsetManager {
         (offset >= 0).then_some(offset)
     }
 
-    /// Returns the position of a group that pops from a queue, as
-    /// `(reset target, committed offset)`. This call also ends any pending reset.
-    pub fn position(&self, group: &str, topic: &str, queue_id: i32) -> (Option<i64>, Option<i64>) {
+    /// Returns `(reset target, committed offset)` of a queue, for a group that consumes in pop
+    /// mode. This call also ends any pending reset.
+    pub fn take_reset_and_query(
+        &self,
+        group: &str,
+        topic: &str,
+        queue_id: i32,
+    ) -> (Option<i64>, Option<i64>) {
         let cell = match self.locate(group, topic) {
             OffsetLocation::Cell(cell) => cell,
             OffsetLocation::Idle(offset) if queue_id == 0 => return (None, offset),
@@ -813,10 +910,10 @@ impl ConsumerOffsetManager {
         let cell = self.cell_or_insert(group, topic);
         let mut offsets = cell.offsets.lock();
         offsets.pending_resets.insert(queue_id, offset);
-        self.set((group, topic), &mut offsets, queue_id, offset);
+        self.set_committed((group, topic), &mut offsets, queue_id, offset);
         self.mark_unlogged((group, topic), &mut offsets, queue_id);
         drop(offsets);
-        self.changed_backwards();
+        self.mark_changed_backwards();
     }
 
     /// Ends a queue's pending offset reset, and returns the reset's target offset.
@@ -837,13 +934,13 @@ impl ConsumerOffsetManager {
     /// The topics for which the group has committed offsets, excluding lite queues.
     pub fn topics_of_group(&self, group: &str) -> BTreeSet<String> {
         // Holding this lock keeps a light queue's offset from moving between `offsets_by_group` and
-        // `compact_light_queue_offsets`.
+        // `idle_light_queue_offsets`.
         let groups = self.offsets_by_group.read();
         let mut topics = topics_where(groups.get(group), |offsets| !offsets.committed.is_empty());
 
         // Add the light queues whose offsets are idle and have no cell. Passing an empty parent
         // topic selects the light queues that are not lite queues.
-        if let Some(idle) = self.compact_light_queue_offsets.read().get(group) {
+        if let Some(idle) = self.idle_light_queue_offsets.read().get(group) {
             idle.visit_page("", 0, usize::MAX, |queue, _| {
                 topics.insert(queue.to_owned());
             });
@@ -854,7 +951,7 @@ impl ConsumerOffsetManager {
     /// The groups that may have committed offsets.
     pub fn groups(&self) -> BTreeSet<String> {
         let groups = self.offsets_by_group.read();
-        let idle_groups = self.compact_light_queue_offsets.read();
+        let idle_groups = self.idle_light_queue_offsets.read();
         let names = groups.keys().chain(idle_groups.keys());
         names.map(|group| group.to_string()).collect()
     }
@@ -862,7 +959,7 @@ impl ConsumerOffsetManager {
     /// Groups that have committed offsets for the topic.
     pub fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         let groups = self.offsets_by_group.read();
-        let idle_offsets = self.compact_light_queue_offsets.read();
+        let idle_offsets = self.idle_light_queue_offsets.read();
         let is_light_queue = store::is_light_queue(topic);
 
         let groups_with_cell = groups
@@ -922,24 +1019,24 @@ impl ConsumerOffsetManager {
 
         for (queue, offset) in source_offsets {
             self.end_reset(key, &mut offsets, queue);
-            self.set(key, &mut offsets, queue, offset);
+            self.set_committed(key, &mut offsets, queue, offset);
         }
         drop(offsets);
-        self.changed_backwards();
+        self.mark_changed_backwards();
     }
 
     pub(crate) fn remove_group(&self, group: &str) {
         let mut groups = self.offsets_by_group.write();
         let had_cells = groups.remove(group).is_some();
         let had_idle_offsets = self
-            .compact_light_queue_offsets
+            .idle_light_queue_offsets
             .write()
             .remove(group)
             .is_some();
         drop(groups);
 
         if had_cells || had_idle_offsets {
-            self.changed_backwards();
+            self.mark_changed_backwards();
         }
     }
 
@@ -959,59 +1056,60 @@ impl ConsumerOffsetManager {
             !topics.is_empty()
         });
 
-        self.compact_light_queue_offsets
-            .write()
-            .retain(|_, queues| {
-                is_changed |= queues.remove_topic(topic);
-                !queues.is_empty()
-            });
+        self.idle_light_queue_offsets.write().retain(|_, queues| {
+            is_changed |= queues.remove_topic(topic);
+            !queues.is_empty()
+        });
         drop(groups);
 
         if is_changed {
-            self.changed_backwards();
+            self.mark_changed_backwards();
         }
     }
 
     /// Encodes all offsets as JSON, for the response to GET_ALL_CONSUMER_OFFSET (43). Queue ids are
     /// integers without quotes, as fastjson writes them.
     pub fn encode(&self) -> String {
-        self.encode_after("", usize::MAX).0
+        self.encode_json(OffsetJsonForm::FullResponse).0
     }
 
     /// Encodes one page of [`Self::encode`]: the keys that sort after `after`, up to about
     /// `max_bytes`. If more keys remain, also returns the last key of the page.
     pub fn encode_after(&self, after: &str, max_bytes: usize) -> (String, Option<String>) {
-        self.encode_part(after, max_bytes, false)
+        self.encode_json(OffsetJsonForm::ResponsePage {
+            after_key: after,
+            max_bytes,
+        })
     }
 
-    /// Encodes a page of the offset table as JSON. The page begins with the first `topic@group` key
-    /// that is greater than `after_key`, and has about `max_bytes` bytes at most. Returns the JSON
-    /// and, if more keys remain, the last key of the page.
+    /// Encodes the consumer offsets as JSON in the given `form`: for the offset file, as a full
+    /// response, or as one page of a response. A page holds the `topic@group` keys that follow the
+    /// form's `after_key`, up to about `max_bytes`.
     ///
-    /// A `max_bytes` of `usize::MAX` requests the whole table instead of a page. If `is_file` is
-    /// set, the JSON also has the fields that only `consumerOffset.json` needs.
-    fn encode_part(
-        &self,
-        after_key: &str,
-        max_bytes: usize,
-        is_file: bool,
-    ) -> (String, Option<String>) {
+    /// Returns the JSON and, if more pages remain, the last key of this page.
+    fn encode_json(&self, form: OffsetJsonForm<'_>) -> (String, Option<String>) {
+        let (after_key, max_bytes) = match form {
+            OffsetJsonForm::File | OffsetJsonForm::FullResponse => ("", usize::MAX),
+            OffsetJsonForm::ResponsePage {
+                after_key,
+                max_bytes,
+            } => (after_key, max_bytes),
+        };
+        let is_file = form == OffsetJsonForm::File;
         let has_lmq_table = is_file && self.has_lmq_file_format;
         let state_log_offset = self.state_log_offset();
 
         // The version is read before the offsets. So the table may be newer than its version, but
         // never older.
         let version = *self.data_version.lock();
-        let slave_commits_checked_offset =
-            self.slave_commits_state_log_offset.load(Ordering::Acquire);
+        let slave_commits_checked_offset = self.slave_commits_checked_until.load(Ordering::Acquire);
         let mut tables = self.export_tables(after_key, has_lmq_table);
 
         // The JSON is assembled by hand, because RocketMQ writes queue ids as keys without quotes.
         let mut out = String::with_capacity(64 + tables.offsets.len() * 64);
         out.push_str("{\"dataVersion\":");
         out.push_str(&json::to_string(&version));
-        let is_whole_table = max_bytes == usize::MAX;
-        if is_whole_table {
+        if matches!(form, OffsetJsonForm::File | OffsetJsonForm::FullResponse) {
             out.push_str(",\"groupTopicMap\":");
             out.push_str(&json::to_string(&tables.topics_by_group));
         }
@@ -1023,7 +1121,9 @@ impl ConsumerOffsetManager {
         out.push_str(",\"offsetTable\":");
         let last_key = push_offset_table(&mut out, &tables.offsets, max_bytes);
 
-        // A slave also reports which offsets were committed to it and have not reached the master.
+        // A slave also reports its *slave commits*: the offsets that were committed to the slave
+        // and have not reached the master. The file additionally records how far the state log has
+        // been checked against these commits.
         if self.is_replica() {
             // A page reports only the slave commits of its own keys.
             if let Some(last_key) = &last_key {
@@ -1037,8 +1137,9 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // The file records up to which offset it reflects the state log, so that older snapshots in
-        // the state log do not replace the file's contents.
+        // The state log has snapshots of this table. Record the state log offset at which the
+        // snapshots that are newer than this file begin. After a restart, that keeps an older
+        // snapshot from replacing the file's contents.
         if is_file && let Some(offset) = state_log_offset {
             out.push_str(",\"stateLog\":");
             out.push_str(&json::to_string(&offset));
@@ -1047,48 +1148,39 @@ impl ConsumerOffsetManager {
         (out, last_key)
     }
 
-    /// Copies the offsets whose `topic@group` keys are greater than `after_key` into the tables of
-    /// the JSON format.
+    /// Copies the offsets into the tables of the JSON format. For paging, copies only the offsets
+    /// whose `topic@group` keys are greater than `after_key`.
     ///
-    /// If `has_lmq_table` is set, the offsets of groups with a light queue name go into a separate
-    /// table.
-    ///
-    /// The offsets in light queues may be [omitted](Self::omits_light_offsets). Commits to this
-    /// slave that the master does not have yet are not omitted.
+    /// Light queues (LMQ) can be very numerous, and get special treatment in two ways:
+    /// - If there are too many of them, their offsets are [omitted](Self::omits_light_offsets),
+    ///   because the state log has these offsets too. But an offset that was committed to this
+    ///   slave and has not reached the master is always exported.
+    /// - If `has_lmq_table` is set, the offsets of groups that are named like a light queue go into
+    ///   a separate table.
     fn export_tables(&self, after_key: &str, has_lmq_table: bool) -> ExportedTables {
         let omits_light_offsets = self.omits_light_offsets();
         let mut tables = ExportedTables::default();
 
-        // Adds the offsets of one group on one topic to the tables.
         let mut export_offsets = |group: &str, topic: &str, offsets: &GroupTopicOffsets| {
             let key = key_of(topic, group);
-            let slave_commits = &offsets.master_offsets_at_slave_commit;
+            let has_slave_commits = !offsets.master_offsets_at_slave_commit.is_empty();
             let is_omitted =
-                omits_light_offsets && slave_commits.is_empty() && store::is_light_queue(topic);
+                omits_light_offsets && !has_slave_commits && store::is_light_queue(topic);
             if *key <= *after_key || is_omitted {
                 return;
             }
 
-            // The separate table has only one offset for each key, which belongs to queue 0.
             if has_lmq_table && store::is_light_queue(group) {
-                if let Some(offset) = offsets.committed.get(&0) {
-                    tables.lmq_offsets.insert(key, *offset);
-                }
-            } else if !offsets.committed.is_empty() {
-                if !slave_commits.is_empty() {
-                    tables
-                        .slave_commits
-                        .insert(key.clone(), slave_commits.clone());
-                }
-                tables.offsets.insert(key, offsets.committed.clone());
-                let group_topics = tables.topics_by_group.entry(group.to_owned()).or_default();
-                group_topics.insert(topic.to_owned());
+                tables.add_to_lmq_table(key, offsets);
+            } else {
+                tables.add_to_offset_table(key, (group, topic), offsets);
             }
         };
 
-        // Export the offsets in cells, and then the *idle* offsets of light queues, which are
-        // stored as plain numbers. `groups` stays locked during both loops, so that no offset
-        // switches between the two forms.
+        // An offset is stored in one of two forms. Normally it is in a *cell*, which holds one
+        // group's offsets in one topic. An *idle* offset of a light queue is a plain number, which
+        // belongs to queue 0. `groups` stays locked during both loops, so that no offset switches
+        // between the forms.
         let groups = self.offsets_by_group.read();
         for (group, topics) in groups.iter() {
             for (topic, cell) in topics {
@@ -1096,7 +1188,7 @@ impl ConsumerOffsetManager {
             }
         }
         if !omits_light_offsets {
-            for (group, offsets_by_light_queue) in self.compact_light_queue_offsets.read().iter() {
+            for (group, offsets_by_light_queue) in self.idle_light_queue_offsets.read().iter() {
                 offsets_by_light_queue.visit(|light_queue, offset| {
                     let offsets = GroupTopicOffsets {
                         committed: [(0, *offset)].into(),
@@ -1115,7 +1207,7 @@ impl ConsumerOffsetManager {
     pub fn persist(&self, config_writer: &ConfigFileWriter) {
         let _persisting = self.persist_lock.lock();
         if self.dirty.swap(false, Ordering::Relaxed) {
-            let (text, _) = self.encode_part("", usize::MAX, true);
+            let (text, _) = self.encode_json(OffsetJsonForm::File);
             self.file_bytes.store(text.len(), Ordering::Relaxed);
             config_writer.save(self.path.clone(), config_file::with_checksum(&text));
         }
@@ -1146,7 +1238,7 @@ impl ConsumerOffsetManager {
 
     /// Marks the table as changed, and advances its version every [`COMMITS_PER_VERSION`] commits.
     /// A slave never advances the version, because its table is a copy.
-    fn changed(&self) {
+    fn mark_changed(&self) {
         self.dirty.store(true, Ordering::Relaxed);
         if self.is_replica() {
             return;
@@ -1158,10 +1250,10 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Marks the table as changed after an offset was lowered or deleted. A master advances the
-    /// data version at once. Without a new version, this table could not be told apart from an
-    /// older table that still has the higher offset.
-    fn changed_backwards(&self) {
+    /// Marks the table as changed after an offset was lowered or deleted. On a master, the data
+    /// version advances at once. Otherwise this table would have the same version as an older copy
+    /// that still has the higher offset.
+    fn mark_changed_backwards(&self) {
         self.dirty.store(true, Ordering::Relaxed);
         if !self.is_replica() {
             self.data_version.lock().next_version(self.clock.now_ms());
@@ -1171,9 +1263,9 @@ impl ConsumerOffsetManager {
 
 /// Splits a `topic@group` key into `(topic, group)`.
 ///
-/// The names of light queues and of their groups may contain `@` themselves, as in the MQTT name
-/// `GID@@@device`. Such a group name is recognized by its prefix. For any other group, the key is
-/// split at the last `@`.
+/// The name of a light queue may itself contain `@`, and so may the name of a group that reads
+/// light queues. An example is the MQTT name `GID@@@device`. The name of such a group is recognized
+/// by its prefix. For any other group, the key is split at the last `@`.
 pub fn split_key(key: &str) -> Option<(&str, &str)> {
     let light_group_marker = format!("{TOPIC_GROUP_SEPARATOR}{LIGHT_QUEUE_PREFIX}");
     match key.find(&light_group_marker) {
@@ -1314,12 +1406,12 @@ mod tests {
         assert_eq!(manager.query("G", "T", 0), Some(10));
         assert_eq!(manager.query("H", "T", 0), Some(5));
         assert_eq!(manager.query("G", "%RETRY%G", 0), Some(0));
-        assert!(manager.is_unchecked("T", 1) && !manager.is_unchecked("T", 0));
+        assert!(manager.awaits_clamping("T", 1) && !manager.awaits_clamping("T", 0));
 
-        manager.report_queue_end("T", 1, 40);
+        manager.clamp_deferred_offsets("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(40));
         manager.commit("G", "T", 1, 60);
-        manager.report_queue_end("T", 1, 40);
+        manager.clamp_deferred_offsets("T", 1, 40);
         assert_eq!(manager.query("G", "T", 1), Some(60));
 
         // Simulate a race: after the end of the queue was read as 60, a new message arrives and a
@@ -1337,7 +1429,7 @@ mod tests {
         manager.commit("G", "T", 1, 60);
         manager.clamp_to_queue_ends(|_, _| None, |_, _| {});
         manager.cancel_clamping();
-        manager.report_queue_end("T", 1, 0);
+        manager.clamp_deferred_offsets("T", 1, 0);
         assert_eq!(manager.query("G", "T", 1), Some(60));
     }
 

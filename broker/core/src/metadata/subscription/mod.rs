@@ -46,14 +46,16 @@ pub struct SubscriptionGroupManager {
     /// Whether groups whose names begin with `%LMQ%` exist implicitly, without an entry in the
     /// table (`enableLmq`).
     serves_light_queues: bool,
-    /// The quota limiter of each group, created on first use. Locked after [`Self::inner`].
+    /// The quota limiter of each group, created on first use. Lock order: take this lock after
+    /// [`Self::inner`].
     quota_limiters: Mutex<HashMap<String, Arc<QuotaLimiter>>>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct SubscriptionGroupTables {
     data_version: DataVersion,
-    /// Group → topic → bits of forbidden operations (5.x, request 353).
+    /// The operations that a group may not perform on a topic, as bit flags (5.x, request 353). The
+    /// outer key is the group, and the inner key is the topic.
     forbidden_bits_by_group_topic: BTreeMap<String, BTreeMap<String, i32>>,
     groups: HashMap<String, Arc<SubscriptionGroupConfig>>,
 }
@@ -101,9 +103,10 @@ impl SubscriptionGroupManager {
     /// An unknown group is created if `auto_create` is set or if it is a system group. Returns
     /// `None` for any other unknown group, for an invalid name, and if there are too many groups.
     ///
-    /// The state log may reject the new group, for example on a follower. The group is then not
-    /// created here, but its default settings are returned. The leader creates the group when the
-    /// client contacts it.
+    /// A new group must be recorded in the state log, which replicates the metadata. The state log
+    /// may reject the record, for example if this broker is a dledger follower. In that case, this
+    /// function returns default settings without creating the group. The leader creates the group
+    /// when the client contacts the leader.
     pub fn find_or_create(
         &self,
         group: &str,
@@ -216,7 +219,8 @@ impl SubscriptionGroupManager {
         self.changed(&mut inner);
     }
 
-    /// Replaces the tables. Missing system groups are added.
+    /// Replaces the settings of all consumer groups with `rows`. System groups that are missing
+    /// from `rows` are added.
     pub(crate) fn replace(&self, rows: Vec<SubscriptionGroupRow>) {
         let mut inner = self.inner.write();
         let mut tables = SubscriptionGroupTables {
@@ -279,7 +283,8 @@ impl SubscriptionGroupManager {
             .extend(slave_tables.forbidden_bits_by_group_topic);
         inner.groups.extend(slave_tables.groups);
 
-        // The new version must exceed both this broker's and the slave's.
+        // The new data version must be higher than both this broker's version and the slave's
+        // version. So take the maximum here; `changed` then increments it.
         let local_counter = inner.data_version.counter;
         inner.data_version = slave_tables.data_version;
         inner.data_version.counter = inner.data_version.counter.max(local_counter);
@@ -382,8 +387,8 @@ impl SubscriptionGroupManager {
         self.save();
     }
 
-    /// Advances the version, drops the limiters of groups that cannot have a quota any more, and
-    /// saves the tables.
+    /// Finishes a change of the tables. Advances the data version, and saves the tables. Also drops
+    /// the quota limiters of groups that were deleted or have no attributes left.
     fn changed(&self, inner: &mut SubscriptionGroupTables) {
         inner.data_version.next_version(self.clock.now_ms());
         let has_attributes = |group: &Arc<SubscriptionGroupConfig>| !group.attributes.is_empty();

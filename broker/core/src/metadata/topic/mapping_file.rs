@@ -1,8 +1,9 @@
 //! `config/topicQueueMapping.json`, where Apache's broker keeps the mappings of static topics.
 //!
-//! In this broker, a mapping is part of its topic's settings. It is logged, replicated and deleted
-//! together with those settings. This broker reads the file only if Apache's broker was the last to
-//! use the store. It writes the file so that Apache's broker can use the store again.
+//! In our broker, a mapping is part of its topic's settings. The mapping is logged, replicated and
+//! deleted together with those settings. Our broker reads the file only if Apache's broker was the
+//! last to use the store. Our broker writes the file so that Apache's broker can use the store
+//! again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -102,7 +102,7 @@ pub mod perm {
     pub const READ: i32 = 4;
     /// Clients may send.
     pub const WRITE: i32 = 2;
-    /// The topic may be used as a template.
+    /// The topic may be used as a template for automatically created topics.
     pub const INHERIT: i32 = 1;
     /// No longer used.
     pub const PRIORITY: i32 = 8;
@@ -133,11 +133,12 @@ pub struct Topic {
     pub is_lite_parent: bool,
     /// Enforces the quota that the topic's attributes set; `None` if they set no quota.
     pub quota: Option<Arc<QuotaLimiter>>,
-    /// Set if the topic's message groups or lite topics are spread over all broker groups.
+    /// How the topic's queues are distributed over the broker groups. It is set only if the topic
+    /// spreads its message groups or lite topics over all broker groups.
     pub order_queue_layout: Option<Box<OrderTopicQueueLayout>>,
-    /// Whether the topic is registered with the name servers. Until then, the responses to sends
-    /// are delayed briefly. A client that requests the route after its send therefore finds the
-    /// topic.
+    /// Whether the topic is registered with the name servers. Until the topic is registered, the
+    /// broker briefly delays its responses to sends. This gives the name servers time to learn of
+    /// the topic before a client asks for its route.
     is_registered_with_namesrv: AtomicBool,
     /// The topic's queues and statistics. They are created on first use, because a broker may have
     /// 100,000 topics, most of which are never used.
@@ -198,8 +199,9 @@ impl Topic {
         self.is_registered_with_namesrv.load(Ordering::Relaxed)
     }
 
-    /// Records that the topic is registered with the name servers, or that responses should no
-    /// longer wait for its registration.
+    /// Marks the topic as registered with the name servers, so that responses to sends are no
+    /// longer delayed. This is also called when the responses should stop waiting for a pending
+    /// registration.
     pub fn set_registered(&self) {
         self.is_registered_with_namesrv
             .store(true, Ordering::Relaxed);
@@ -227,8 +229,8 @@ impl Topic {
         self.order_queue_layout.as_ref()?.queue_counts.as_ref()
     }
 
-    /// Maps the queue id of a message that was sent earlier to a queue that still exists. The topic
-    /// may have fewer queues now, and nobody would read a message in a removed queue.
+    /// Maps the queue id of an earlier message to a queue that still exists. The topic may have
+    /// lost queues since the message was sent, and nobody would read a message in a removed queue.
     pub fn existing_queue_id(&self, queue_id: i32) -> i32 {
         let queues = self
             .config
@@ -491,6 +493,9 @@ impl TopicConfigManager {
 
         let old_table = self.table.load_full();
         let mut topics = old_table.topics.clone();
+
+        // A *placed* topic maps each message group or lite topic to a fixed queue among the queues
+        // of all broker groups. So each master must know such a topic's queues in the other groups.
         let mut affects_placement = false;
         for config in configs {
             let existing = old_table.get(&config.topic_name).map(|t| &**t);
@@ -502,8 +507,7 @@ impl TopicConfigManager {
 
         self.registrar.topics_changed(names);
 
-        // The queues of a placed topic are spread over all broker groups. If a changed topic is or
-        // was placed, the other masters must learn its new queues.
+        // If a changed topic is or was placed, tell the other masters to sync its queues.
         if affects_placement {
             self.order_layout_sync_tracker.announce();
         }
@@ -535,22 +539,27 @@ impl TopicConfigManager {
         }
 
         // The producer chooses the number of queues, but gets at most as many as the template has.
-        // The new topic does not get the inherit permission, so it cannot be a template itself.
         let queue_count = request
             .default_queue_nums
             .min(template.write_queue_nums)
             .max(0);
+
+        // In upstream's *unit mode*, a topic gets a flag, which is a different one for retry topics.
+        let topic_sys_flag = if !request.unit_mode {
+            0
+        } else if request.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
+            UNIT_SUB
+        } else {
+            UNIT
+        };
         let config = TopicConfig {
             topic_name: request.topic.to_owned(),
             read_queue_nums: queue_count,
             write_queue_nums: queue_count,
+            // Without the inherit permission, the new topic cannot be a template itself.
             perm: template.perm & !perm::INHERIT,
             topic_filter_type: template.topic_filter_type,
-            topic_sys_flag: match request.unit_mode {
-                true if request.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) => UNIT_SUB,
-                true => UNIT,
-                false => 0,
-            },
+            topic_sys_flag,
             ..TopicConfig::default()
         };
 
@@ -598,7 +607,8 @@ impl TopicConfigManager {
     ///
     /// If the master has deleted a topic, this method removes only the topic's settings. The
     /// topic's queues are kept until their messages are deleted from the log. The reason is that
-    /// only the next message of the topic shows whether the topic was created again.
+    /// the master may have created the topic again. The slave can tell that only from the topic's
+    /// next message.
     pub fn sync_from_master(
         &self,
         version: DataVersion,
@@ -657,8 +667,8 @@ impl TopicConfigManager {
             topics.put(Arc::new(topic));
         }
 
-        // The version must differ from the slave's, so that the slave gets the topics that only
-        // this broker has.
+        // Give the table a version that differs from the slave's version. The slave will then copy
+        // the table, and so get the topics that only this broker has.
         version.counter = version.counter.max(old_table.version.counter);
         version.next_version(self.clock.now_ms());
         self.store(TopicTable::new(topics, version));
@@ -709,7 +719,8 @@ impl TopicConfigManager {
     /// The settings of all topics, sorted by name. They include the changes that are not in the
     /// state log yet. System topics are omitted, because each broker creates them itself.
     pub fn rows(&self) -> Vec<TopicConfig> {
-        // Wait for a writer that has queued a change but not yet published it.
+        // Take the write lock briefly. This waits for any writer that has queued a change for the
+        // state log, but has not yet published the new table.
         drop(self.write_lock.lock());
         let table = self.table.load_full();
         table
@@ -720,8 +731,8 @@ impl TopicConfigManager {
             .collect()
     }
 
-    /// Removes a topic from the table. Returns false if the topic does not exist. After a removal,
-    /// the state log appends the deletion record and calls
+    /// Removes a topic from the table. Returns false if the topic does not exist. If the topic was
+    /// removed, the state log later appends a record of the deletion, and then calls
     /// [`UnloggedMetadataChanges::end_topic_deletion`].
     pub(crate) fn delete(&self, topic: &str) -> Result<bool, PutError> {
         let _writing = self.write_lock.lock();
@@ -750,8 +761,9 @@ impl TopicConfigManager {
         let old_table = self.table.load_full();
 
         // This function runs after each registration with the name servers, and rarely finds a
-        // change. So first check without scanning all topics: the flags are right if every listed
-        // topic has the flag, and the total number of flagged topics is no higher.
+        // change. So first check without scanning all topics. The flags are right if every listed
+        // topic has the flag, and no other topic has it. `order_topic_count` counts all flagged
+        // topics, so equal counts prove the second condition.
         let listed_topics = || ordered.keys().filter_map(|name| old_table.get(name));
         let is_up_to_date = listed_topics().all(|topic| topic.config.order)
             && listed_topics().count() == old_table.topics.order_topic_count;
@@ -831,8 +843,8 @@ impl TopicConfigManager {
         self.save(self.table.load_full());
     }
 
-    /// Adds a new topic, queues it for the state log and registers it. The caller holds
-    /// `write_lock`.
+    /// Adds a new topic to the table, queues the change for the state log, and registers the topic
+    /// with the name servers. The caller must hold `write_lock`.
     fn insert(
         &self,
         old_table: &Arc<TopicTable>,
@@ -864,7 +876,8 @@ impl TopicConfigManager {
     }
 
     fn save(&self, table: Arc<TopicTable>) {
-        // Once the mapping file has been written, it is kept up to date even without static topics.
+        // Once the file of static topic mappings has been written, it must be kept up to date, even
+        // after the last static topic is gone.
         let has_static_topics = table.has_static_topics();
         let had_static_topics = self
             .saves_queue_mappings
@@ -907,9 +920,9 @@ fn topic_config(name: &str, queues: i32, perm: i32) -> TopicConfig {
     }
 }
 
-/// Returns the template for automatically created topics. Topics can be created from the template
-/// only if it has the inherit permission. It gets that permission only if `autoCreateTopicEnable`
-/// is set.
+/// Returns the template for automatically created topics. The template has the inherit permission
+/// only if `autoCreateTopicEnable` is set. Without that permission, no topic can be created from
+/// the template.
 fn template(config: &BrokerConfig) -> TopicConfig {
     let inherit_bit = if config.auto_create_topic_enable {
         perm::INHERIT
@@ -978,8 +991,8 @@ fn system_topics(config: &BrokerConfig) -> Vec<TopicConfig> {
     topics
 }
 
-/// Whether a topic that has messages should also have settings in the topic table. This is false
-/// for the state log's topic and for light queues.
+/// Whether the topic table is expected to have settings for this topic whenever the topic has
+/// messages. This is false for the state log's topic and for light queues.
 pub fn needs_settings(topic: &str) -> bool {
     topic != STATE_TOPIC && !store::is_light_queue(topic)
 }

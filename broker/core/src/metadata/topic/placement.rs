@@ -17,9 +17,9 @@ use tokio::sync::{Notify, watch};
 use super::{Topic, TopicConfigManager};
 use crate::metadata::changes::MetadataChange;
 
-/// The topic attribute that holds the name of the broker group that wrote [`ORDER_QUEUES`]. The
-/// name is recorded because it can change: it defaults to the host name, so a broker may restart
-/// with the same store under a different name.
+/// The topic attribute that holds the name of the broker group that wrote the attribute
+/// [`ORDER_QUEUES`]. The name is recorded because it can change. It defaults to the host name, so a
+/// broker may restart with the same store under a different name.
 pub const ORDER_WRITER: &str = "order.writer";
 
 fn message_type(config: &TopicConfig) -> &str {
@@ -30,9 +30,10 @@ fn message_type(config: &TopicConfig) -> &str {
 }
 
 /// Sets the placement attributes of a topic that is being created or changed. `before` and `after`
-/// are its old and new settings, and `checks_types` is `enableTopicMessageTypeCheck`.
+/// are the topic's old and new settings, and `checks_types` is the value of
+/// `enableTopicMessageTypeCheck`.
 ///
-/// If the topic did not accept message groups from gRPC clients before and now does, its placement
+/// If the change makes the topic accept message groups from gRPC clients, the topic's placement
 /// defaults to [`PLACEMENT_CLUSTER`]. A topic that already accepted message groups keeps its
 /// placement, so that existing message groups stay in their queues.
 ///
@@ -56,8 +57,8 @@ pub fn set_default_placement(
     }
 }
 
-/// Copies the attributes that only brokers may write from a topic's old settings (`before`) to its
-/// new ones (`after`). A request must not change these attributes, because they decide where
+/// Copies the broker-only attributes of a topic from its old settings (`before`) to its new
+/// settings (`after`). A request must not change these attributes, because they decide where
 /// messages go.
 pub fn keep_order_queues(before: &TopicConfig, after: &mut TopicConfig) {
     for key in [ORDER_QUEUES, ORDER_WRITER] {
@@ -73,9 +74,10 @@ pub struct OrderTopicQueueLayout {
     /// The queue counts of all broker groups. `None` until a sync round has reached all registered
     /// masters.
     pub queue_counts: Option<OrderTopicQueueCounts>,
-    /// The number of the sync round that the first send to this topic requested. The result of an
-    /// earlier round is not good enough. Tools create or change a topic on one broker group after
-    /// another, so an earlier round may have seen the change on only some of the groups.
+    /// The number of the sync round that was requested when the first message was sent to this
+    /// topic. The result of an earlier round cannot be trusted. Tools create or change a topic on
+    /// one broker group after another, so an earlier round may have seen the change on only some of
+    /// the groups.
     pub first_sync_round: OnceLock<u64>,
 }
 
@@ -108,7 +110,8 @@ impl Topic {
     }
 }
 
-/// Requests and counts the sync rounds. Rounds run one after another, and are numbered from 1.
+/// Keeps track of which sync rounds have been requested and which have finished. Rounds run one
+/// after another, and are numbered from 1.
 #[derive(Default)]
 pub struct LayoutSyncTracker {
     round_requested: Notify,
@@ -149,8 +152,8 @@ impl LayoutSyncTracker {
         self.last_finished_round.send_replace(current);
     }
 
-    /// Signals that no further sync round will run. All current and future waits for a round end at
-    /// once.
+    /// Signals that no further sync round will run. Callers that wait for a round, now or later,
+    /// return at once.
     pub fn close(&self) {
         self.last_finished_round.send_replace(u64::MAX);
     }
@@ -167,7 +170,7 @@ impl LayoutSyncTracker {
 
 impl TopicConfigManager {
     /// Whether any topic has an [`OrderTopicQueueLayout`].
-    pub fn has_placed_topics(&self) -> bool {
+    pub fn has_order_queue_layouts(&self) -> bool {
         self.table()
             .iter()
             .any(|topic| topic.order_queue_layout.is_some())
@@ -175,8 +178,8 @@ impl TopicConfigManager {
 
     /// Notifies the other masters that this broker has changed in a way that may affect all of its
     /// queues.
-    pub fn announce_placement(&self) {
-        if self.has_placed_topics() {
+    pub fn request_queue_announcement(&self) {
+        if self.has_order_queue_layouts() {
             self.order_layout_sync_tracker.announce();
         }
     }
@@ -186,8 +189,8 @@ impl TopicConfigManager {
     /// changed.
     ///
     /// `new_queue_counts` returns the new counts of a topic, or `None` to leave the topic alone.
-    /// The counts are stored in the topic's attributes. Another attribute records that this broker
-    /// group, `broker_name`, has written them.
+    /// The counts are stored in the topic's attribute `ORDER_QUEUES`. The attribute `ORDER_WRITER`
+    /// records who has written them: `broker_name`, which is the name of this broker group.
     pub fn update_order_queues(
         &self,
         broker_name: &str,
@@ -205,7 +208,8 @@ impl TopicConfigManager {
                 continue;
             };
 
-            // Skip unchanged counts, unless they were written under another broker name.
+            // Skip unchanged counts. But if this broker group has been renamed since it wrote the
+            // counts, write them again, so that `ORDER_WRITER` gets the current name.
             let is_broker_renamed = topic.former_order_writer(broker_name).is_some();
             if !is_broker_renamed && layout.queue_counts.as_ref() == Some(&queues) {
                 continue;

@@ -42,11 +42,13 @@ impl PartialEq for NameKeyedTopic {
 
 impl Eq for NameKeyedTopic {}
 
-/// Topics by name. Every send and every pull looks up a topic, and the standard hash function would
-/// dominate that lookup, so a faster one is used.
+/// Topics by name. The table uses a faster hash function than the standard one. Every send and
+/// every pull looks up a topic, and the standard function would take most of the time of that
+/// lookup.
 #[derive(Clone)]
 pub(super) struct TopicsByName {
-    /// Snapshots share the shards that have not changed between them.
+    /// The topics, split into shards. Snapshots of the table share each shard that has not changed
+    /// between them.
     shards: [Arc<HashSet<NameKeyedTopic, RandomState>>; SHARDS],
     static_topic_count: usize,
     pub(super) order_topic_count: usize,

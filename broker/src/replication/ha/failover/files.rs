@@ -19,8 +19,8 @@ const MAX_KEPT_BYTES: u64 = 64 << 20;
 const MAX_KEPT_COPIES: usize = 4;
 /// The size of the chunks in which truncated bytes are copied.
 const COPY_BYTES: u64 = 256 << 10;
-/// The block size to which the size of a spare file is rounded up. A spare file reserves disk space
-/// for [`write`](fn@write).
+/// The size of a spare file is rounded up to a multiple of this block size. A spare file reserves
+/// disk space, so that [`write`](fn@write) also works on a full disk.
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// The content of a member's [`ReplicaStateFiles`].
@@ -74,8 +74,8 @@ impl ReplicaStateFiles {
     /// Marks the member as untrusted if there was a power cut. If the log was replaced, also
     /// removes the epochs of the old log.
     ///
-    /// Call this at startup before anything else that can fail. If the start failed first, the next
-    /// start would no longer detect the power cut.
+    /// Call this at startup before anything else that can fail. If the start failed before this
+    /// call, the next start would no longer detect the power cut.
     pub(crate) fn record_power_loss(&self, store: &MessageStore) -> io::Result<()> {
         if store.was_log_replaced() {
             // The saved epochs belong to the old log, and would cause the new log to be truncated
@@ -100,8 +100,12 @@ impl ReplicaStateFiles {
         distrust().or_else(|_| remove(&self.state_path))
     }
 
-    /// Reads this broker's member id, master epochs and member state from their files. Values that
-    /// do not apply to the current log are reset, both in the result and in the files.
+    /// Reads this broker's member id, its master epochs and its member state from their files. An
+    /// *epoch* is the term of one master, and the list of epochs says where each term begins in the
+    /// log.
+    ///
+    /// The files describe the broker's log, but may be out of step with it. Values that do not
+    /// apply to the current log are reset, both in the result and in the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
         // The identity file contains `cluster#name#id`.
         let parse_id = |text: &str| {
@@ -123,34 +127,39 @@ impl ReplicaStateFiles {
 
         let mut corrected = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
-            // The log is empty, perhaps because somebody deleted the log but not the member's
-            // files. The epochs and the log id then describe a log that is gone.
+            // The log is empty, perhaps because somebody deleted the log but not these files. The
+            // epochs and `log_id` then describe a log that is gone. (`log_id` identifies the log
+            // that the members of the group share.)
             corrected.epochs = MasterEpochHistory::default();
             corrected.state.log_id = None;
         }
         if corrected.epochs.highest() == 0 {
-            // Without epochs, this log can be compared with the master's log only by checksums. A
-            // missing log id selects that kind of comparison.
+            // There are no epochs, so this log can be compared with the master's log only by
+            // checksums. Clear `log_id`, because that kind of comparison is used when `log_id` is
+            // `None`.
             corrected.state.log_id = None;
         }
 
-        // A member is trusted only for a log whose id is known.
+        // `is_trusted` says that this member is sure to have everything that it acknowledged. The
+        // member cannot be sure of that without a `log_id`.
         corrected.state.is_trusted &= corrected.state.log_id.is_some();
 
         self.save(&corrected)?;
         Ok(corrected)
     }
 
-    /// Reads the epochs from the epoch file, or from its backup if the file has no epochs. Upstream
-    /// first makes that backup, and then overwrites the epoch file in place.
+    /// Reads the epochs from the epoch file. If that file has no epochs, reads them from the backup
+    /// file instead. The backup exists because upstream overwrites the epoch file in place, and
+    /// copies the file before doing so.
     fn read_epochs(&self) -> io::Result<MasterEpochHistory> {
         let main_file = read(&self.epochs_path, MasterEpochHistory::decode);
         if main_file.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
             return main_file;
         }
 
-        // Ignore a backup that cannot be decoded, because a crash has left it incomplete. But
-        // return an I/O error, because a backup that cannot be read may still contain all epochs.
+        // If the backup cannot be decoded, a crash has left it incomplete, so ignore it. If reading
+        // the backup fails with an I/O error, return that error, because the backup may still
+        // contain all epochs.
         let decode = |text: &str| Ok::<_, Infallible>(MasterEpochHistory::decode(text).ok());
         let backup = read(&self.epochs_backup(), decode)?;
         backup
@@ -225,8 +234,8 @@ fn read<T: Default, E: std::fmt::Display>(
 
 /// Replaces a file durably. If the disk is full, uses the space that a spare file has reserved.
 ///
-/// This must work on a full disk, because the member may have the only complete log. It must then
-/// be able to begin an epoch, so that the other members can copy that log.
+/// Writing must work on a full disk, because this member may have the only complete log. The member
+/// must then be able to record a new epoch, so that the other members can copy its log.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let spare = spare_path(path);
@@ -256,9 +265,11 @@ fn spare_path(path: &Path) -> PathBuf {
     path.with_added_extension("spare")
 }
 
-/// Saves the `range` of the log, which is about to be truncated, in the file
-/// `truncated/EPOCH-POSITION` under `root`. Returns the path of that file. An asynchronous master
-/// may have acknowledged messages in this range, so an administrator may want to recover them.
+/// Saves the `range` of the log, which is about to be truncated. An asynchronous master may have
+/// acknowledged messages in this range, so an administrator may want to recover them.
+///
+/// The copy is the file `truncated/EPOCH-POSITION` under `root`, named after `epoch` and the start
+/// of `range`. Returns the path of that file.
 ///
 /// Only the first [`MAX_KEPT_BYTES`] of the range are copied, and only the newest [`MAX_KEPT_COPIES`]
 /// copies are kept.

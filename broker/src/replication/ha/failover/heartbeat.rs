@@ -23,16 +23,17 @@ const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 /// How long a stopping master waits for the name servers, which host the controller, to elect a
 /// leader among themselves.
 const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
-/// If a member reaches the controller, but cannot register with any name server for this many
-/// election timeouts, it becomes ineligible to lead. No client would be able to find it.
+/// A member may reach the controller but be unable to register with any name server. After this
+/// many election timeouts in that state, the member becomes ineligible to lead, because no client
+/// could find it.
 const UNREGISTERED_TIMEOUTS: u32 = 3;
-/// How often the other members are asked for the group's state while the controller does not
-/// respond.
+/// While the controller does not respond, this member asks the other members for the group's state
+/// at this interval.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a request to another member.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// If the controller's leader is unreachable for two heartbeats in a row, heartbeats are sent
-/// through one of its followers instead. This is how long that lasts, in election timeouts.
+/// How long heartbeats are forwarded through a follower of the controller, in election timeouts.
+/// Forwarding begins when the controller's leader has been unreachable for two heartbeats in a row.
 const FORWARDING_TIMEOUTS: u32 = 5;
 
 /// How heartbeats reach the controller's leader: directly, or through a follower.
@@ -54,13 +55,27 @@ struct HeartbeatForwarder {
     expires_at: Option<Instant>,
 }
 
-/// Sends heartbeats until the broker stops: periodically, and at once when one is requested.
+impl HeartbeatForwarder {
+    /// Whether this forwarder has expired, so that the next heartbeat must first be sent directly
+    /// to the controller's leader.
+    fn is_expired(&self) -> bool {
+        self.expires_at
+            .is_none_or(|expires_at| expires_at <= Instant::now())
+    }
+}
+
+/// Sends heartbeats to the controller until the broker stops. The controller elects the masters. A
+/// heartbeat is sent periodically, and also whenever one is requested.
 ///
-/// Each heartbeat says whether this member may lead its broker group. It may lead if:
+/// Each heartbeat says whether this broker is *fit* to lead its group. The broker is fit if:
 ///
 /// - its log accepts appends,
 /// - its registration with the name servers has not been failing for too long, and
 /// - it is not shutting down.
+///
+/// After each heartbeat, this function updates `is_unfit_without_successor`. That flag is set if
+/// this broker is unfit and no other broker is expected to take over. A master that is shutting
+/// down waits for a successor, and the flag ends that wait.
 pub(super) async fn run(failover: &FailoverService) {
     let broker = &failover.broker;
     let store = &broker.store;
@@ -69,30 +84,34 @@ pub(super) async fn run(failover: &FailoverService) {
     let mut route = ControllerLeaderRoute::default();
     let mut log_throttle = LogThrottle::default();
     let mut last_response_at = clock.monotonic();
+
     let registration = broker.node.registrar.state();
-    let unregistered_limit =
+
+    // A failing registration is tolerated for a grace period. The period starts anew in every round
+    // in which the registration is not failing.
+    let registration_grace =
         broker.node.settings.election_timeout.duration() * UNREGISTERED_TIMEOUTS;
-    let mut unregistered_since = clock.monotonic();
+    let mut registration_grace_start = clock.monotonic();
 
     loop {
         let is_registration_failing =
             registration.registered_servers() == 0 && registration.last_error().is_some();
         if !is_registration_failing {
-            unregistered_since = clock.monotonic();
+            registration_grace_start = clock.monotonic();
         }
-        let may_lead = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
-            && clock.monotonic() - unregistered_since < unregistered_limit
+        let is_fit = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
+            && clock.monotonic() - registration_grace_start < registration_grace
             && !is_shutting_down(broker);
 
-        // Building the heartbeat updates the member's state. `refresh` publishes that state to the
-        // rest of the broker, before this task waits for the controller.
+        // Building the heartbeat updates this broker's state as a member of its group. Publish that
+        // state before waiting for the controller.
         let replica_count = usize::try_from(broker.node.config().total_replicas).unwrap_or(1);
         let log_range = store.min_phy_offset()..store.written_offset();
         let sent_at = clock.monotonic();
         let heartbeat = failover
             .member()
-            .report(log_range, replica_count, may_lead, sent_at);
-        failover.refresh();
+            .next_heartbeat(log_range, replica_count, is_fit, sent_at);
+        failover.publish_member_state();
 
         match send(failover, &mut route, &heartbeat).await {
             Ok(response) => {
@@ -101,24 +120,22 @@ pub(super) async fn run(failover: &FailoverService) {
                     tracing::info!("the controller answers again after {} s", outage.as_secs());
                 }
 
-                // Record whether this member is unfit to lead and has no possible successor. A
-                // master that is shutting down does not wait for a handover in that case.
-                let lacks_successor = !may_lead && !response.has_candidate;
+                // `has_candidate` says whether a slave may soon be able to take over.
+                let is_unfit_without_successor = !is_fit && !response.has_candidate;
                 failover
                     .member()
-                    .accept(&heartbeat, response, sent_at, last_response_at);
+                    .accept_response(&heartbeat, response, sent_at, last_response_at);
                 failover
                     .election()
                     .set_controller_contact(Ok(last_response_at));
                 failover
                     .is_unfit_without_successor
-                    .store(lacks_successor, Ordering::Release);
+                    .store(is_unfit_without_successor, Ordering::Release);
             }
             Err(reason) => {
                 // The controller runs in the name servers, so the registration is probably failing
-                // too. A failing registration counts against this member only while the controller
-                // is reachable, so reset `unregistered_since`.
-                unregistered_since = clock.monotonic();
+                // too. That must not make this broker unfit, so start the grace period anew.
+                registration_grace_start = clock.monotonic();
                 if clock.monotonic() - last_response_at > QUIET_OUTAGE
                     && log_throttle.record_failure(Instant::now(), &reason.to_string())
                 {
@@ -128,17 +145,17 @@ pub(super) async fn run(failover: &FailoverService) {
                 failover.election().set_controller_contact(Err(reason));
 
                 // If the controller has been silent for longer than its own leader election takes,
-                // stop expecting it to name a successor for this member.
+                // stop expecting it to name a successor for this broker.
                 let is_controller_lost =
                     clock.monotonic() - last_response_at >= CONTROLLER_ELECTION_LIMIT;
                 failover
                     .is_unfit_without_successor
-                    .store(!may_lead && is_controller_lost, Ordering::Release);
+                    .store(!is_fit && is_controller_lost, Ordering::Release);
             }
         }
 
         // Publish what the response has changed, and wait until the next heartbeat is due.
-        failover.refresh();
+        failover.publish_member_state();
         let _ = timeout(HEARTBEAT_INTERVAL, failover.heartbeat_requested.notified()).await;
     }
 }
@@ -168,60 +185,58 @@ pub(super) async fn ask_peers(failover: &FailoverService) {
             if let Some(state) = status.ok().and_then(|status| status.state) {
                 failover.member().learn(state, failover.now());
             }
-            failover.refresh();
+            failover.publish_member_state();
         }
     }
 }
 
-/// Sends a heartbeat to the leader of the controller, which runs in the name servers.
+/// Sends a heartbeat to the controller's leader. The controller runs in the name servers: one of
+/// them is the leader, and the others are followers.
 ///
-/// Tries each name server once, beginning with the last known leader. If the leader cannot be
-/// reached directly, a follower that knows the leader is asked to forward the heartbeat. That
-/// follower is the *forwarder*.
+/// To search for the leader, this function tries each name server once, beginning with the last
+/// known leader. A search that does not reach the leader is a *miss*. After a miss, the heartbeat
+/// goes through a *forwarder*: a follower that knows the leader and passes the heartbeat on.
+///
+/// `route` remembers the last known leader and the forwarder between calls.
 async fn send(
     failover: &FailoverService,
     route: &mut ControllerLeaderRoute,
-    report: &ReplicaHeartbeat,
+    heartbeat: &ReplicaHeartbeat,
 ) -> Result<ReplicaHeartbeatResponse, ControllerHeartbeatError> {
     let request =
-        RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT).json_body(report);
+        RemotingCommand::request(request_code::CONTROLLER_MEMBER_HEARTBEAT).json_body(heartbeat);
 
-    // If an earlier heartbeat has left a forwarder, keep using that forwarder until it expires. A
-    // forwarder without `expires_at` expires after one heartbeat.
-    let is_expired = |forwarder: &mut HeartbeatForwarder| {
-        forwarder
-            .expires_at
-            .is_none_or(|expires_at| expires_at <= Instant::now())
-    };
-
-    // An expired forwarder shows that an earlier heartbeat also failed to reach the leader
-    // directly.
-    let has_missed_leader_before = route.forwarder.take_if(is_expired).is_some();
-    if let Some(result) = forward(failover, route, &request).await {
+    // If an earlier miss has left a forwarder in `route`, use that forwarder. Search again only if
+    // the forwarder has expired or does not work.
+    let expired_forwarder = route.forwarder.take_if(|forwarder| forwarder.is_expired());
+    let has_missed_leader_before = expired_forwarder.is_some();
+    if let Some(result) = send_via_forwarder(failover, route, &request).await {
         return result;
     }
 
-    // Look for the leader, and remember a follower that could forward the heartbeat.
+    // Search for the leader, and remember a follower that could be the forwarder.
     let addresses = &failover.controller_addresses;
     let forwarding_period =
         failover.broker.node.settings.election_timeout.duration() * FORWARDING_TIMEOUTS;
     let mut failure_reason = ControllerHeartbeatError::NoLeader;
     let mut forwarder = None;
-    for _ in addresses {
+    for _attempt in 0..addresses.len() {
         let address = &addresses[route.leader_address_index];
         match invoke(failover, address, request.clone()).await {
             Ok(response) if response.code == response_code::CONTROLLER_NOT_LEADER => {
                 let header = response.header::<GetMetaDataResponseHeader>();
                 if let Some(leader_id) = header.ok().and_then(|h| h.controller_leader_id) {
+                    // A first miss may only mean that the leader was elected during the search. So
+                    // the forwarder then serves this heartbeat only (`expires_at` is `None`). After
+                    // a second miss in a row, the forwarder is kept for `forwarding_period`. It is
+                    // not kept for good, because only a direct connection lets the leader notice at
+                    // once when this process ends.
+                    let expires_at =
+                        has_missed_leader_before.then(|| Instant::now() + forwarding_period);
                     forwarder = Some(HeartbeatForwarder {
                         address: address.clone(),
                         leader_id,
-                        // After the first miss, use the forwarder for this heartbeat only, because
-                        // the leader may just have been elected during this search. After the
-                        // second miss, keep the forwarder for a while. A direct connection is
-                        // better, because it lets the leader notice at once when this process ends.
-                        expires_at: has_missed_leader_before
-                            .then(|| Instant::now() + forwarding_period),
+                        expires_at,
                     });
                 }
             }
@@ -231,8 +246,8 @@ async fn send(
                 };
             }
             Ok(response) => return read_response(address, response),
-            // With several name servers, the failure of one does not explain why no leader was
-            // found.
+            // The error of a sole name server explains why no leader was found. The error of one
+            // among several does not, so it is dropped.
             Err(error) if addresses.len() == 1 => failure_reason = error.into(),
             Err(_) => {}
         }
@@ -241,7 +256,7 @@ async fn send(
 
     // No name server responded as the leader, so try the forwarder, if one was found.
     route.forwarder = forwarder;
-    forward(failover, route, &request)
+    send_via_forwarder(failover, route, &request)
         .await
         .unwrap_or(Err(failure_reason))
 }
@@ -249,7 +264,7 @@ async fn send(
 /// Sends a heartbeat through the route's forwarder. Returns `None` if the route has no forwarder,
 /// or if the leader does not respond through the forwarder. In the second case, the forwarder is
 /// removed from the route.
-async fn forward(
+async fn send_via_forwarder(
     failover: &FailoverService,
     route: &mut ControllerLeaderRoute,
     request: &RemotingCommand,

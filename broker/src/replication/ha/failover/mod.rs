@@ -1,8 +1,9 @@
 //! Controller mode: name servers elect the master of this group (`docs/adr/0010-failover.md`).
 //!
-//! [`controller::member`] makes the decisions. This module sends its heartbeats, saves its files,
-//! and applies its decisions to the store, to the responses that wait for replication, and to the
-//! broker's role. The tasks in [`super::elected`] lead and follow. All of this runs on the
+//! [`controller::member`] makes the decisions for this broker as a member of its group. This module
+//! sends the member's heartbeats and saves the member's files. It also applies the member's
+//! decisions to the store, to the responses that wait for replication, and to the broker's role.
+//! The tasks in [`super::elected`] replicate the log as master or as slave. All of this runs on the
 //! replication thread.
 
 mod files;
@@ -43,7 +44,8 @@ pub(crate) struct FailoverService {
     files: Arc<Mutex<ReplicaStateFiles>>,
     /// The last published [`ReplicaStateMachine::assignment`].
     pub(super) assignment: watch::Sender<AssignedReplicaRole>,
-    /// Notified after each [`Self::refresh`], which follows heartbeats and slave reports.
+    /// Notified after each call of [`Self::publish_member_state`]. That method is called after
+    /// heartbeats and after reports from slaves.
     pub(super) state_refreshed: Notify,
     /// Set while this member is unfit to lead and the controller has not named a successor.
     is_unfit_without_successor: AtomicBool,
@@ -51,10 +53,12 @@ pub(crate) struct FailoverService {
 }
 
 impl FailoverService {
-    /// Creates the failover service from the state that this member has saved in its files. Also
-    /// makes the store reject appends until the member is elected master.
+    /// Creates the failover service for controller mode. In that mode, a controller elects the
+    /// master among the *members* (brokers) of a broker group. The service starts from the state
+    /// that this member has saved in its state files. From now on, the store rejects appends until
+    /// this member is elected.
     ///
-    /// If controller mode is disabled, removes any such files and returns `None`.
+    /// If controller mode is disabled, removes the state files and returns `None`.
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
         let node = &broker.node;
         let config = &broker.node.settings.raw_config;
@@ -64,11 +68,13 @@ impl FailoverService {
         }
 
         let saved_state = files.load(&broker.store)?;
-        broker.store.require_gate();
+        broker.store.require_leadership_for_appends();
 
-        // `identity` holds the fields that are the same in every heartbeat. A saved id of 0 means
-        // that the member has no id yet. The member then proposes its configured `brokerId` to the
-        // controller.
+        // `identity` holds the fields that are the same in every heartbeat to the controller.
+        // `session` is a random number that tells this run of the process from earlier runs.
+        //
+        // A saved id of 0 means that the member has no id yet. The member then proposes its
+        // configured `brokerId` to the controller.
         let identity = ReplicaHeartbeat {
             cluster: config.broker_cluster_name.clone(),
             broker_name: config.broker_name.clone(),
@@ -87,10 +93,11 @@ impl FailoverService {
             ..ReplicaHeartbeat::default()
         };
 
-        let member = ReplicaStateMachine::new(identity, saved_state.state, saved_state.epochs);
+        let state_machine =
+            ReplicaStateMachine::new(identity, saved_state.state, saved_state.epochs);
         let replica_state = broker
             .controller_mode_state
-            .get_or_init(|| Arc::new(ControllerModeState::new(member)));
+            .get_or_init(|| Arc::new(ControllerModeState::new(state_machine)));
         Ok(Some(Self {
             broker: Arc::clone(broker),
             replica_state: Arc::clone(replica_state),
@@ -137,35 +144,37 @@ impl FailoverService {
         self.heartbeat_requested.notify_one();
     }
 
-    /// Ends this member's leadership in `epoch`, unless a member that could be elected lacks a part
-    /// of the written log. Returns whether the leadership has ended.
+    /// Gives up this member's role as master of `epoch`, and returns whether it did so. The member
+    /// stays master if an electable member still lacks a part of the written log.
     pub(super) fn resign(&self, epoch: u64) -> bool {
-        // Give up the lease first. This ensures that no message written after the check below is
-        // acknowledged.
-        self.broker.replicas.set_marks(0, None, true);
+        // Give up the master's lease first, because a master without a lease acknowledges no send.
+        // The call of `resign` below checks that the slaves have the written log, and a message
+        // that is written after that check must not be acknowledged.
+        self.broker.replicas.set_watermarks(0, None, true);
         let has_resigned = self
             .member()
             .resign(epoch, self.broker.store.written_offset());
-        self.refresh();
+        self.publish_member_state();
         if has_resigned {
             self.report_now();
         }
         has_resigned
     }
 
-    /// On a slave: applies the confirm offset that the master of this epoch has sent, and takes the
-    /// slave role once the whole visible log is confirmed.
-    pub(super) fn master_confirmed(&self, epoch: u64, confirm: u64) {
+    /// On a slave: applies the confirm offset that the master of `epoch` has sent. Once the master
+    /// has confirmed everything that is visible in this broker's log, this broker begins to serve
+    /// as a slave.
+    pub(super) fn apply_master_confirm_offset(&self, epoch: u64, confirm: u64) {
         let store = &self.broker.store;
         let role = &self.broker.node.role;
         store.advance_confirm(confirm);
 
         let mut member = self.member();
-        member.master_confirmed(epoch, confirm, store.written_offset());
+        member.apply_master_confirm_offset(epoch, confirm, store.written_offset());
 
-        // When a broker starts, its whole log is visible, even an unconfirmed part at the end. So
-        // the broker serves as a slave only once the master has confirmed everything that is
-        // visible.
+        // When a broker starts, its whole log is visible to consumers, even an unconfirmed part at
+        // the end. So the broker begins to serve as a slave only once the master has confirmed the
+        // whole visible log.
         let is_following = role.role() == ReplicaRole::Slave && role.current().term == epoch;
         if !is_following && store.confirm_offset() <= confirm {
             let id = i64::try_from(member.id()).unwrap_or(i64::MAX);
@@ -206,7 +215,7 @@ impl FailoverService {
     /// Marks this member as untrusted and saves the mark. Call this before a truncation that may
     /// remove confirmed messages, so that this member is not elected until it has copied those
     /// messages again.
-    pub(super) async fn distrust(&self) -> io::Result<()> {
+    pub(super) async fn mark_log_untrusted(&self) -> io::Result<()> {
         self.member().distrust();
         self.broker.metadata_sync.set_initial_copy(true);
         self.report_now();
@@ -215,9 +224,9 @@ impl FailoverService {
 
     /// Marks a slave as untrusted when replication has stopped permanently. Blocks.
     ///
-    /// The master continues without this slave. The controller may not learn that the slave has
-    /// fallen behind, or may forget it if the name servers lose their volumes. So the slave must
-    /// catch up again before it can be elected.
+    /// The master continues without this slave. The controller may never learn that the slave has
+    /// fallen behind. It may also lose that knowledge if the name servers lose their volumes. So
+    /// the slave itself records that it must catch up before it can be elected.
     pub(super) fn distrust_if_slave(&self) {
         if self.member().last_report().activity != ReplicaActivityInEpoch::Following {
             return;
@@ -229,7 +238,7 @@ impl FailoverService {
     }
 
     /// Keeps a copy of a part of the log that is about to be truncated, if the disk has room.
-    pub(super) async fn keep_truncated(&self, range: Range<u64>) {
+    pub(super) async fn save_copy_before_truncation(&self, range: Range<u64>) {
         let epoch = self.member().last_report().seen_epoch;
         let broker = Arc::clone(&self.broker);
         let at = range.start;
@@ -250,38 +259,18 @@ impl FailoverService {
     /// Publishes this member's current state to the rest of the broker: its assigned role, the
     /// replication watermarks if it is master, and the master's address if it is a slave. A master
     /// also reviews which slaves belong in the in-sync set.
-    pub(super) fn refresh(&self) {
-        let store = &self.broker.store;
+    pub(super) fn publish_member_state(&self) {
         let now = self.now();
         let (assignment, activity) = {
             let member = self.member();
             (member.assignment(), member.last_report().activity)
         };
 
-        // A master reviews its in-sync set. The review returns whether it proposes a change.
-        let review = |slaves: &mut SyncStateSetTracker| slaves.review(now, || store.hold_confirm());
-        let master_review = match assignment {
-            AssignedReplicaRole::Lead(epoch) => self.with_slaves(epoch, review),
-            _ => None,
-        };
-        if let Some((has_new_proposal, _watermarks)) = master_review {
-            // Send a proposed change to the controller at once.
-            if has_new_proposal {
-                self.report_now();
-            }
-        } else {
-            // This member is not master. Without a replicated position and a lease, it acknowledges
-            // no send.
-            let replicated_position = 0;
-            let lease_until = None;
-            let has_enough_in_sync = true;
-            self.broker
-                .replicas
-                .set_marks(replicated_position, lease_until, has_enough_in_sync);
-        }
+        self.refresh_watermarks(&assignment, now);
 
-        // If the master is lost, publish an empty address. Requests that this slave would forward
-        // to the master then wait until there is a new master.
+        // Only a slave publishes a master's address. The address is left empty if the master is
+        // *lost*, which means that it refuses connections or is silent. While the address is empty,
+        // the requests that this slave would forward wait for a new master.
         let is_master_lost = matches!(
             activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
@@ -303,12 +292,40 @@ impl FailoverService {
         self.state_refreshed.notify_waiters();
     }
 
-    /// Applies `change` to the tracker of the slaves, if this member is the master of `epoch`. Then
-    /// applies the resulting watermarks: confirmed messages become visible to consumers, and sends
-    /// that are sufficiently replicated are acknowledged.
+    /// Publishes the replication watermarks for the role `assignment`. A master first reviews its
+    /// in-sync set, and sends any proposed change to the controller at once.
+    fn refresh_watermarks(&self, assignment: &AssignedReplicaRole, now: Duration) {
+        let store = &self.broker.store;
+        let review = |slaves: &mut SyncStateSetTracker| {
+            slaves.review(now, || store.cap_confirm_at_log_end())
+        };
+
+        if let AssignedReplicaRole::Lead(epoch) = *assignment
+            && let Some((has_new_proposal, _watermarks)) = self.update_slave_tracker(epoch, review)
+        {
+            if has_new_proposal {
+                self.report_now();
+            }
+            return;
+        }
+
+        // This member is not master, so it must not acknowledge any send. Ensure this by publishing
+        // neither a replicated position nor a lease.
+        let replicated_position = 0;
+        let lease_until = None;
+        let has_enough_in_sync = true;
+        self.broker
+            .replicas
+            .set_watermarks(replicated_position, lease_until, has_enough_in_sync);
+    }
+
+    /// Applies `change` to the tracker of the slaves' progress, if this member is the master of
+    /// `epoch`. From that progress, the tracker computes the *watermarks*: the log positions up to
+    /// which consumers may read and sends may be acknowledged. This function then publishes the
+    /// watermarks, and acknowledges the sends that they cover.
     ///
     /// Returns the result of `change` and the new watermarks, or `None` if the epoch has ended.
-    pub(super) fn with_slaves<T>(
+    pub(super) fn update_slave_tracker<T>(
         &self,
         epoch: u64,
         change: impl FnOnce(&mut SyncStateSetTracker) -> T,
@@ -326,28 +343,32 @@ impl FailoverService {
             let mut member = self.member();
             let tracker = member.tracker(epoch)?;
             let result = change(tracker);
-            let mut watermarks = tracker.marks(required_replicas(&config));
+            let mut watermarks = tracker.update_watermarks(required_replicas(&config));
 
-            // An isolated master has lost a slave and its lease, and may already have been
-            // replaced.
+            // The master's *lease* is the time during which no other master can be elected. A
+            // master is *isolated* if it has lost contact with a slave, and its lease ended more
+            // than an election timeout ago. An isolated master may already have been replaced, so
+            // it must reject sends, like a master with too few in-sync replicas.
             watermarks.has_enough_in_sync_replicas &= !member.is_isolated(self.now());
             (result, watermarks)
         };
 
-        // While an asynchronous master holds its lease, no other master can be elected. So until
-        // the lease ends, the master may acknowledge messages before its slaves have them.
+        // Until its lease ends, an asynchronous master may acknowledge messages before its slaves
+        // have them. With a `lease_until` of `None`, every send waits for the slaves.
         let may_use_lease = watermarks.has_enough_in_sync_replicas && !is_synchronous(&config);
         let lease_until = if may_use_lease {
             watermarks.master_lease_until
         } else {
             None
         };
-        replicas.set_marks(
+        replicas.set_watermarks(
             watermarks.min_replicas_acked_offset,
             lease_until,
             watermarks.has_enough_in_sync_replicas,
         );
 
+        // Let consumers read up to the confirm offset, and acknowledge the waiting sends that are
+        // now covered.
         store.advance_confirm(watermarks.confirm_offset);
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
         Some((result, watermarks))
@@ -355,14 +376,18 @@ impl FailoverService {
 
     /// The confirm offset that the master of this epoch sends to its slaves; `None` if the epoch
     /// has ended.
-    pub(super) fn confirm_mark(&self, epoch: u64) -> Option<u64> {
-        let confirm = self.member().tracker(epoch)?.marks(1).confirm_offset;
+    pub(super) fn confirm_offset_for_slaves(&self, epoch: u64) -> Option<u64> {
+        let confirm = self
+            .member()
+            .tracker(epoch)?
+            .update_watermarks(1)
+            .confirm_offset;
         Some(confirm.min(self.broker.store.written_offset()))
     }
 
-    /// On a master: whether an election could lose acknowledged messages before `end`, because an
-    /// electable member lacks them.
-    pub(super) fn could_lose(&self, end: u64) -> bool {
+    /// On a master: whether an election could lose acknowledged messages that lie before the log
+    /// position `end`. That is possible if an electable member lacks some of those messages.
+    pub(super) fn election_could_lose_messages(&self, end: u64) -> bool {
         let config = self.broker.node.config();
         let mut member = self.member();
         let epoch = member.leading_epoch();

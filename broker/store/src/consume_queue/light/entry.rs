@@ -16,6 +16,13 @@ use smallvec::SmallVec;
 
 use crate::commit_log::record::MAX_TOPIC;
 
+const KIND_UNIT: u8 = 1;
+const KIND_FIRST_UNIT: u8 = 2;
+const KIND_HEAD: u8 = 3;
+const KIND_HEAD_AND_FORMER_HEAD: u8 = 4;
+const KIND_PROGRESS: u8 = 5;
+const KIND_TABLE_END: u8 = 6;
+
 /// Number of levels of the skip list. A link of the highest level skips 16^7 units.
 const LEVELS: usize = 8;
 /// Each level of the skip list skips 2^4 times as many units as the level below.
@@ -34,9 +41,9 @@ pub(super) fn levels(offset: i64) -> usize {
     LEVELS.min(1 + (offset.wrapping_add(1).trailing_zeros() / LEVEL_BITS) as usize)
 }
 
-/// Chooses the skip list link to follow on the way from the unit at offset `from` back to the
-/// offset `target`. The best link leads closest to `target` without passing it. Returns the journal
-/// position and the offset of the linked unit.
+/// Chooses the skip list link to follow when searching backwards from the unit at offset `from` for
+/// the offset `target`. The best link leads closest to `target` without passing it. Returns the
+/// journal position and the offset of the linked unit.
 pub(super) fn best_link(from: i64, links: &[u64], target: i64) -> Option<(u64, i64)> {
     links.iter().enumerate().rev().find_map(|(level, link)| {
         let bits = level as u32 * LEVEL_BITS;
@@ -52,11 +59,12 @@ pub(super) struct LightQueueState {
     pub(super) min_offset: i64,
     pub(super) max_offset: i64,
     pub(super) last_store_timestamp: i64,
-    /// The lowest log position that still belongs to this queue. Units that have this queue's name
-    /// and an earlier position have expired or were removed.
+    /// The lowest commit log position at which this queue can still have a message. The journal may
+    /// have units with this queue's name at earlier positions, but those units have expired or were
+    /// removed.
     pub(super) min_phy_offset: u64,
-    /// The journal position of the queue's last unit. The next unit will use it as its link on the
-    /// lowest level of the skip list. Short queues need no other link.
+    /// The journal position of the queue's last unit. This position becomes the next unit's link on
+    /// the lowest level of the skip list. A short queue needs no links on higher levels.
     last_unit_journal_position: u64,
     /// The links that the next unit would have on the upper levels of the skip list. The link of
     /// the lowest level is [`Self::last_unit_journal_position`].
@@ -117,7 +125,7 @@ impl LightQueueState {
         ] {
             out.extend_from_slice(&field.to_be_bytes());
         }
-        encode_links(&self.all_links(), out);
+        encode_positions(&self.all_links(), out);
     }
 
     fn decode(fields: &mut JournalEntryFieldReader<'_>) -> Option<Self> {
@@ -157,7 +165,8 @@ pub(super) struct SnapshotCoverage {
     /// The table includes no journal entry at or after this position. It may include the entries
     /// between [`Self::fully_included_until`] and this position.
     pub(super) partly_included_until: u64,
-    /// The table's minimum offsets already exclude all units below this position of the journal.
+    /// The journal position up to which expiry has been applied. The queues' minimum offsets in the
+    /// saved table already exclude all units below this position.
     pub(super) expiry_applied_until: u64,
 }
 
@@ -224,29 +233,29 @@ impl JournalEntryFieldReader<'_> {
     }
 }
 
-fn encode_links(links: &[u64], out: &mut Vec<u8>) {
-    for link in links {
-        out.extend_from_slice(&link.to_be_bytes());
+fn encode_positions(positions: &[u64], out: &mut Vec<u8>) {
+    for position in positions {
+        out.extend_from_slice(&position.to_be_bytes());
     }
 }
 
 impl<'a> JournalEntry<'a> {
-    /// Appends the encoded entry to `out`. An entry consists of its length, its kind, its point in
-    /// the commit log, the fields of its payload, the queue's name, and a trailer.
+    /// Appends the encoded journal entry to `out`. An entry consists of its length, its kind, the
+    /// place in the commit log that it refers to, the fields of its payload, the queue's name, and
+    /// a trailer.
     ///
     /// The trailer repeats the length, so that the journal can be read backwards. It ends with the
     /// CRC of all preceding bytes of the entry.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
 
-        // The kinds are numbered as in the table in the module's documentation.
         let kind = match &self.payload {
-            JournalPayload::Unit(unit) if unit.is_first_in_queue => 2,
-            JournalPayload::Unit(_) => 1,
-            JournalPayload::Head(_, None) => 3,
-            JournalPayload::Head(_, Some(_)) => 4,
-            JournalPayload::Progress => 5,
-            JournalPayload::TableEnd(_) => 6,
+            JournalPayload::Unit(unit) if unit.is_first_in_queue => KIND_FIRST_UNIT,
+            JournalPayload::Unit(_) => KIND_UNIT,
+            JournalPayload::Head(_, None) => KIND_HEAD,
+            JournalPayload::Head(_, Some(_)) => KIND_HEAD_AND_FORMER_HEAD,
+            JournalPayload::Progress => KIND_PROGRESS,
+            JournalPayload::TableEnd(_) => KIND_TABLE_END,
         };
         out.extend_from_slice(&[0, 0, kind]); // The two zeros are replaced by the length below.
         out.extend_from_slice(&self.commit_log_point.0.to_be_bytes());
@@ -257,7 +266,7 @@ impl<'a> JournalEntry<'a> {
                 out.extend_from_slice(&unit.record_size.to_be_bytes());
                 out.extend_from_slice(&unit.tags_code.to_be_bytes());
                 out.extend_from_slice(&unit.store_timestamp.to_be_bytes());
-                encode_links(&unit.links, out);
+                encode_positions(&unit.links, out);
             }
             JournalPayload::Head(head, former_head) => {
                 head.encode(out);
@@ -266,7 +275,7 @@ impl<'a> JournalEntry<'a> {
                 }
             }
             JournalPayload::Progress => {}
-            JournalPayload::TableEnd(coverage) => encode_links(
+            JournalPayload::TableEnd(coverage) => encode_positions(
                 &[
                     coverage.fully_included_until,
                     coverage.partly_included_until,
@@ -288,9 +297,9 @@ impl<'a> JournalEntry<'a> {
     /// Decodes the entry at the start of `bytes`, and returns it with its length. Returns `None` if
     /// it is incomplete or damaged.
     ///
-    /// An entry consists of its length, its kind, its point in the commit log, the fields of its
-    /// payload, the queue's name, the length again, and a CRC. The module's documentation lists the
-    /// kinds.
+    /// An entry consists of these parts, in order: length, kind, point in the commit log, fields of
+    /// the payload, queue name, length again, and CRC. The kind determines the fields of the
+    /// payload.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let length = usize::from(u16::from_be_bytes(*bytes.first_chunk()?));
         let (content, crc) = bytes.get(..length)?.split_last_chunk()?;
@@ -304,27 +313,26 @@ impl<'a> JournalEntry<'a> {
         let log_point = CommitLogPoint(fields.u64()?);
 
         let payload = match kind {
-            // A unit, which indexes one message. Kind 2 is the first unit of its queue.
-            1 | 2 => {
+            // A unit indexes one message.
+            KIND_UNIT | KIND_FIRST_UNIT => {
                 let queue_offset = fields.i64().filter(|n| (0..i64::MAX).contains(n))?;
                 JournalPayload::Unit(LightQueueUnit {
                     queue_offset,
                     record_size: i32::from_be_bytes(fields.take()?),
                     tags_code: fields.i64()?,
                     store_timestamp: fields.i64()?,
-                    is_first_in_queue: kind == 2,
+                    is_first_in_queue: kind == KIND_FIRST_UNIT,
                     links: fields.links(levels(queue_offset))?,
                 })
             }
-            // The head (the current state) of a queue.
-            3 => JournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
-            // The new head of a queue, followed by its former head.
-            4 => JournalPayload::Head(
+            // A head is the current state of a queue. The former head serves to undo the entry.
+            KIND_HEAD => JournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
+            KIND_HEAD_AND_FORMER_HEAD => JournalPayload::Head(
                 LightQueueState::decode(&mut fields)?,
                 Some(LightQueueState::decode(&mut fields)?),
             ),
-            5 => JournalPayload::Progress,
-            6 => JournalPayload::TableEnd(SnapshotCoverage {
+            KIND_PROGRESS => JournalPayload::Progress,
+            KIND_TABLE_END => JournalPayload::TableEnd(SnapshotCoverage {
                 fully_included_until: fields.u64()?,
                 partly_included_until: fields.u64()?,
                 expiry_applied_until: fields.u64()?,
@@ -332,9 +340,10 @@ impl<'a> JournalEntry<'a> {
             _ => return None,
         };
 
-        // The remaining bytes are the queue's name. Units and heads (kinds 1 to 4) must have a name.
+        // The remaining bytes are the queue name. Units and heads belong to a queue, so they need a
+        // name.
         let name_bytes = fields.0;
-        let needs_name = kind <= 4;
+        let needs_name = matches!(payload, JournalPayload::Unit(_) | JournalPayload::Head(..));
         if needs_name && name_bytes.is_empty() {
             return None;
         }

@@ -1,5 +1,6 @@
-//! The journal of the light queues: one sequence of entries, in files that are named after their
-//! first position. The newest entries are also kept in memory.
+//! The journal of the light queues: a single sequence of entries that is split into files. Each
+//! file is named after the journal position at which it starts. The newest entries are also kept in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -16,8 +17,9 @@ use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, read_full_at, write_all_at};
 
-/// The number of bytes that stay in memory after they have been written to a file, so that
-/// consumers that keep up need not read from disk. This is enough for about 45,000 messages.
+/// The number of journal bytes that stay in memory after they have been written to a file.
+/// Consumers that are not far behind then need not read from disk. This size is enough for about
+/// 45,000 messages.
 const RETAINED_BYTES: usize = 4 << 20;
 /// The number of bytes that a scan of the journal reads at a time.
 const SCAN_BYTES: usize = 256 << 10;
@@ -27,7 +29,7 @@ pub(super) struct LightQueueJournal {
     pub(super) disk: Arc<dyn Disk>,
     /// A file that has reached this size gets no more entries.
     file_size: u64,
-    /// Locked while files are written, synced, truncated or deleted. Lock it before
+    /// The mutex is held while files are written, synced, truncated or deleted. Lock it before
     /// [`Self::files_by_start_position`] and [`Self::tail`].
     watermarks: Mutex<JournalWatermarks>,
     files_by_start_position: RwLock<BTreeMap<u64, Arc<LongLivedFile>>>,
@@ -60,6 +62,8 @@ impl LightQueueJournal {
     ///
     /// `dir` need not exist: it is created when the first file is written.
     pub(super) fn open(dir: PathBuf, file_size: u64, disk: Arc<dyn Disk>) -> io::Result<Self> {
+        // Each file is named after the journal position at which it starts. So there is a gap if a
+        // file does not start where the previous file ends.
         let mut files = BTreeMap::new();
         let mut previous_end = None;
         for file_start in numbered_files(&dir)? {
@@ -134,8 +138,8 @@ impl LightQueueJournal {
         position
     }
 
-    /// Copies the journal's bytes at `position` from memory into `buffer`, and returns their
-    /// number. Returns `None` if `position` is no longer in memory.
+    /// Copies the journal's bytes at `position` from memory into `buffer`. Returns the number of
+    /// bytes copied, or `None` if `position` is no longer in memory.
     pub(super) fn read_from_memory(&self, position: u64, buffer: &mut [u8]) -> Option<usize> {
         let tail = self.tail.lock();
         let from = usize::try_from(position.checked_sub(tail.start_position)?).ok()?;
@@ -184,8 +188,8 @@ impl LightQueueJournal {
         }
         watermarks.written_position += bytes.len() as u64;
 
-        // Trim the written part of the tail in large steps, because trimming moves all remaining
-        // bytes.
+        // Remove written bytes from the in-memory tail only in large steps, because each removal
+        // moves all the remaining bytes.
         let mut tail = self.tail.lock();
         let excess_len = ((watermarks.written_position - tail.start_position) as usize)
             .saturating_sub(RETAINED_BYTES);
@@ -197,8 +201,8 @@ impl LightQueueJournal {
         Ok(())
     }
 
-    /// Returns the start position and the handle of the file to which the entries from `position`
-    /// on are written. Creates a new file if the last file is full.
+    /// Returns the file to which the entries from `position` on are written, together with the
+    /// journal position at which that file starts. Creates a new file if the last file is full.
     fn file_for(&self, position: u64) -> io::Result<(u64, Arc<LongLivedFile>)> {
         if let Some((base, file)) = self.files_by_start_position.read().last_key_value()
             && position - base < self.file_size
@@ -232,7 +236,8 @@ impl LightQueueJournal {
         let mut watermarks = self.watermarks.lock();
         let files = self.files_by_start_position.read().clone();
 
-        // Go back from the newest file, until the remaining files are all synced already.
+        // Sync the files from the newest to the oldest. Stop at the first file that is already
+        // synced.
         let mut end = watermarks.written_position;
         for (base, file) in files.iter().rev() {
             if end <= watermarks.synced_position {

@@ -1,9 +1,9 @@
 //! Saves and loads the heads of the light queues, and shortens the journal at both ends.
 //!
-//! The file `table` has an entry for each queue, followed by a [`SnapshotCoverage`]. The file is
-//! written page by page while messages arrive, so some heads in it are newer than others. To bring
-//! all heads up to date, the journal is replayed from the position at which it ended before the
-//! first page was written.
+//! The file `table` has an entry with the head of each queue, followed by a [`SnapshotCoverage`].
+//! The file is written page by page while messages arrive, so some heads in the file are newer than
+//! others. Loading the table therefore replays the journal to bring all heads up to date. The
+//! replay starts where the journal ended before the first page was written.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,17 +15,18 @@ use super::entry::{
     SnapshotCoverage, TRAILER,
 };
 use super::journal::scan;
-use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, seek};
+use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, find_unit_in_journal};
 use crate::consume_queue::partition;
 use crate::error::StoreError;
 use crate::fs::disk::{read_full_at, write_all_at};
 
 const TABLE: &str = "table";
 const NEW_TABLE: &str = "table.tmp";
-/// The minimum growth of the journal between two saves of the table. With many queues, the journal
-/// must grow by [`BYTES_PER_QUEUE`] for each queue instead, if that is more. The threshold limits
-/// how much of the journal is replayed at startup. Scaling it with the queues keeps the cost of
-/// saving a large table proportional to the writes.
+/// A periodic save of the table is due once the journal has grown by at least this many bytes. This
+/// threshold limits how much of the journal is replayed at startup.
+///
+/// With many queues, the threshold rises to [`BYTES_PER_QUEUE`] times the number of queues. That
+/// keeps the cost of saving a large table proportional to the amount of data written.
 const MIN_JOURNAL_BYTES: u64 = 32 << 20;
 const BYTES_PER_QUEUE: u64 = 64;
 
@@ -49,9 +50,11 @@ impl LightQueueIndex {
         scan(read, from, visit).map_err(self.journal.error("read"))
     }
 
-    /// Restores the head (the in-memory state) of each light queue: reads the saved table of heads,
-    /// and replays the journal on top of it. If the table or the journal is damaged, starts with an
-    /// empty index instead.
+    /// Restores the in-memory state of the light queues. The state of one queue is its *head*.
+    ///
+    /// Reads the saved heads from a file, the *table*. Then replays the *journal*, which has the
+    /// changes since the table was saved. If the table or the journal is damaged, resets the light
+    /// queues so that recovery rebuilds them from the commit log.
     pub(super) fn load(&self) -> Result<(), StoreError> {
         let mut heads = LightQueueStateTable::default();
 
@@ -64,9 +67,10 @@ impl LightQueueIndex {
             return self.reset_for_rebuild();
         };
 
-        // The heads may point to any journal entry from `expiry_applied_until` on, so the journal
-        // must still reach back that far.
-        if self.journal.start() > coverage.expiry_applied_until || self.journal.is_lost() {
+        // The saved heads point to journal entries, the oldest of which may lie at
+        // `expiry_applied_until`. So the journal must still reach back that far.
+        let lacks_old_entries = self.journal.start() > coverage.expiry_applied_until;
+        if lacks_old_entries || self.journal.is_lost() {
             return self.reset_for_rebuild();
         }
 
@@ -76,12 +80,15 @@ impl LightQueueIndex {
             true // Continue the scan.
         })?;
 
-        // The saved heads may point to journal entries up to `partly_included_until`. If the valid
-        // part of the journal ends earlier, some of those entries are lost.
-        if !(coverage.partly_included_until..=self.journal.end()).contains(&valid_end) {
+        // The newest entries to which the saved heads point may end at `partly_included_until`. So
+        // the valid part of the journal must reach at least that far.
+        let has_all_entries =
+            (coverage.partly_included_until..=self.journal.end()).contains(&valid_end);
+        if !has_all_entries {
             return self.reset_for_rebuild();
         }
 
+        // Install the restored state, and remove any invalid tail from the journal.
         *self.queue_states.lock() = heads;
         *self.snapshot_progress.lock() = SnapshotProgress {
             saved_journal_positions: coverage,
@@ -146,20 +153,33 @@ impl LightQueueIndex {
         self.save(&mut progress, None)
     }
 
-    /// Writes the heads (the in-memory states) of all light queues to a new file, which then
-    /// replaces the saved table.
+    /// Saves the state of all light queues to a file, the *table*. A new table is written first,
+    /// and then replaces the old one.
     ///
-    /// Messages keep arriving while the heads are written. So the table reflects all journal
-    /// entries up to `journal_end_before`, and perhaps some up to `journal_end_after`. The table's
-    /// last entry records both positions.
+    /// The state of one light queue is its *head*. Between two saves, each change of a head is
+    /// appended to the *journal*.
     ///
-    /// A caller that is about to truncate the journal passes the journal's new end as `cut`. Both
-    /// positions are then `cut`.
-    fn save(&self, progress: &mut SnapshotProgress, cut: Option<u64>) -> Result<(), StoreError> {
+    /// Messages keep arriving while the heads are written, so the journal grows from
+    /// `journal_end_before` to `journal_end_after`. The table includes all changes before the first
+    /// position, and perhaps some changes between the two. The table's last entry records both
+    /// positions.
+    ///
+    /// A caller that is about to truncate the journal passes the journal's new end as
+    /// `truncated_journal_end`. That value is then used for both positions.
+    fn save(
+        &self,
+        progress: &mut SnapshotProgress,
+        truncated_journal_end: Option<u64>,
+    ) -> Result<(), StoreError> {
         let journal = &self.journal;
+        // The *log point* is the place in the commit log up to which records have been applied to
+        // the heads.
         let log_point_and_journal_end = || {
             let heads = self.queue_states.lock();
-            (heads.dispatched_until, cut.unwrap_or_else(|| journal.end()))
+            (
+                heads.dispatched_until,
+                truncated_journal_end.unwrap_or_else(|| journal.end()),
+            )
         };
         let (log_point, journal_end_before) = log_point_and_journal_end();
         progress.journal_end_at_last_attempt = journal_end_before;
@@ -240,18 +260,21 @@ impl LightQueueIndex {
             })
     }
 
-    /// Raises the minimum offsets of the light queues after old log files were deleted. `log_min`
-    /// is the new start of the log. Also deletes the journal files in which all entries have
-    /// expired.
+    /// Raises the minimum offsets of the light queues after old commit log files were deleted.
+    /// `log_min` is the new start of the commit log.
+    ///
+    /// The *journal* lists the changes of all light queues, in the order of the commit log. A
+    /// journal entry is *expired* if its record lies before `log_min`, and *live* otherwise. This
+    /// function also deletes the journal files that have only expired entries.
     ///
     /// The cost depends only on the number of deleted messages.
     pub(crate) fn expire(&self, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let journal_end = self.journal.end();
 
-        // The journal has the same order as the log. Scan it from where the previous call stopped,
-        // up to the first live entry, that is, an entry whose record still exists. Each expired
-        // unit raises the minimum offset of its queue.
+        // Scan the journal from where the previous call stopped, up to the first live entry. A
+        // `Unit` entry stands for one message. If such an entry is expired, raise the minimum
+        // offset of the message's queue.
         let mut has_reached_live_entry = false;
         let expired_until =
             self.scan_journal(progress.expired_until_journal_position, |_, entry| {
@@ -261,28 +284,17 @@ impl LightQueueIndex {
                     return false; // Stop the scan.
                 }
                 if let JournalPayload::Unit(unit) = &entry.payload {
-                    self.queue_states
-                        .lock()
-                        .update(entry.queue_name, |queue_state| {
-                            // If the queue was removed or restarted after this unit, the unit no longer
-                            // belongs to the queue.
-                            if queue_state.min_phy_offset <= record_position {
-                                queue_state.min_offset = queue_state
-                                    .min_offset
-                                    .max(unit.queue_offset + 1)
-                                    .min(queue_state.max_offset);
-                            }
-                        });
+                    self.expire_unit(entry.queue_name, unit.queue_offset, record_position);
                 }
-                true
+                true // Continue the scan.
             })?;
         progress.expired_until_journal_position = expired_until;
 
-        // Save the table of queue states before deleting journal files, because the previously
-        // saved table may still need those files.
+        // The *table* is a file with the saved states of the queues. The last saved table may still
+        // refer to expired journal files, so save a new table before deleting these files.
         if self.journal.has_file_below(expired_until) {
-            let journal_cut = None;
-            self.save(&mut progress, journal_cut)?;
+            let truncated_journal_end = None;
+            self.save(&mut progress, truncated_journal_end)?;
             self.journal.remove_below(expired_until)?;
         }
 
@@ -294,6 +306,21 @@ impl LightQueueIndex {
         Ok(())
     }
 
+    /// Marks the unit at `queue_offset` as expired, by raising the queue's minimum offset past that
+    /// unit. `record_position` is the log position of the unit's record.
+    fn expire_unit(&self, queue_name: &str, queue_offset: i64, record_position: u64) {
+        self.queue_states.lock().update(queue_name, |queue_state| {
+            // If the queue was removed or restarted after this unit, the unit no longer belongs to
+            // the queue.
+            if queue_state.min_phy_offset <= record_position {
+                queue_state.min_offset = queue_state
+                    .min_offset
+                    .max(queue_offset + 1)
+                    .min(queue_state.max_offset);
+            }
+        });
+    }
+
     fn damaged(&self, position: u64) -> StoreError {
         StoreError::Damaged(format!(
             "the index of the light queues is damaged at {position}: stop the broker and delete {}",
@@ -301,56 +328,69 @@ impl LightQueueIndex {
         ))
     }
 
-    /// Rolls the index back for a log that is truncated at `position`: undoes the journal entries
-    /// of the records from `position` on, and removes these entries. `log_min` is the start of the
-    /// log.
+    /// Rolls the index back after the log is truncated at `position`. The journal entries of the
+    /// records from `position` on are undone and then removed. `log_min` is the start of the log.
     ///
     /// The caller must ensure that nothing is added to the index during this call.
     pub(crate) fn truncate_to(&self, position: u64, log_min: u64) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let truncation_point = CommitLogPoint::before(position);
         if self.queue_states.lock().dispatched_until > truncation_point {
-            // Undo the entries, newest first.
-            let mut new_journal_end = self.journal.end();
-            while let Some(undone_entry_start) =
-                self.undo_last(new_journal_end, truncation_point, log_min)?
-            {
-                new_journal_end = undone_entry_start;
-            }
+            let new_journal_end = self.undo_entries_after(truncation_point, log_min)?;
             self.queue_states.lock().dispatched_until = truncation_point;
-
-            progress.expired_until_journal_position =
-                progress.expired_until_journal_position.min(new_journal_end);
-            progress.journal_end_at_last_attempt =
-                progress.journal_end_at_last_attempt.min(new_journal_end);
-
-            // If the saved table of heads may reflect entries that were undone, save a new table
-            // before the journal is truncated.
-            if new_journal_end < progress.saved_journal_positions.partly_included_until {
-                match retry_on_shortage(|| self.save(&mut progress, Some(new_journal_end))) {
-                    // There is no space for a new table. The saved table is wrong now, so delete
-                    // it. The next startup may then have to rebuild the index.
-                    Err(error) if error.is_disk_full() => self.remove_table(&mut progress)?,
-                    other => other?,
-                }
-            }
-
-            self.journal.cut(new_journal_end)?;
+            self.truncate_journal(&mut progress, new_journal_end)?;
 
             // Append a progress entry, which records how far the index now covers the log. Without
-            // it, the journal's last entry could be older than the start of the log, which would
-            // look like lost entries.
+            // this entry, the journal's last entry could refer to a position before the start of
+            // the log. The journal would then look as if it had lost entries.
             self.append_progress(truncation_point);
-
-            // If the disk is full, the progress entry stays in memory until a later write.
             match retry_on_shortage(|| self.journal.write()) {
+                Ok(()) => self.journal.sync()?,
+                // The progress entry stays in memory until a later write.
                 Err(error) if error.is_disk_full() => {}
-                result => result.and_then(|()| self.journal.sync())?,
+                Err(error) => return Err(error),
             }
         }
 
-        self.sync_next_offsets();
+        self.reset_next_append_offsets();
         Ok(())
+    }
+
+    /// Undoes the journal entries after `kept_until`, newest first. Returns the journal position at
+    /// which the remaining entries end.
+    fn undo_entries_after(
+        &self,
+        kept_until: CommitLogPoint,
+        log_min: u64,
+    ) -> Result<u64, StoreError> {
+        let mut end = self.journal.end();
+        while let Some(undone_entry_start) = self.undo_last(end, kept_until, log_min)? {
+            end = undone_entry_start;
+        }
+        Ok(end)
+    }
+
+    /// Removes the journal entries from `new_end` on, which the caller has undone.
+    fn truncate_journal(
+        &self,
+        progress: &mut SnapshotProgress,
+        new_end: u64,
+    ) -> Result<(), StoreError> {
+        progress.expired_until_journal_position =
+            progress.expired_until_journal_position.min(new_end);
+        progress.journal_end_at_last_attempt = progress.journal_end_at_last_attempt.min(new_end);
+
+        // If the saved table of heads may reflect entries that were undone, save a new table first.
+        if new_end < progress.saved_journal_positions.partly_included_until {
+            match retry_on_shortage(|| self.save(progress, Some(new_end))) {
+                Ok(()) => {}
+                // There is no space for a new table. The saved table is wrong now, so delete it.
+                // The next startup may then have to rebuild the index.
+                Err(error) if error.is_disk_full() => self.remove_table(progress)?,
+                Err(error) => return Err(error),
+            }
+        }
+        self.journal.cut(new_end)
     }
 
     fn remove_table(&self, progress: &mut SnapshotProgress) -> Result<(), StoreError> {
@@ -361,12 +401,15 @@ impl LightQueueIndex {
         synced.map_err(self.journal.sync_error())
     }
 
-    /// Undoes the journal entry that ends at the journal position `end`, and returns the position
-    /// at which the entry starts. `log_min` is the start of the commit log.
+    /// Undoes one entry of the *journal*, which lists the changes of the light queues. When the
+    /// commit log is truncated, the caller undoes the journal in this way, newest entry first.
     ///
-    /// Returns `None` if there is nothing more to undo: either the journal has no entry left, or
-    /// the entry belongs to the part of the commit log that is kept (up to and including
-    /// `kept_until`).
+    /// `end` is the journal position at which the entry ends. `kept_until` is the last point of the
+    /// commit log that the truncation keeps. `log_min` is the start of the commit log.
+    ///
+    /// Returns the journal position at which the undone entry starts. Returns `None` without
+    /// undoing anything if the journal has no entry left, or if the entry belongs to the kept part
+    /// of the commit log.
     fn undo_last(
         &self,
         end: u64,
@@ -397,6 +440,8 @@ impl LightQueueIndex {
             return Ok(None);
         }
 
+        // A `Unit` entry added one message to a queue. A `Head` entry replaced the queue's whole
+        // state (its *head*). The other entries changed no queue.
         match entry.payload {
             JournalPayload::Unit(unit) => self.undo_unit(entry.queue_name, unit)?,
             JournalPayload::Head(_, former_head) => {
@@ -426,7 +471,8 @@ impl LightQueueIndex {
         Ok(())
     }
 
-    /// Gives `queue` back its `former` head, which a journal entry had replaced.
+    /// Restores `former` as the head of `queue`. This undoes the journal entry that had replaced
+    /// that head.
     fn restore_head(
         &self,
         queue: &str,
@@ -448,9 +494,9 @@ impl LightQueueIndex {
         Ok(())
     }
 
-    /// Finds the unit at the queue offset `target`. The search goes backwards from the later offset
-    /// `from`, whose links are given in `links`. Returns `None` if the unit has expired or is
-    /// damaged.
+    /// Finds the unit at the queue offset `target`. The search follows the skip list backwards from
+    /// the later offset `from`. `links` are the skip list links at `from`. Returns `None` if the
+    /// unit has expired or is damaged.
     fn find_unit(
         &self,
         queue: &str,
@@ -459,13 +505,14 @@ impl LightQueueIndex {
         target: i64,
     ) -> Result<Option<(CommitLogPoint, LightQueueUnit)>, StoreError> {
         let read = |position, buffer: &mut [u8]| self.journal.read(position, buffer);
-        match seek(&read, queue, (from, links), target) {
+        match find_unit_in_journal(&read, queue, from, links, target) {
             Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(None),
             result => result.map(Some).map_err(self.journal.error("read")),
         }
     }
 
-    /// Removes all queues and files. Nothing may be appended or pushed meanwhile.
+    /// Removes all light queues and their files. During this call, no record may be appended to the
+    /// log, and no unit may be pushed to the index.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let mut heads = self.queue_states.lock();
@@ -484,7 +531,7 @@ impl LightQueueIndex {
         }
         drop(heads);
 
-        self.sync_next_offsets();
+        self.reset_next_append_offsets();
         *progress = SnapshotProgress::default();
         self.journal.clear()
     }

@@ -24,8 +24,8 @@ pub(super) enum GroupSendState {
     /// The group accepts no messages yet, but it will accept them later without any change to the
     /// spec.
     Pending,
-    /// The group accepts no messages. It has an ignored pod, so restarts in other groups do not
-    /// wait for it.
+    /// The group accepts no messages, and the user has marked one of its pods as ignored. So
+    /// restarts in other groups do not wait for this group.
     Ignored,
     /// The group is fenced or being removed.
     Closed,
@@ -37,9 +37,9 @@ pub(in crate::plan) fn may_accept_messages(cluster: &ValidatedClusterSpec, group
     let broker = &cluster.broker;
 
     // At least one candidate for master must be unfenced. If the master is elected, every broker of
-    // the group is a candidate. Otherwise only the first broker is. While failover is being turned
-    // off, the first broker is also the only candidate, because it becomes the master even if it is
-    // fenced.
+    // the group is a candidate. With fixed roles, only the first broker is a candidate. The same
+    // holds while failover is being turned off, because the first broker then becomes the master
+    // even if it is fenced.
     let keeps_elections = cluster.mode == ClusterMode::DLedger || cluster.failover.is_wanted();
     let candidate_count = if cluster.elects_master(group) && keeps_elections {
         broker.replicas_per_group
@@ -111,9 +111,9 @@ impl SafetyGate<'_> {
     }
 
     /// Returns a pending group that must start accepting messages before `group` may stop accepting
-    /// them. See [`Self::needed_group`].
-    fn awaited_group(&self, group: i32) -> Option<i32> {
-        self.needed_group(group, GroupSendState::Pending)
+    /// them. See [`Self::needed_replacement_group`].
+    fn pending_replacement_group(&self, group: i32) -> Option<i32> {
+        self.needed_replacement_group(group, GroupSendState::Pending)
     }
 
     /// Returns a group in `state` that is needed to replace the queues of `group`. Groups that are
@@ -121,7 +121,7 @@ impl SafetyGate<'_> {
     ///
     /// Returns `None` if no other group is in that state, or if writable groups already serve all
     /// topics of `group`.
-    fn needed_group(&self, group: i32, state: GroupSendState) -> Option<i32> {
+    fn needed_replacement_group(&self, group: i32, state: GroupSendState) -> Option<i32> {
         let candidate = self
             .groups_in(state)
             .filter(|other| *other != group)
@@ -143,7 +143,7 @@ impl SafetyGate<'_> {
     ///
     /// The restart waits only if another group is about to provide writable queues. If there is no
     /// such group, waiting would not help, so the restart is allowed.
-    pub(super) fn restart_keeps_queues(
+    pub(super) fn check_restart_keeps_writable_queues(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
@@ -152,40 +152,42 @@ impl SafetyGate<'_> {
             return Ok(());
         };
 
-        // Two kinds of restart interrupt the group's producers. The first is the restart of a
-        // master with a fixed role, because no other broker takes over.
+        // The restart takes writable queues away in three cases. First, the pod is a master with a
+        // fixed role, so no other broker takes over.
         let is_fixed_master =
             !self.cluster.elects_master(desired.group) && group.master.as_ref() == Some(&pod.name);
 
-        // The second is the restart of an in-sync broker in synchronous mode, because the master
-        // rejects messages while its slave is down.
+        // Second, the pod is an in-sync broker in synchronous mode, in which the master rejects
+        // messages while its slave is down.
         let is_synchronous_replica = self.cluster.mode == ClusterMode::MasterSlaveSync
             && pod.ready
             && group
                 .broker(desired.ordinal)
                 .is_some_and(|b| b.in_sync == Some(true));
 
-        let interrupts_producers =
+        // Both cases matter only if the group accepts messages now.
+        let stops_writable_group =
             (is_fixed_master || is_synchronous_replica) && group.accepts_messages(self.observed);
 
-        // A master that is still registering is not ready, but already serves the producers that
-        // have its route. So its restart is not harmless either.
-        if !interrupts_producers && !self.is_registering(pod) {
+        // Third, the pod is a master that is not ready only because it is still registering. Such a
+        // master already serves the producers that have its route.
+        let takes_queues_away = stops_writable_group || self.is_registering(pod);
+        if !takes_queues_away {
             return Ok(());
         }
 
-        match self.awaited_group(desired.group) {
-            Some(awaited_group) => StepRisk::LastWritableQueue.waits(format!(
+        match self.pending_replacement_group(desired.group) {
+            Some(replacement) => StepRisk::LastWritableQueue.block_for_now(format!(
                 "{} is restarted when {} takes messages",
                 pod.name,
-                self.name(awaited_group)
+                self.name(replacement)
             )),
             None => Ok(()),
         }
     }
 
-    /// Whether `pod` is a master whose only reason for not being ready is that it has not
-    /// registered with a name server yet.
+    /// Whether `pod` is a master that is unready only because it has not registered with a name
+    /// server yet.
     ///
     /// A master with a fixed role is not ready until it has registered with a name server.
     /// Meanwhile, it serves the clients that still have a route to it. After the master or a name
@@ -213,7 +215,7 @@ impl SafetyGate<'_> {
     /// Checks that a restart does not stop a slave from which consumers are reading. With fixed
     /// roles, a slave still serves consumers while its master is down, although the slave's pod is
     /// not ready.
-    pub(super) fn keeps_readable_queues(
+    pub(super) fn check_keeps_readable_queues(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
@@ -233,7 +235,7 @@ impl SafetyGate<'_> {
         if !serves_consumers || self.observed.pod(&master).is_some_and(|pod| pod.ignored) {
             return Ok(());
         }
-        StepRisk::LastReadableQueue.waits(format!(
+        StepRisk::LastReadableQueue.block_for_now(format!(
             "{} serves the consumers until {master} is ready",
             pod.name
         ))
@@ -242,84 +244,78 @@ impl SafetyGate<'_> {
     /// Checks that the broker `pod` may stop accepting messages without interrupting producers
     /// unnecessarily. `restarts` are the restarts that are planned in the same reconcile.
     ///
-    /// Only a master ever has to wait. It waits until it has handed its role to a successor, until
-    /// another group accepts messages, or until a pod of another group has restarted.
-    pub(super) fn fence_keeps_queues(
+    /// Only a master ever has to wait. Depending on the situation, the master waits until it has
+    /// handed its role to a successor, until another group accepts messages, or until a pod of
+    /// another group has restarted.
+    pub(super) fn check_fence_keeps_writable_queues(
         &self,
         pod: &str,
         restarts: &[PodRestart],
     ) -> Result<(), StepBlocker> {
         let group = names::group_of(pod).and_then(|group| self.group(group));
-
-        // While no name server responds, no broker is ready, so `group.master` is `None`. But
-        // clients keep their routes and still send to the master. So a broker that reports the
-        // master role itself also counts as the master.
-        let has_pod_as_master = |group: &&ObservedBrokerGroup| {
-            let has_master_role = group.brokers.iter().any(|broker| {
-                broker.pod == pod
-                    && broker.role == Some(BrokerStatusRole::Master)
-                    && broker.in_sync == Some(true)
-            });
-            has_master_role || group.master.as_deref() == Some(pod)
-        };
-        let Some(group) = group.filter(has_pod_as_master) else {
+        let Some(group) = group.filter(|group| serves_as_master(group, pod)) else {
             return Ok(());
         };
 
-        // A master that the spec fences hands its role to another broker, if its group can hold an
-        // election and has a successor.
+        let restart_in_other_group = restarts.iter().find(|restart| {
+            names::group_of(&restart.pod).is_some_and(|other| other != group.group)
+        });
+
+        // Find the event that the master has to wait for. The text completes the message below.
+        let awaited_event = if self.will_hand_over(group, pod) {
+            "it has handed over".to_owned()
+        } else if let Some(other) = self.pending_replacement_group(group.group) {
+            format!("{} takes messages", self.name(other))
+        } else if let Some(restart) = restart_in_other_group {
+            // The planned restart may stop the other group from accepting messages. So wait for the
+            // next reconcile, which sees whether the other group still accepts them.
+            format!("{} is restarted", restart.pod)
+        } else {
+            return Ok(());
+        };
+        StepRisk::LastWritableQueue
+            .block_for_now(format!("{pod} stops taking messages when {awaited_event}"))
+    }
+
+    /// Whether the master `pod` will hand its role to another broker. This requires that the spec
+    /// fences `pod`, that the group can hold an election, and that the group has a successor for
+    /// `pod`.
+    fn will_hand_over(&self, group: &ObservedBrokerGroup, pod: &str) -> bool {
         let has_controller = group
             .failover
             .as_ref()
             .is_some_and(|failover| failover.has_controller);
         let can_elect =
             group.raft.is_some() || (self.cluster.failover.is_wanted() && has_controller);
-        let hands_over = can_elect
+        can_elect
             && self.cluster.broker.fenced.contains(pod)
-            && failover::successor(self.cluster, self.observed, group).is_some();
-        let restart_in_other_group = restarts.iter().find(|restart| {
-            names::group_of(&restart.pod).is_some_and(|other| other != group.group)
-        });
-
-        // Find the event that the master has to wait for. The text completes the message below.
-        let awaited_event = if hands_over {
-            "it has handed over".to_owned()
-        } else if let Some(other) = self.awaited_group(group.group) {
-            format!("{} takes messages", self.name(other))
-        } else if let Some(restart) = restart_in_other_group {
-            // That restart may stop the other group from accepting messages. The next reconcile
-            // will see whether it has.
-            format!("{} is restarted", restart.pod)
-        } else {
-            return Ok(());
-        };
-        StepRisk::LastWritableQueue
-            .waits(format!("{pod} stops taking messages when {awaited_event}"))
+            && failover::successor(self.cluster, self.observed, group).is_some()
     }
 
     /// Checks that `group` can be closed, that is, stop accepting messages permanently before its
     /// removal.
     ///
     /// Every topic must keep a writable queue, and the clients of every listener must be able to
-    /// reach such a queue. The group's master must also be registered, so that its ordered topics
-    /// are known.
-    pub(super) fn close_keeps_queues(&self, group: i32) -> Result<(), StepBlocker> {
+    /// reach such a queue. The group's master must also be registered with a name server.
+    pub(super) fn check_close_keeps_writable_queues(&self, group: i32) -> Result<(), StepBlocker> {
         let remaining_groups = &self.cluster.broker.desired_groups;
 
-        // A master that is still copying its log back from a slave does not know its ordered topics
-        // yet. The check that protects the order of messages would miss these topics. So wait until
-        // the master registers, which it does only when the copy is complete.
-        let master = self
-            .inventories()
-            .get(&group)
-            .and_then(|(pod, _)| self.observed.pod(pod));
+        // Wait until the master has registered, unless the user has marked its pod as ignored. An
+        // unregistered master may still be copying its log back from a slave, so its list of
+        // ordered topics may be incomplete. The gate needs the complete list to decide whether
+        // closing the group's queues would reorder messages.
         let is_registered =
             |pod: &ObservedPod| pod.server.as_ref().is_some_and(|server| server.registered);
-        if let Some(master) = master.filter(|pod| !is_registered(pod) && !pod.ignored) {
-            return StepRisk::KeyOrder.waits(format!("{} is not registered", master.name));
+        if let Some((master_name, _)) = self.inventories().get(&group)
+            && let Some(master) = self.observed.pod(master_name)
+            && !master.ignored
+            && !is_registered(master)
+        {
+            return StepRisk::KeyOrder.block_for_now(format!("{} is not registered", master.name));
         }
 
-        // A group that is fenced accepts no messages already, so it has no writable queues to lose.
+        // A group is *fenced* if the spec has already stopped it from accepting messages. Such a
+        // group has no writable queues to lose.
         if !may_accept_messages(self.cluster, group) {
             return Ok(());
         }
@@ -335,21 +331,25 @@ impl SafetyGate<'_> {
         }
 
         // Wait if a remaining group is needed to replace the queues of `group`, but accepts no
-        // messages yet. A restart would wait only for `Pending` groups. Closing is permanent, so it
-        // also waits for `Ignored` groups.
-        let states = [GroupSendState::Pending, GroupSendState::Ignored].into_iter();
-        let mut needed_groups = states.filter_map(|state| self.needed_group(group, state));
-        match needed_groups.find(|other| remaining_groups.contains(other)) {
+        // messages yet. There are two such states:
+        // - `Pending`: the group will start to accept messages by itself.
+        // - `Ignored`: the user has marked one of the group's pods as ignored. A restart would not
+        //   wait for such a group, but closing does, because closing is permanent.
+        let awaited_replacement = [GroupSendState::Pending, GroupSendState::Ignored]
+            .into_iter()
+            .filter_map(|state| self.needed_replacement_group(group, state))
+            .find(|other| remaining_groups.contains(other));
+        match awaited_replacement {
             Some(other) => StepRisk::LastWritableQueue
-                .waits(format!("{} takes no messages yet", self.name(other))),
-            None => self.close_keeps_listeners(group),
+                .block_for_now(format!("{} takes no messages yet", self.name(other))),
+            None => self.check_close_keeps_listeners(group),
         }
     }
 
-    /// Checks that `group` can be closed without cutting off the clients of a listener. Each
-    /// listener through which clients reach `group` must also let them reach the masters of the
-    /// remaining groups.
-    fn close_keeps_listeners(&self, group: i32) -> Result<(), StepBlocker> {
+    /// Checks that `group` can be closed without cutting off the clients of a listener. If clients
+    /// reach `group` through a listener, they must also be able to reach the masters of the
+    /// remaining groups through that listener.
+    fn check_close_keeps_listeners(&self, group: i32) -> Result<(), StepBlocker> {
         let staying_groups = &self.cluster.broker.desired_groups;
         for (listener, addresses) in &self.observed.listeners {
             let reaches_group = addresses
@@ -362,7 +362,7 @@ impl SafetyGate<'_> {
                 .find(|pod| !addresses.brokers.contains_key(*pod));
 
             if reaches_group && let Some(master) = unreachable_master {
-                return StepRisk::LastWritableQueue.waits(format!(
+                return StepRisk::LastWritableQueue.block_for_now(format!(
                     "{master} has no address of the listener {listener} yet"
                 ));
             }
@@ -370,12 +370,12 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Checks that each topic keeps a writable queue if `group` is interrupted together with the
-    /// `interrupted` groups.
+    /// Checks that each topic keeps a writable queue if `group` stops accepting messages for a
+    /// restart. The `interrupted` groups have already stopped accepting messages.
     ///
     /// A topic that exists in only one group is exempt, because every order of restarts interrupts
     /// that topic.
-    pub(super) fn keeps_shared_topics(
+    pub(super) fn check_keeps_shared_topics(
         &self,
         group: i32,
         interrupted: &[i32],
@@ -389,18 +389,19 @@ impl SafetyGate<'_> {
         let inventories = self.inventories();
         let mut groups = self.cluster.broker.groups.keys();
         if let Some(silent_group) = groups.find(|other| !inventories.contains_key(other)) {
-            return StepRisk::LastWritableQueue.waits(self.no_answer(*silent_group));
+            return StepRisk::LastWritableQueue.block_for_now(self.no_answer(*silent_group));
         }
 
         // Look for a shared topic for which `group` has the last writable queues: other groups
         // serve the topic too, but all of them are interrupted already.
         let has_last_queues = |topic: &&String| {
             let mut others = self.other_groups_serving(topic, group).peekable();
-            others.peek().is_some() && others.all(|other| interrupted.contains(&other))
+            let is_shared = others.peek().is_some();
+            is_shared && others.all(|other| interrupted.contains(&other))
         };
         let mut topics = self.writable_topics(group).into_iter().flatten();
         match topics.find(has_last_queues) {
-            Some(topic) => StepRisk::LastWritableQueue.waits(format!(
+            Some(topic) => StepRisk::LastWritableQueue.block_for_now(format!(
                 "{} has the last queues of {topic}",
                 self.name(group)
             )),
@@ -408,14 +409,14 @@ impl SafetyGate<'_> {
         }
     }
 
-    /// Checks that the group of a broker can still elect a master after the broker stops.
+    /// Checks that the group of the broker `pod` can still elect a master after that broker stops.
     ///
     /// - A dledger group must keep a majority of members that are up and caught up. A member that
     ///   is down or lagging does not count towards that majority, so it may restart at any time.
     /// - In a group with failover, the master must reach the controller, which runs in the name
     ///   servers. Without the controller, a stopped master is not replaced, and a running master
     ///   keeps waiting for a stopped slave.
-    pub(super) fn keeps_quorum(
+    pub(super) fn check_keeps_quorum(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
@@ -426,43 +427,46 @@ impl SafetyGate<'_> {
 
         let group_name = &group.name;
         let member_id = names::member_id(desired.ordinal);
-
-        // `wait_reason` is `None` if the broker may stop.
-        let wait_reason = match (&group.raft, &group.failover) {
-            // A dledger group with a leader.
-            (Some(raft), _) => {
-                let (remaining, quorum) = raft.quorum_without(&member_id);
-                (raft.active.contains(&member_id) && remaining < quorum).then(|| {
-                    format!(
-                        "{remaining} of the {} members of {group_name} would be up and caught up without it, and {quorum} are needed",
-                        raft.voters.len()
-                    )
-                })
-            }
-            // A group with failover.
-            (None, Some(failover)) => (pod.ready && !failover.has_controller)
-                .then(|| format!("{group_name} has no master that reaches a majority of the name servers")),
-            // Either a dledger group without a leader, whose quorum is unknown, or a group with
-            // fixed roles, which needs no quorum.
-            (None, None) => (pod.ready && self.cluster.mode == ClusterMode::DLedger).then(|| {
-                let member_count = group.brokers.len();
-                format!(
-                    "without an answer from the leader of {group_name} it is unknown how many of its {member_count} members are up and caught up, and {} are needed",
-                    ObservedRaftGroup::quorum(member_count)
-                )
-            }),
+        let wait = |wait_reason: String| {
+            StepRisk::Quorum.block_for_now(format!("{} is not restarted: {wait_reason}", pod.name))
         };
 
-        wait_reason.map_or(Ok(()), |wait_reason| {
-            StepRisk::Quorum.waits(format!("{} is not restarted: {wait_reason}", pod.name))
-        })
+        if let Some(raft) = &group.raft {
+            // A dledger group with a leader. `raft.active` lists the members that are up and caught
+            // up, and `remaining` counts them without this member.
+            let (remaining, quorum) = raft.quorum_without(&member_id);
+            if raft.active.contains(&member_id) && remaining < quorum {
+                return wait(format!(
+                    "{remaining} of the {} members of {group_name} would be up and caught up without it, and {quorum} are needed",
+                    raft.voters.len()
+                ));
+            }
+        } else if let Some(failover) = &group.failover {
+            // A group with failover. A pod that is not ready may restart in any case.
+            if pod.ready && !failover.has_controller {
+                return wait(format!(
+                    "{group_name} has no master that reaches a majority of the name servers"
+                ));
+            }
+        } else if self.cluster.mode == ClusterMode::DLedger && pod.ready {
+            // A dledger group without a leader, whose quorum is unknown.
+            let member_count = group.brokers.len();
+            return wait(format!(
+                "without an answer from the leader of {group_name} it is unknown how many of its {member_count} members are up and caught up, and {} are needed",
+                ObservedRaftGroup::quorum(member_count)
+            ));
+        }
+        Ok(())
     }
 
     /// Checks that every restarted name server has rejoined the controller. Checking readiness is
     /// not enough, because a name server becomes ready before it has rejoined.
     ///
     /// The `outdated` name servers are exempt, because they may not host a controller yet.
-    pub(super) fn keeps_controller(&self, outdated: &[OutdatedPod]) -> Result<(), StepBlocker> {
+    pub(super) fn check_keeps_controller(
+        &self,
+        outdated: &[OutdatedPod],
+    ) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
 
@@ -479,25 +483,43 @@ impl SafetyGate<'_> {
             .filter(|pod| pod.password_rotation.is_some() == joined_pod.password_rotation.is_some())
             .find(|pod| pod.server.as_ref().is_none_or(|s| s.controller.is_none()));
         unjoined_pod.map_or(Ok(()), |pod| {
-            StepRisk::Quorum.waits(format!("{} has not joined the controller yet", pod.name))
+            StepRisk::Quorum
+                .block_for_now(format!("{} has not joined the controller yet", pod.name))
         })
     }
 }
 
 /// Checks that a dledger group still has a majority of members that are up and caught up after the
 /// member `id` is removed.
-pub(super) fn can_spare_member(group: &ObservedBrokerGroup, id: &str) -> Result<(), StepBlocker> {
+pub(super) fn check_can_spare_member(
+    group: &ObservedBrokerGroup,
+    id: &str,
+) -> Result<(), StepBlocker> {
     let name = &group.name;
     let Some(raft) = &group.raft else {
-        return StepRisk::Quorum.waits(format!("{name} has no leader"));
+        return StepRisk::Quorum.block_for_now(format!("{name} has no leader"));
     };
 
     let (remaining, quorum) = raft.quorum_after_removal(id);
     if remaining >= quorum {
         return Ok(());
     }
-    StepRisk::Quorum.waits(format!(
+    StepRisk::Quorum.block_for_now(format!(
         "{id} of {name} is not removed: {remaining} of the {} other members are up and caught up, and {quorum} are needed",
         raft.voters.iter().filter(|voter| *voter != id).count()
     ))
+}
+
+/// Whether clients send their messages for `group` to the broker `pod`.
+///
+/// While no name server responds, no broker is ready, so `group.master` is `None`. But clients keep
+/// their routes and still send to the master. So a broker that reports the master role itself also
+/// counts as the master.
+fn serves_as_master(group: &ObservedBrokerGroup, pod: &str) -> bool {
+    let reports_master_role = group.brokers.iter().any(|broker| {
+        broker.pod == pod
+            && broker.role == Some(BrokerStatusRole::Master)
+            && broker.in_sync == Some(true)
+    });
+    reports_master_role || group.master.as_deref() == Some(pod)
 }

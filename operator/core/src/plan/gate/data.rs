@@ -1,5 +1,6 @@
 //! The safety gate's rules that protect data. The operator never deletes data that is still needed.
-//! It also never bases a deletion on a stale report, or on a report about another object.
+//! The operator also never bases a deletion on a stale report, or on a report about a different
+//! object than the one to be deleted.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::api::{BrokerStatusRole, VolumeRetentionPolicy};
@@ -21,63 +22,70 @@ fn claim_deletion_message(pod: &str) -> String {
     format!("the claim {CLAIM}-{pod} is being deleted")
 }
 
-/// Checks that the brokers with these ordinals have caught up. The reason in the error is worded as
-/// a condition to wait for, as in [`SafetyGate::can_spare_slave`].
+/// Checks that the brokers with these ordinals have caught up with their master. The reason in the
+/// error is worded as a condition to wait for, such as "POD has caught up". See
+/// [`SafetyGate::check_can_spare_slave`].
 fn have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
     match group.first_lagging_pod(ordinals) {
-        Some(lagging_pod) => StepRisk::LastCopy.waits(format!("{lagging_pod} has caught up")),
+        Some(lagging_pod) => {
+            StepRisk::LastCopy.block_for_now(format!("{lagging_pod} has caught up"))
+        }
         None => Ok(()),
     }
 }
 
 impl SafetyGate<'_> {
-    /// Checks that a group is drained: none of its brokers accepts messages, no message has arrived
-    /// for a while, and all messages have been consumed.
+    /// Checks that a broker group is *drained*: none of its brokers accepts messages, no message
+    /// has arrived for a while, and all messages have been consumed.
     ///
-    /// The number of unread messages comes from the group's master. That number is trusted only if
-    /// no slave has messages that the master lacks, and if the master knows all consumer groups
-    /// that read its topics.
-    pub(super) fn is_drained(&self, group: i32) -> Result<(), StepBlocker> {
+    /// The number of unread messages comes from the group's master. That number is trusted only on
+    /// two conditions: no slave has messages that the master lacks, and the master knows all
+    /// consumer groups that read its topics.
+    ///
+    /// A failed check returns the `StepRisk` that blocks the step. `LastCopy` is the risk of losing
+    /// the only copy of a message.
+    pub(super) fn check_is_drained(&self, group: i32) -> Result<(), StepBlocker> {
         let is_writable_member = |pod: &&ObservedPod| {
             let accepts_messages = pod.server.as_ref().is_some_and(|server| {
-                server
-                    .values
-                    .get(PERMISSION)
-                    .is_none_or(|permission| permission != PERM_READ_ONLY)
+                let permission = server.values.get(PERMISSION);
+                let is_read_only =
+                    permission.is_some_and(|permission| permission == PERM_READ_ONLY);
+                !is_read_only
             });
             names::group_of(&pod.name) == Some(group) && accepts_messages
         };
         if let Some(writable_pod) = self.observed.pods.iter().find(is_writable_member) {
-            return StepRisk::LastCopy.waits(format!("{} still takes messages", writable_pod.name));
+            return StepRisk::LastCopy
+                .block_for_now(format!("{} still takes messages", writable_pod.name));
         }
 
         if let Some(slave) = self.diverged_slave(group) {
-            return StepRisk::LastCopy.waits(format!(
+            return StepRisk::LastCopy.block_for_now(format!(
                 "{slave} is not in sync, and may have messages that its master lacks"
             ));
         }
         let unknown_consumer_groups =
             readers::missing_readers_of_group(self.cluster, self.inventories(), group);
         if !unknown_consumer_groups.is_empty() {
-            return StepRisk::LastCopy.waits(format!(
+            return StepRisk::LastCopy.block_for_now(format!(
                 "{} does not know all consumer groups that read its topics yet",
                 self.name(group)
             ));
         }
 
         match remaining_backlog(self.cluster, self.observed, group) {
-            None => StepRisk::LastCopy.waits(format!(
+            None => StepRisk::LastCopy.block_for_now(format!(
                 "the master of {} does not report its unread messages",
                 self.name(group)
             )),
             Some(backlog) if backlog.is_quiet() && backlog.messages() == 0 => Ok(()),
-            Some(_) => StepRisk::UnreadMessages.waits("it may have unread messages"),
+            Some(_) => StepRisk::UnreadMessages.block_for_now("it may have unread messages"),
         }
     }
 
-    /// Returns the pod of a slave that may have messages which its fixed-role master lacks. That
-    /// happens when the master starts a new log on an empty volume, and its slaves refuse to follow
-    /// it.
+    /// In a group with fixed roles, returns the pod of a slave that may have messages which the
+    /// master lacks. A slave diverges like this when the master starts a new log on an empty
+    /// volume, and the slave refuses to replicate the new log.
     fn diverged_slave(&self, group: i32) -> Option<&str> {
         if self.cluster.elects_master(group) {
             return None;
@@ -94,7 +102,7 @@ impl SafetyGate<'_> {
 
     /// Checks that a group has never accepted messages. If the group's master is running, it must
     /// also report that it has no messages.
-    pub(super) fn was_never_open(&self, group: i32) -> Result<(), StepBlocker> {
+    pub(super) fn check_was_never_open(&self, group: i32) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
         if recorded_close_reason(cluster, observed, group) == Some(BrokerGroupCloseReason::New)
@@ -103,12 +111,12 @@ impl SafetyGate<'_> {
         {
             return Ok(());
         }
-        StepRisk::UnreadMessages.waits("it may have unread messages")
+        StepRisk::UnreadMessages.block_for_now("it may have unread messages")
     }
 
-    /// Checks that the user has declared the group lost during its current outage, and that the
-    /// group's master has been absent for longer than a restart takes.
-    pub(super) fn is_given_up(&self, group: i32) -> Result<(), StepBlocker> {
+    /// Checks that the user has declared the broker group lost during the group's current outage.
+    /// Also checks that the group's master has been absent for longer than a restart takes.
+    pub(super) fn check_is_given_up(&self, group: i32) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
         let is_gone = lost::absent_since(cluster, observed, group).is_some_and(|since| {
@@ -117,7 +125,7 @@ impl SafetyGate<'_> {
         if is_gone && lost::entry(cluster, observed, group) == LostBrokerGroupEntry::Current {
             return Ok(());
         }
-        StepRisk::UnreadMessages.waits("it has not been declared lost")
+        StepRisk::UnreadMessages.block_for_now("it has not been declared lost")
     }
 
     /// Checks that the broker with the highest ordinal can be removed from a group. The remaining
@@ -125,9 +133,12 @@ impl SafetyGate<'_> {
     ///
     /// The reason in the error is worded as a condition. It completes a sentence of the form "the
     /// pod is removed when ...".
-    pub(super) fn can_spare_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
+    pub(super) fn check_can_spare_slave(
+        &self,
+        group: &ObservedBrokerGroup,
+    ) -> Result<(), StepBlocker> {
         let Some(failover) = &group.failover else {
-            return self.can_spare_fixed_slave(group);
+            return self.check_can_spare_fixed_slave(group);
         };
 
         let staying_ordinals = Vec::from_iter(0..self.cluster.broker.replicas_per_group);
@@ -135,34 +146,36 @@ impl SafetyGate<'_> {
 
         let master_ordinal = group.master.as_deref().and_then(names::ordinal_of);
         if master_ordinal.is_some_and(|ordinal| !staying_ordinals.contains(&ordinal)) {
-            return StepRisk::LastWritableQueue.waits("one of the remaining brokers is the master");
+            return StepRisk::LastWritableQueue
+                .block_for_now("one of the remaining brokers is the master");
         }
         if !failover.has_controller {
-            return StepRisk::Quorum.waits("the master reaches a majority of the name servers");
+            return StepRisk::Quorum
+                .block_for_now("the master reaches a majority of the name servers");
         }
         Ok(())
     }
 
-    /// Implements [`Self::can_spare_slave`] for a group with fixed roles. The master must be ready
-    /// and run with the settings of the current spec. No message may exist only on a slave that is
-    /// to be removed.
+    /// Checks that a slave can be removed from a group with fixed roles; see
+    /// [`Self::check_can_spare_slave`]. The master must be ready and run with the settings of the
+    /// current spec. No message may exist only on a slave that is to be removed.
     ///
-    /// The reason in the error names the condition that is not met yet, such as "the master is
-    /// ready".
-    fn can_spare_fixed_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
+    /// The text of each error completes the sentence "wait until ...". So "the master is ready" is
+    /// the error for a master that is *not* ready yet.
+    fn check_can_spare_fixed_slave(&self, group: &ObservedBrokerGroup) -> Result<(), StepBlocker> {
         let cluster = self.cluster;
         let observed = self.observed;
         let stateful_set = names::broker_group(&cluster.name, group.group);
         let master_name = names::broker_pod(&cluster.name, group.group, 0);
 
-        // The master's pod must exist, and its StatefulSet must have a target revision. That
-        // revision is known once Kubernetes has processed the StatefulSet's last change, and is
-        // needed below to tell whether the master has its new settings.
-        let master_pod = observed.pod(&master_name).filter(|pod| !pod.terminating);
-        let Some((master_pod, revision)) =
-            master_pod.zip(target_revision(observed.stateful_set(&stateful_set)))
-        else {
-            return StepRisk::LastCopy.waits(format!("{master_name} is running"));
+        let Some(master_pod) = observed.pod(&master_name).filter(|pod| !pod.terminating) else {
+            return StepRisk::LastCopy.block_for_now(format!("{master_name} is running"));
+        };
+        // The revision that the master should run is unknown until Kubernetes has processed the
+        // StatefulSet's last change. While the revision is unknown, the master may be about to
+        // restart, so treat the master as not running.
+        let Some(revision) = target_revision(observed.stateful_set(&stateful_set)) else {
+            return StepRisk::LastCopy.block_for_now(format!("{master_name} is running"));
         };
 
         // With its old settings, the master may still wait for a slave to acknowledge each message.
@@ -171,49 +184,55 @@ impl SafetyGate<'_> {
             && outdated(&desired_objects, master_pod, &revision).is_none();
         if !has_new_settings {
             let why = format!("{master_name} runs with its new settings");
-            return StepRisk::LastWritableQueue.waits(why);
+            return StepRisk::LastWritableQueue.block_for_now(why);
         }
 
         // A master that has lost its volume copies the log from a slave before it becomes ready.
         if !master_pod.ready {
-            return StepRisk::LastCopy.waits(format!("{master_name} is ready"));
+            return StepRisk::LastCopy.block_for_now(format!("{master_name} is ready"));
         }
 
-        // The slaves that remain must have caught up with the master.
-        //
-        // If no slave remains, check the slaves that are to be removed instead, but only those that
-        // run without being ready. Such a slave does not follow the master, and may have the only
-        // copy of some messages.
+        // Finally, choose the slaves that must have caught up with the master. The master has the
+        // ordinal 0, and the slaves have the ordinals from 1.
         let desired_size = cluster.broker.replicas_per_group;
-        let runs_without_following = |ordinal: &i32| {
-            let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
-            pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
+        let slaves_to_check = if desired_size == 1 {
+            // No slave remains, so the master must have every message. A ready slave follows the
+            // master, and so has nothing that the master lacks. But a slave that runs without being
+            // ready may have the only copy of some messages. So check those slaves, unless they are
+            // marked as ignored.
+            let runs_without_following = |ordinal: &i32| {
+                let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
+                pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
+            };
+            let removed_slaves = 1..cluster.broker.replicas(group.group);
+            Vec::from_iter(removed_slaves.filter(runs_without_following))
+        } else {
+            // Some slaves remain. It is enough that these have every message.
+            Vec::from_iter(1..desired_size)
         };
-        let mut slaves_to_check = Vec::from_iter(1..desired_size);
-        if desired_size == 1 {
-            slaves_to_check
-                .extend((1..cluster.broker.replicas(group.group)).filter(runs_without_following));
-        }
         have_caught_up(group, &slaves_to_check)
     }
 
-    /// While failover is being turned off, checks that the group's first broker is the master
-    /// before another broker gets the fixed role of a slave. Otherwise the broker that becomes a
-    /// slave might be the one with the latest messages.
-    pub(super) fn keeps_last_master(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
+    /// Checks that a broker may get the fixed role of a slave while failover is being turned off.
+    /// This is allowed only if the group's first broker is already the master. Otherwise the broker
+    /// that becomes a slave might be the one with the latest messages.
+    pub(super) fn check_keeps_last_master(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
         let first_broker = names::broker_pod(&self.cluster.name, desired.group, 0);
         if self.cluster.failover.stage(desired.group) == FailoverStage::Leaving
             && self
                 .group(desired.group)
                 .is_none_or(|group| group.master.as_ref() != Some(&first_broker))
         {
-            return StepRisk::LastCopy.waits(format!("{first_broker} is not the master"));
+            return StepRisk::LastCopy.block_for_now(format!("{first_broker} is not the master"));
         }
         Ok(())
     }
 
-    /// Describes what is lost if the volume of a stranded pod is deleted. Returns `None` if the pod
-    /// is a name server, or if its group has a ready master, because that master has every message.
+    /// Describes what is lost if the volume of a stranded pod is deleted. A pod is stranded if it
+    /// cannot be scheduled on the node that has its volume.
+    ///
+    /// Returns `None` if nothing is lost. That is the case for a name server, and for a broker
+    /// whose group has a ready master, because a ready master has every message.
     pub(in crate::plan) fn loss_with_volume(&self, desired: &DesiredPod) -> Option<String> {
         if desired.component != ClusterComponent::Broker {
             return None;
@@ -235,7 +254,7 @@ impl SafetyGate<'_> {
 
     /// Checks that every message on an unreachable volume has a copy elsewhere, or that the user
     /// accepts the loss.
-    pub(super) fn is_loss_accepted(
+    pub(super) fn check_loss_is_accepted(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
@@ -244,69 +263,76 @@ impl SafetyGate<'_> {
             return Ok(());
         }
         match self.loss_with_volume(desired) {
-            Some(loss) => StepRisk::LastCopy.waits(format!(
+            Some(loss) => StepRisk::LastCopy.block_for_now(format!(
                 "{loss}; set {ANNOTATION_REBUILD}={REBUILD_ACCEPT_LOSS} to accept that"
             )),
             None => Ok(()),
         }
     }
 
-    /// Checks that stopping a pod does not delete a volume that is still needed. A claim that is
-    /// being deleted disappears as soon as its pod stops. So the pod of such a claim may stop only
-    /// if it could safely start with an empty volume.
-    pub(super) fn keeps_claim(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
-        let Some((pod, _)) = self.observed.claim_holder(&desired.pod) else {
+    /// Checks that stopping a pod does not delete a volume that is still needed. A terminating
+    /// volume claim disappears as soon as its pod stops. So a pod with a terminating claim may stop
+    /// only if the pod could safely start again with an empty volume.
+    pub(super) fn check_stop_keeps_volume(&self, desired: &DesiredPod) -> Result<(), StepBlocker> {
+        let Some((pod, _)) = self.observed.holder_of_terminating_claim(&desired.pod) else {
             return Ok(());
         };
-        self.can_spare_volume(desired, pod).or_else(|blocker| {
-            StepRisk::LastCopy.waits(format!(
+        self.check_can_spare_volume(desired, pod)
+            .or_else(|blocker| {
+                StepRisk::LastCopy.block_for_now(format!(
                 "the claim {CLAIM}-{} is being deleted, and its pod is left running to keep it: {}",
                 pod.name, blocker.why
             ))
-        })
-    }
-
-    /// Checks that no pod of a StatefulSet keeps a terminating claim alive. While such a claim
-    /// exists, the other pods may not stop either, because they hold the only copies that will
-    /// remain.
-    pub(super) fn keeps_claims(&self, set: &str) -> Result<(), StepBlocker> {
-        let mut pods = self.observed.claims.keys();
-        pods.find(|pod| self.observed.claim_holder(pod).is_some() && names::is_pod_of(pod, set))
-            .map_or(Ok(()), |pod| {
-                StepRisk::LastCopy.waits(claim_deletion_message(pod))
             })
     }
 
-    /// Checks that removing a group deletes its claims only if `storage.whenScaled` says so.
-    pub(super) fn keeps_retained_claims(&self, group: i32) -> Result<(), StepBlocker> {
+    /// Checks that no pod of the StatefulSet `set` still uses a terminating volume claim. While one
+    /// pod does, the other pods of the StatefulSet may not stop either. Once the claim is gone,
+    /// those pods hold the only copies of the data.
+    pub(super) fn check_no_claim_is_being_deleted(&self, set: &str) -> Result<(), StepBlocker> {
+        let mut pods = self.observed.claims.keys();
+        pods.find(|pod| {
+            self.observed.holder_of_terminating_claim(pod).is_some() && names::is_pod_of(pod, set)
+        })
+        .map_or(Ok(()), |pod| {
+            StepRisk::LastCopy.block_for_now(claim_deletion_message(pod))
+        })
+    }
+
+    /// Checks that removing a broker group does not delete the group's volume claims, unless
+    /// `storage.whenScaled` is `Delete`.
+    pub(super) fn check_keeps_retained_claims(&self, group: i32) -> Result<(), StepBlocker> {
         match self.cluster.broker.storage.when_scaled {
             VolumeRetentionPolicy::Delete => Ok(()),
-            VolumeRetentionPolicy::Retain => {
-                self.keeps_claims(&names::broker_group(&self.cluster.name, group))
-            }
+            VolumeRetentionPolicy::Retain => self
+                .check_no_claim_is_being_deleted(&names::broker_group(&self.cluster.name, group)),
         }
     }
 
-    /// Checks that the group loses neither a message nor its majority if the volume of this pod is
-    /// deleted.
-    pub(super) fn can_spare_volume(
+    /// Checks that the volume of this pod can be deleted. The pod's group must not lose any
+    /// message, and must keep its quorum.
+    pub(super) fn check_can_spare_volume(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
-        if self.observed.is_truncated_copy(self.cluster, &pod.name) {
+        if self
+            .observed
+            .is_partial_copy_of_source(self.cluster, &pod.name)
+        {
             return Ok(());
         }
-        self.has_other_copies(desired, pod, false)?;
-        self.keeps_quorum(desired, pod)
+        self.check_other_copies(desired, pod, false)?;
+        self.check_keeps_quorum(desired, pod)
     }
 
     /// Checks that a pod's volume can be replaced by a new volume that has the storage class of the
     /// pod's pool.
     ///
-    /// The rules are those of [`Self::can_spare_volume`], except that the pod may be a master if it
-    /// can first hand its role over to another broker.
-    pub(super) fn can_replace_volume(
+    /// As in [`Self::check_can_spare_volume`], the pod's group must lose no message, and must keep
+    /// its quorum. Unlike there, the pod may be the master, if it can first hand its role over to
+    /// another broker.
+    pub(super) fn check_can_replace_volume(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
@@ -321,11 +347,11 @@ impl SafetyGate<'_> {
             .stateful_set(set)
             .and_then(|set| set.spec.as_ref()?.volume_claim_templates.as_deref());
         let pool = cluster.broker.pool(desired.group);
-        let template_class = templates.map(claim_class);
-        let desired_class = pool.storage_class_name.as_ref();
-        if template_class != Some(desired_class) {
+        let has_new_template = templates
+            .is_some_and(|templates| claim_class(templates) == pool.storage_class_name.as_ref());
+        if !has_new_template {
             return StepRisk::LastCopy
-                .waits(format!("{set} does not have its new claim template yet"));
+                .block_for_now(format!("{set} does not have its new claim template yet"));
         }
 
         // A claim that has never had a volume holds no messages.
@@ -333,41 +359,41 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
-        let hands_over = cluster.elects_master(desired.group)
+        let can_hand_over_master_role = cluster.elects_master(desired.group)
             && self
                 .group(desired.group)
                 .is_some_and(|group| failover::successor(cluster, observed, group).is_some());
-        self.has_other_copies(desired, pod, hands_over)?;
-        self.keeps_quorum(desired, pod)
+        self.check_other_copies(desired, pod, can_hand_over_master_role)?;
+        self.check_keeps_quorum(desired, pod)
     }
 
     /// Checks that the messages on the volume of `pod` have other copies: all other brokers of its
     /// group must be healthy and have every message, on volumes that are not being deleted. An
-    /// unhealthy pod outside the group can also fail the check; see [`Self::need_not_wait_for`].
+    /// unhealthy pod outside the group can also fail the check; see [`Self::check_pod_outside_group`].
     ///
-    /// `hands_over` says whether another broker takes over the master role before the volume is
-    /// deleted. Only then may `pod` be the master.
-    fn has_other_copies(
+    /// `can_hand_over_master_role` says whether another broker takes over the master role before
+    /// the volume is deleted. Only then may `pod` be the master.
+    fn check_other_copies(
         &self,
         desired: &DesiredPod,
         pod: &ObservedPod,
-        hands_over: bool,
+        can_hand_over_master_role: bool,
     ) -> Result<(), StepBlocker> {
         let risk = StepRisk::LastCopy;
         let group = match self.group(desired.group) {
             Some(group) if desired.component == ClusterComponent::Broker => group,
-            _ => return risk.waits("a name server copies nothing from others"),
+            _ => return risk.block_for_now("a name server copies nothing from others"),
         };
         let group_name = &group.name;
         if group.brokers.len() < 2 {
-            return risk.waits(format!(
+            return risk.block_for_now(format!(
                 "it has the only copy of the messages of {group_name}"
             ));
         }
 
         let role = group.broker(desired.ordinal).and_then(|broker| broker.role);
-        if role == Some(BrokerStatusRole::Master) && !hands_over {
-            return risk.waits(self.why_master_keeps_volume(desired, group));
+        if role == Some(BrokerStatusRole::Master) && !can_hand_over_master_role {
+            return risk.block_for_now(self.why_master_keeps_volume(desired, group));
         }
 
         for other in desired_pods(self.cluster) {
@@ -377,7 +403,7 @@ impl SafetyGate<'_> {
             if other.component == ClusterComponent::Broker && other.group == desired.group {
                 self.has_full_copy(&other, group)?;
             } else {
-                self.need_not_wait_for(&other, pod)?;
+                self.check_pod_outside_group(&other, pod)?;
             }
         }
         Ok(())
@@ -420,20 +446,28 @@ impl SafetyGate<'_> {
     ) -> Result<(), StepBlocker> {
         let risk = StepRisk::LastCopy;
         if let Err(unhealthy) = check_healthy(self.observed, broker, Some(group)) {
-            return risk.waits(unhealthy.why);
+            return risk.block_for_now(unhealthy.why);
         }
         if let Some(lagging_pod) = group.first_lagging_pod(&[broker.ordinal]) {
-            return risk.waits(format!("{lagging_pod} has not caught up"));
+            return risk.block_for_now(format!("{lagging_pod} has not caught up"));
         }
-        if self.observed.claim_holder(&broker.pod).is_some() {
-            return risk.waits(claim_deletion_message(&broker.pod));
+        if self
+            .observed
+            .holder_of_terminating_claim(&broker.pod)
+            .is_some()
+        {
+            return risk.block_for_now(claim_deletion_message(&broker.pod));
         }
         Ok(())
     }
 
     /// Checks that the volume of `pod` can be deleted without waiting for `other`. `other` is a
     /// name server, or a broker of another group.
-    fn need_not_wait_for(&self, other: &DesiredPod, pod: &ObservedPod) -> Result<(), StepBlocker> {
+    fn check_pod_outside_group(
+        &self,
+        other: &DesiredPod,
+        pod: &ObservedPod,
+    ) -> Result<(), StepBlocker> {
         let other_group = match other.component {
             ClusterComponent::Broker => self.group(other.group),
             _ => None,
@@ -449,12 +483,12 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
-        // If `pod` is not ready itself, it waits only for pods that are missing or stopping.
-        // Otherwise broken brokers would wait for each other forever, for example after a disk with
-        // several volumes was lost.
+        // If `pod` is not ready itself, wait for `other` only if `other` is missing or stopping.
+        // Without this exception, broken brokers would wait for each other forever, for example
+        // after the loss of a disk that held several volumes.
         if !pod.ready && unhealthy.availability != PodAvailability::Absent {
             return Ok(());
         }
-        StepRisk::LastCopy.waits(unhealthy.why)
+        StepRisk::LastCopy.block_for_now(unhealthy.why)
     }
 }

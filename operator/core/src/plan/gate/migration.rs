@@ -6,9 +6,9 @@ use crate::names;
 use crate::validate::MigrationStage;
 
 impl SafetyGate<'_> {
-    /// Checks that the old master of a group may be closed. Only one group at a time stops
-    /// accepting messages, and only for as long as its takeover needs.
-    pub(super) fn can_replace_source(&self, group: i32) -> Result<(), StepBlocker> {
+    /// Checks that the old master of a group may be closed, which means that it stops accepting
+    /// messages. Only one group may be closed at a time, and only for the duration of its takeover.
+    pub(super) fn check_can_replace_source(&self, group: i32) -> Result<(), StepBlocker> {
         let first_broker = |group| names::broker_pod(&self.cluster.name, group, 0);
         let mut stages = self.cluster.broker.migration.iter().flat_map(|m| &m.stages);
 
@@ -21,25 +21,25 @@ impl SafetyGate<'_> {
         });
         if let Some((other, _)) = busy_group {
             let why = format!("it waits until {} takes messages", self.name(*other));
-            return StepRisk::LastWritableQueue.waits(why);
+            return StepRisk::LastWritableQueue.block_for_now(why);
         }
 
-        // The group's first broker must be able to take over soon. So its copy of the old master's
-        // log must be complete from the start, and must have almost caught up.
+        // The group's first broker must be able to take over soon. So that broker must have copied
+        // the old master's log from the very beginning, and must have almost caught up.
         let can_follow = self.observed.source(group).and_then(|source| {
-            self.observed.keeps_log_start(group, source)?;
-            self.observed.follows(&first_broker(group), source)
+            self.observed.check_oldest_messages_kept(group, source)?;
+            self.observed.check_caught_up(&first_broker(group), source)
         });
-        can_follow.or_else(|why| StepRisk::LastWritableQueue.waits(why))
+        can_follow.or_else(|why| StepRisk::LastWritableQueue.block_for_now(why))
     }
 
     /// Checks that the log of the source (the old master) cannot grow any more. Also checks that
     /// the group's first broker has that whole log, as well as the source's topics and offsets.
-    pub(super) fn has_all_of_source(&self, group: i32) -> Result<(), StepBlocker> {
+    pub(super) fn check_has_copied_all_of_source(&self, group: i32) -> Result<(), StepBlocker> {
         let first_broker = names::broker_pod(&self.cluster.name, group, 0);
         let outcome = self.observed.source(group).and_then(|source| {
-            self.observed.keeps_log_start(group, source)?;
-            self.observed.follows(&first_broker, source)?;
+            self.observed.check_oldest_messages_kept(group, source)?;
+            self.observed.check_caught_up(&first_broker, source)?;
             if !source.is_closed() || self.observed.slave_end(&first_broker)? < source.end {
                 return Err(format!(
                     "{first_broker} does not have the last messages of {}",
@@ -49,8 +49,8 @@ impl SafetyGate<'_> {
 
             // The log is complete. The topics and consumer offsets must match too.
             match &source.metadata {
-                // The metadata was already compared before the source retired. Nothing is copied
-                // from a retired source.
+                // A retired source needs no comparison. Its metadata was compared before it
+                // retired, and nothing has been copied from it since.
                 _ if source.is_retired() => Ok(()),
                 Some(comparison) => comparison
                     .clone()
@@ -59,6 +59,6 @@ impl SafetyGate<'_> {
             }
         });
 
-        outcome.or_else(|why| StepRisk::LastCopy.waits(why))
+        outcome.or_else(|why| StepRisk::LastCopy.block_for_now(why))
     }
 }

@@ -168,8 +168,9 @@ fn a_group_that_no_longer_passes_its_send_check_is_rolled_back_after_a_minute() 
     );
 }
 
-/// Every installation has these fingerprints stored. If a new operator version computed a different
-/// value, it would refuse a safe rollback, or retry a spec that has already failed.
+/// Every installation stores fingerprints like those in this test. If a new operator version
+/// computed different values, it would refuse a safe rollback, or retry a spec that has already
+/// failed.
 #[test]
 fn the_fingerprints_of_a_rollback_are_the_same_in_all_versions() {
     let mut secured = cluster(json!({
@@ -182,7 +183,7 @@ fn the_fingerprints_of_a_rollback_are_the_same_in_all_versions() {
             "pod": {"serviceAccountName": "brokers", "env": [{"name": "OPTIONS", "value": "-Dtls.x=1"}]},
         },
     }));
-    let guard = RolloutGuard::recall(&mut secured, &ObservedCluster::default());
+    let guard = RolloutGuard::restore_progress(&mut secured, &ObservedCluster::default());
     let migrating = cluster(json!({
         "mode": "multi-master",
         "bootstrap": {"migration": {"nameServers": ["old:9876"], "drainPeriod": "5s"}},

@@ -1,9 +1,10 @@
 //! Decides when an entry of `lostBrokerGroups` allows removing a group with unread messages.
 //!
-//! An entry applies to a single outage of one group. The entry becomes stale if, while it is in the
-//! spec, the group is created or has a working master. A group is removed only if its entry is not
-//! stale, and its master has been absent for longer than a restart takes. The group's record stores
-//! whether the entry is stale, and since when the master has been absent.
+//! An entry applies to a single outage of one group. While the entry is in the spec, it becomes
+//! stale as soon as the group is created or has a working master. A group is removed only if two
+//! conditions hold: its entry is not stale, and its master has been absent for longer than a
+//! restart takes. The group's record stores whether the entry is stale, and since when the master
+//! has been absent.
 
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -17,7 +18,7 @@ use crate::validate::ValidatedClusterSpec;
 /// How long a master must be absent before its group can be removed as lost.
 pub(in crate::plan) const MIN_ABSENCE_SECONDS: i64 = 300;
 
-/// The entry of a group in `lostBrokerGroups`.
+/// The state of a group's entry in `lostBrokerGroups`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::plan) enum LostBrokerGroupEntry {
     Missing,
@@ -96,8 +97,8 @@ fn recorded_absence(
     Timestamp::from_second(absence.since).ok()
 }
 
-/// Updates the record of each group with whether the group's entry in `lostBrokerGroups` is stale.
-/// For a group that is being removed, also records since when its master has been absent.
+/// Stores in each group's record whether the group's entry in `lostBrokerGroups` is stale. For a
+/// group that is being removed, also records since when its master has been absent.
 pub(in crate::plan) fn record(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

@@ -11,19 +11,20 @@ use super::{BrokerMetadataInventory, MasterInventories, PlannedMetadataCopy};
 use crate::validate::ValidatedClusterSpec;
 
 impl BrokerMetadataInventory {
-    /// Returns the consumer groups that have offsets for a topic. This may include deleted groups,
-    /// because their offsets can remain.
+    /// Returns the consumer groups that have offsets for a topic. Offsets can remain after their
+    /// group has been deleted, so deleted groups are filtered out.
     pub(super) fn readers_of(&self, topic: &str) -> impl Iterator<Item = &String> {
         let groups = self.readers.get(topic).into_iter().flatten();
         groups.filter(|group| self.consumer_groups.contains(*group))
     }
 }
 
-/// Plans how the master `to` learns of the readers that it is missing.
+/// Plans which consumer offsets must be copied to the master `to` from the other masters, which are
+/// listed in `others`.
 ///
-/// A reader of a topic is a consumer group with offsets in that topic. A reader is missing if `to`
-/// has the topic, but only other masters have the group's offsets. Each missing reader is copied
-/// from the first master in `others` that knows the reader.
+/// A *reader* of a topic is a consumer group with offsets in that topic. A reader is *missing* if
+/// `to` has the topic, but only other masters have the group's offsets. The offsets of a missing
+/// reader are copied from the first master in `others` that has them.
 ///
 /// `inventory` lists the metadata of `to`. The `ignored_groups` are never copied.
 pub(super) fn missing_readers<'a>(
@@ -32,12 +33,19 @@ pub(super) fn missing_readers<'a>(
     others: impl Iterator<Item = (&'a String, &'a BrokerMetadataInventory)>,
     ignored_groups: &[String],
 ) -> Vec<PlannedMetadataCopy> {
-    // The `(topic, consumer group)` pairs that `to` already knows. The loop below also inserts each
-    // pair that it plans to copy, so that no pair is copied from two masters.
-    let mut known_pairs = BTreeSet::new();
+    // The `(topic, consumer group)` pairs that `to` knows, or that a planned copy will bring.
+    let mut covered_readers = BTreeSet::new();
     for topic in inventory.readers.keys() {
-        known_pairs.extend(inventory.readers_of(topic).map(|group| (topic, group)));
+        covered_readers.extend(inventory.readers_of(topic).map(|group| (topic, group)));
     }
+
+    // Leave out a topic that has no queues on `to`. Leave out a static topic too, because its offsets
+    // belong to logical queues, and scaling neither adds nor removes those.
+    let topics_with_queues = inventory
+        .topics
+        .iter()
+        .filter(|(_, summary)| !summary.lacks_queues && summary.logical_queues.is_none())
+        .map(|(topic, _)| topic);
 
     let mut copies = Vec::new();
     for (from, other_inventory) in others {
@@ -46,22 +54,18 @@ pub(super) fn missing_readers<'a>(
             to: to.to_owned(),
             ..PlannedMetadataCopy::default()
         };
-        for (topic, summary) in &inventory.topics {
-            // Skip a topic that has no queues on `to`. Skip a static topic too, because its offsets
-            // belong to logical queues, and scaling neither adds nor removes those.
-            if summary.lacks_queues || summary.logical_queues.is_some() {
-                continue;
-            }
-
+        for topic in topics_with_queues.clone() {
             for group in other_inventory.readers_of(topic) {
-                if !ignored_groups.contains(group) && known_pairs.insert((topic, group)) {
-                    let groups = copy.readers.entry(topic.clone()).or_default();
-                    groups.insert(group.clone());
+                if ignored_groups.contains(group) || covered_readers.contains(&(topic, group)) {
+                    continue;
+                }
+                covered_readers.insert((topic, group));
+                let groups = copy.readers.entry(topic.clone()).or_default();
+                groups.insert(group.clone());
 
-                    // If `to` lacks the consumer group itself, copy the group as well.
-                    if !inventory.consumer_groups.contains(group) {
-                        copy.consumer_groups.insert(group.clone());
-                    }
+                // If `to` lacks the consumer group itself, copy the group as well.
+                if !inventory.consumer_groups.contains(group) {
+                    copy.consumer_groups.insert(group.clone());
                 }
             }
         }
@@ -73,9 +77,9 @@ pub(super) fn missing_readers<'a>(
     copies
 }
 
-/// Plans the metadata copies that tell a broker group that is being removed about all consumer
-/// groups that read its topics. Until these copies are made, the broker group's count of unread
-/// messages is incomplete.
+/// Plans metadata copies to a broker group that is being removed. The copies tell the broker group
+/// about all consumer groups that read its topics. Until these copies are made, the broker group's
+/// count of unread messages is incomplete.
 pub(in crate::plan) fn missing_readers_of_group(
     cluster: &ValidatedClusterSpec,
     masters: &MasterInventories,

@@ -120,8 +120,8 @@ fn topics_unique_to_the_last_group_are_copied_before_it_is_closed() {
         // The remaining groups have enough queues, so no topic is copied.
         ([&["a:4"][..], &["a:4"], &["a:8"]], &[][..]),
         ([&["a:4"], &[], &["a:4"]], &[]),
-        // The topic is copied if the remaining groups have too few of its queues, have no writable
-        // queues, or lack the topic.
+        // A topic is copied in three cases: the remaining groups have too few of its queues, none
+        // of their queues are writable, or they lack the topic.
         ([&["a:4"], &[], &["a:8"]], &["2→0: a", "2→1: a"]),
         ([&["a:0"], &["a:8"], &["a:16"]], &["2→0: a", "2→1: a"]),
         ([&["a:0"], &[], &["a:4", "b:4"]], &["2→0: a b", "2→1: a b"]),
@@ -160,10 +160,12 @@ fn the_last_group_that_takes_messages_is_not_closed() {
         assert!(permission(&next, "demo-broker-1-0"));
         let remedy = next.scaling.scale_in.unwrap().remedy.unwrap();
         assert!(remedy.contains("spec.broker.fenced"), "{remedy}");
-        // Repeat the check for a group that was already closed for removal when it was fenced.
+        // Repeat the check, this time with the leaving group already closed for removal when the
+        // other group is fenced.
         note(&mut seen, 1, BrokerGroupCloseReason::Leaving);
     }
-    // The queues of a fenced group do not replace those of the leaving group.
+    // The queues of a fenced group do not count as a replacement for the queues of the leaving
+    // group.
     let next = plan(
         &fenced(2),
         &observed(&fenced(3), &[&["a:4"], &[], &["a:4"]]),
@@ -327,15 +329,15 @@ fn a_closed_group_is_removed_once_it_is_drained() {
         );
     }
 
-    // The group also stays while one of its brokers still accepts messages.
+    // The leaving group is not removed while one of its brokers still accepts messages.
     server(&mut seen, 2).unread = Some(quiet.clone());
     let values = std::mem::take(&mut server(&mut seen, 2).values);
     let next = plan(&groups(2, json!({})), &seen);
     assert_eq!(removal(&next), (ScaleInStep::Draining, 3));
 
     server(&mut seen, 2).values = values;
-    // The group also stays while its master does not report, or if a topic has since been created
-    // only there.
+    // The leaving group is not removed while its master does not report. It is also not removed if
+    // a topic has meanwhile been created on that group alone.
     server(&mut seen, 2).unread = None;
     assert_eq!(
         removal(&plan(&groups(2, json!({})), &seen)),
@@ -485,8 +487,8 @@ fn a_returning_group_learns_the_readers_of_its_old_topics_before_it_opens() {
     add_reader(&mut seen, 0, "a", "billing");
     add_reader(&mut seen, 1, "a", "billing");
     add_reader(&mut seen, 0, "a", "nightly");
-    // None of these readers can get an offset in the joining broker group, so that group must open
-    // without waiting for them.
+    // The following three readers cannot get an offset in the joining broker group. So the joining
+    // group must open without waiting for their offsets.
     add_reader(&mut seen, 0, "fixed", "nightly");
     add_reader(&mut seen, 0, "empty", "nightly");
     add_reader(&mut seen, 0, "a", "deleted");
@@ -654,8 +656,8 @@ fn a_group_without_its_master_is_removed_only_if_the_user_declares_it_lost() {
     assert!(closes.cluster.broker.closed.contains_key(&2));
     let removes = reconcile_after(0, &given_up, &mut seen);
     assert_eq!(removal(&removes), (ScaleInStep::Removing, 2));
-    // The brokers are told about the lost group only now. Until then, the message groups of gRPC
-    // clients keep waiting for that group.
+    // The brokers are told about the lost broker group only when it is removed. Until then, gRPC
+    // message groups that are assigned to the lost group keep waiting for it.
     let told = |plan: &ReconcilePlan| {
         crate::build::broker_dynamic(&plan.cluster, "demo-broker-0-0").remove("lostBrokerGroups")
     };

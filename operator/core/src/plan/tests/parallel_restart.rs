@@ -45,7 +45,8 @@ fn master_of(cluster: &ValidatedClusterSpec, group: i32) -> String {
     names::broker_pod(&cluster.name, group, ordinal)
 }
 
-/// Returns the batches of pods that restart together, until all pods have the new image.
+/// Simulates a rolling restart until all pods have the new image. Returns the batches of pods that
+/// restarted together.
 fn rounds(cluster: &ValidatedClusterSpec, observed: &mut ObservedCluster) -> Vec<Vec<String>> {
     let mut rounds = Vec::new();
     loop {

@@ -14,8 +14,8 @@ use crate::plan::{ReplicationStatus, Waits};
 /// The size limit of a status: a sixth of the 1.5 MiB that etcd accepts by default.
 const MAX_STATUS_BYTES: usize = 256 << 10;
 
-/// The largest cluster. Its groups are healthy and use failover, which gives the longest status
-/// rows.
+/// Returns the largest cluster that the API allows. All of its groups are healthy and use failover,
+/// because such groups have the longest entries in the status.
 fn largest() -> (ReconcilePlan, ObservedCluster) {
     let spec = |groups: i32| {
         let broker =

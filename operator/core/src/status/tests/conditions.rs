@@ -78,8 +78,9 @@ fn a_paused_cluster_is_ready_or_stalled() {
     let before = status_of(running, |_| (), None, &minute(0));
     let same = status_of(paused("1"), |_| (), Some(&before), &minute(0));
     assert_eq!(verdict(&same), (READY, PAUSED));
-    // The spec changes while the cluster is paused. The status must say `Stalled` although no pod
-    // is outdated: the StatefulSets have not been updated.
+    // The spec changes while the cluster is paused, so the operator does not update the
+    // StatefulSets. No pod is outdated compared to its StatefulSet, but the status must still say
+    // `Stalled`.
     let changed = status_of(paused("2"), |_| (), Some(&same), &minute(0));
     assert_eq!(verdict(&changed), (STALLED, PAUSED));
     assert_eq!(available(&changed).0, "True");

@@ -112,8 +112,8 @@ fn touches(row: &BrokerMetadataEntry, name: &str) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// The tenant `one` writes arbitrary objects in several rounds. It never deletes anything that
-    /// it has created.
+    /// The tenant `one` declares arbitrary topics, consumer groups and users in several rounds.
+    /// Nothing that the tenant has created is ever deleted.
     #[test]
     fn a_tenant_touches_no_other_name_and_keeps_to_its_quota(
         prefix in prop_oneof![Just("a-"), select(PREFIXES)],

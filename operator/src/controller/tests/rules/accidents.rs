@@ -1,5 +1,6 @@
-//! Accidents that were seen on a real Kubernetes cluster, and other ways to reach the same states.
-//! They are checked with the rules and remedies of the seeded histories.
+//! Tests that replay accidents from a real Kubernetes cluster, and that reach the same cluster
+//! states in other ways. The tests use the same rules and remedies as the randomly generated
+//! (seeded) histories.
 
 use operator_core::build::ANNOTATION_RESTART;
 use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
@@ -7,12 +8,12 @@ use operator_core::upgrade_queue::ANNOTATION_UPDATE_TO;
 use super::events::UPDATE_INTERRUPTIONS;
 use super::*;
 
-/// The number of steps that any change to the small test clusters needs to progress as far as it
+/// After this many steps, any change to one of the small test clusters has progressed as far as it
 /// can.
 const STEPS: usize = 8;
 
 /// Runs `accident` on a cluster that is at rest, and checks that the cluster comes to rest again.
-/// The cluster's spec is a small spec for `mode`, merged with `patch`.
+/// The cluster's spec is built by merging `patch` into a small spec for `mode`.
 pub(super) fn play(mode: &str, patch: Value, accident: impl AsyncFnOnce(&mut History) -> Checked) {
     let storage = json!({"size": "1Gi"});
     let mut spec = json!({"mode": mode, "nameServer": {"replicas": 1, "storage": storage},
@@ -469,7 +470,8 @@ fn an_ignored_member_still_counts_for_the_majority() {
 
 #[test]
 fn a_cluster_keeps_its_version_until_somebody_asks() {
-    // The check of a new image would hide a part of the update.
+    // Set `skipImageCheck`, because the operator's check of a new image would hide a part of the
+    // update from this test.
     let manual = json!({"updates": {"policy": "Manual", "skipImageCheck": true}, "console": {}});
     for interruption in UPDATE_INTERRUPTIONS {
         play("multi-master", manual.clone(), async |history| {

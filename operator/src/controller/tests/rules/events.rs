@@ -62,8 +62,8 @@ const ALL_EVENTS: &[HistoryEvent] = &[
 /// The spec fields and events that a history prefers when it draws at random. If a history drew
 /// uniformly from all fields and events, related ones would hardly ever occur together.
 pub(super) struct HistoryTheme {
-    /// The spec from which the cluster's first spec is made, by setting some fields to random
-    /// values.
+    /// The template for the cluster's first spec. The first spec is made by setting some fields of
+    /// this template to random values.
     start: &'static str,
     fields: &'static [&'static str],
     events: &'static [HistoryEvent],
@@ -159,7 +159,8 @@ pub(super) const THEMES: &[HistoryTheme] = &[
 /// the plural is prefixed with the tenant's namespace.
 pub(super) type ObjectName = (&'static str, &'static str, &'static str);
 
-/// The objects that may exist beside the cluster.
+/// The topics, consumer groups, users and backups that a history may create in addition to the
+/// cluster.
 const OBJECTS: [ObjectName; 5] = [
     ("rockettopics", "RocketTopic", "orders"),
     ("rockettopics", "RocketTopic", "audit"),
@@ -294,8 +295,8 @@ impl History {
             self.deliver_secret().await;
         }
 
-        // Sometimes the first spec exceeds a ResourceQuota, so that the user has to try another
-        // spec.
+        // Sometimes add a ResourceQuota that the first spec exceeds, so that the user has to try
+        // another spec.
         if self.theme.events.contains(&LimitPods) && self.dice.below(4) == 0 {
             let room = 2 + self.dice.below(3);
             self.limit_pods(room);
@@ -332,8 +333,9 @@ impl History {
         let Some(live) = self.fake.get("statefulsets", set) else {
             return;
         };
-        // Skip the event while the operator may be removing pods and scaling down deletes claims.
-        // Kubernetes could not tell whether the user or the operator has lowered `replicas`.
+        // Skip the event if two conditions hold: the operator may be removing pods, and the
+        // StatefulSet deletes claims when it is scaled down. Kubernetes could not tell whether the
+        // user or the operator has lowered `replicas`.
         let policy = &live["spec"]["persistentVolumeClaimRetentionPolicy"];
         if policy["whenScaled"] == "Delete" && self.model.may_remove_pods {
             return;
@@ -581,8 +583,9 @@ impl History {
         }
     }
 
-    /// Simulates a restore of the Kubernetes objects. The objects for topics and consumer groups
-    /// are restored late, when the brokers are running again.
+    /// Simulates a restore of the Kubernetes objects from a backup. The RocketTopics and
+    /// RocketConsumerGroups are restored later than the other objects, when the brokers are running
+    /// again.
     async fn restore(&mut self) -> Checked {
         const STEPS_TO_START: usize = 6;
         self.fake.restore();
@@ -616,7 +619,7 @@ impl History {
         Ok(())
     }
 
-    /// Runs one round of events, which begins and ends with the cluster at rest.
+    /// Runs one round of events. The cluster is at rest before and after the round.
     pub(super) async fn round(&mut self) -> Checked {
         match self.dice.below(6) {
             0 | 1 => {

@@ -1,8 +1,11 @@
 //! Generates the values that simulated users give to the fields of all five custom resource kinds.
 //!
-//! A new field needs one row here: its path below `spec`, and a JSON list of values. `null` removes
-//! the field. A field may also appear within the value of its parent. `*` stands for `broker` and
-//! for `nameServer`, and `NAME` for the name of the object.
+//! Each new field of a custom resource needs one row in this file. A row has the field's path below
+//! `spec`, and a JSON list of possible values. The value `null` removes the field. A field may also
+//! appear within the value of its parent field.
+//!
+//! There are two placeholders: `*` stands for both `broker` and `nameServer`, and `NAME` stands for
+//! the name of the object.
 
 use std::collections::BTreeSet;
 
@@ -171,7 +174,8 @@ const BACKUP: FieldGenerators = &[
     ("keep", r#"[null, "5m"]"#),
 ];
 
-/// Suffixes of the paths that the API server lets users set only in a new object.
+/// The fields that the API server lets users set only when they create an object. Each field is
+/// given as a suffix of its path.
 const IMMUTABLE: [&str; 5] = [
     "broker.names",
     "bootstrap.restore",

@@ -58,8 +58,8 @@ struct History {
     dice: Rng,
     theme: &'static HistoryTheme,
     model: HistoryModel,
-    /// The objects that a simulated restore has not re-created yet, each with the plural name of
-    /// its kind.
+    /// The Kubernetes objects that a simulated restore still has to re-create. Each object is
+    /// paired with the plural name of its kind.
     late: Vec<(&'static str, Value)>,
     /// The events so far, which are printed when a rule is violated.
     log: Vec<String>,
@@ -157,7 +157,7 @@ impl History {
         Ok(is_done && result.is_ok_and(|action| action == Action::requeue(RESYNC_INTERVAL)))
     }
 
-    /// Runs a random number of steps below `limit`.
+    /// Runs a random number of steps. The number is less than `limit`.
     async fn some_steps(&mut self, limit: usize) -> Checked {
         for _ in 0..self.dice.below(limit) {
             self.step(STEP_TIME).await?;

@@ -39,14 +39,14 @@ impl SafetyRule {
     }
 }
 
-/// A master must be absent for this many seconds before its group can be declared lost.
+/// A broker group can be declared lost only after it has had no master for this many seconds.
 const LOST_AFTER_SECONDS: i64 = 300;
 
 /// A topic that was created manually on all groups, without a RocketTopic object.
 const HAND_MADE_TOPIC: &str = "legacy";
 
-/// The security settings to check. Each entry has the spec field that enables the protection, the
-/// value of that field, and the setting that the pods must then have.
+/// The security features to check. Each entry has three parts: the spec field that enables the
+/// feature, the value that enables it, and the setting that the pods must then have.
 const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
     ("/security/tls", None, "tls.server.authPeers=true"),
     (
@@ -71,10 +71,11 @@ const PROTECTIONS: [(&str, Option<&str>, &str); 4] = [
 pub(super) struct HistoryModel {
     /// The specs that were applied since the cluster was last at rest.
     pub(super) specs: Vec<Value>,
-    /// Topics and consumer groups whose objects have had `whenDeleted: Delete` since the cluster
-    /// was last at rest.
+    /// The names of the topics and consumer groups whose Kubernetes objects have had
+    /// `whenDeleted: Delete` at any time since the cluster was last at rest.
     disposable: BTreeSet<String>,
-    /// The names in `disposable` whose objects a user has deleted.
+    /// The topics and consumer groups that the operator may delete from the brokers. They are in
+    /// `disposable`, and a user has deleted their Kubernetes objects.
     may_be_deleted: BTreeSet<String>,
     /// The passwords of deleted users.
     revoked: BTreeSet<String>,
@@ -92,10 +93,10 @@ pub(super) struct HistoryModel {
     /// Whether a group has lost all its volumes, and thus its manually created topics, since the
     /// cluster was last at rest.
     has_lost_volumes: bool,
-    /// Whether a group has lost its volumes at a time when no other established group had the
-    /// manually created topics.
+    /// Whether the last copy of the manually created topics is lost. That happens when a group
+    /// loses its volumes while no other group in `established_groups` has these topics.
     has_lost_last_copy: bool,
-    /// The groups that have existed since the cluster was last at rest.
+    /// The broker groups that have existed without interruption since the cluster was last at rest.
     established_groups: BTreeSet<String>,
     /// Groups that were added without old volumes, and have never had a pod.
     pub(super) unused_groups: BTreeSet<String>,
@@ -105,16 +106,19 @@ pub(super) struct HistoryModel {
     /// The ordered topics that each group has had since the cluster was last at rest, as pairs of
     /// group and topic. The operator may recreate such a topic on that group.
     had_topic: BTreeSet<(String, String)>,
-    /// The entries of `had_topic` whose topic had a RocketTopic object when the cluster was last at
-    /// rest. The operator must recreate such a topic on its group.
+    /// The pairs of group and ordered topic for which the operator must recreate a missing topic on
+    /// that group. These are the entries of `had_topic` whose topic had a RocketTopic object when
+    /// the cluster was last at rest.
     keeps_topic: BTreeSet<(String, String)>,
-    /// The entries of `keeps_topic` whose group accepted messages when the cluster was last at
-    /// rest. An entry is removed when the topic's RocketTopic object changes.
+    /// The pairs of group and ordered topic in which message keys of the topic map to that group.
+    /// These are the entries of `keeps_topic` whose group accepted messages when the cluster was
+    /// last at rest. An entry is removed when the topic's RocketTopic object changes.
     has_keys: BTreeSet<(String, String)>,
     /// Whether the operator's record of the topics was lost since the cluster was last at rest.
     has_lost_record: bool,
-    /// Whether the tenant's user was ready while the cluster was at rest, and the operator's record
-    /// has not been lost since then.
+    /// Whether the operator must know the user of the simulated tenant. This becomes true when that
+    /// user is ready while the cluster is at rest. It becomes false when the operator's record of
+    /// topics and users is lost, or when the cluster is recreated.
     pub(super) knows_tenant_user: bool,
 }
 
@@ -138,8 +142,8 @@ impl HistoryModel {
         }
     }
 
-    /// Forgets earlier deletions when the cluster is recreated. The operator cannot know what was
-    /// deleted before the cluster got its new uid.
+    /// Notes that the cluster was recreated, and forgets which users were deleted earlier. The
+    /// operator cannot know what was deleted before the cluster got its new uid.
     pub(super) fn note_new_cluster(&mut self) {
         self.revoked.clear();
         self.knows_tenant_user = false;
@@ -180,7 +184,7 @@ impl ClusterFacts {
         self.topics.keys()
     }
 
-    /// The groups to which clients can send messages of a topic.
+    /// Returns the broker groups to which clients can send messages for `topic`.
     fn route(&self, topic: &str) -> BTreeSet<&String> {
         self.writable
             .iter()
@@ -193,7 +197,7 @@ impl ClusterFacts {
         topic.is_some_and(|topic| topic.write_queues > 0)
     }
 
-    /// Each group with each of its ordered topics.
+    /// Returns a pair of broker group and topic for each ordered topic on each group.
     fn placements(&self) -> impl Iterator<Item = (String, String)> {
         self.topics.iter().flat_map(|(set, topics)| {
             let ordered = topics.iter().filter(|(_, topic)| topic.ordered);
@@ -230,7 +234,7 @@ pub(super) fn pool_of(spec: &Value, set: &str) -> Option<Value> {
         })
 }
 
-/// Returns the value that `spec` sets in a field of `storage` for this pod's volume.
+/// Returns the value that `spec` gives to `storage.<field>` for the volume of `pod`.
 fn storage_of(spec: &Value, pod: &str, field: &str) -> Value {
     let of = if pod.contains("-broker-") {
         "broker"
@@ -445,8 +449,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns the topics for which this group had writable queues before the step, and for which
-    /// no group has writable queues after the step.
+    /// Returns the topics that lost their last writable queues in this step. The given group had
+    /// writable queues for such a topic before the step, and no group has any after the step.
     fn last_queues<'a>(
         set: &str,
         before: &'a ClusterFacts,
@@ -531,8 +535,9 @@ impl History {
         }
     }
 
-    /// Checks that a group to which keys of an ordered topic are mapped is never closed for sends.
-    /// That also applies while the group lacks the topic, and when the group starts.
+    /// Checks that a broker group is never closed for sends while message keys of an ordered topic
+    /// map to that group. The rule also applies while the group lacks the topic, and when the group
+    /// starts.
     fn check_closed_groups(&self, facts: &ClusterFacts) -> Checked {
         if self.model.has_lost_record && self.model.has_lost_volumes {
             return Ok(());
@@ -599,8 +604,8 @@ impl History {
     fn check_removal(&mut self, set: &str, before: &ClusterFacts) -> Checked {
         self.model.keeps_topic.retain(|(own, _)| own != set);
         self.model.established_groups.remove(set);
-        // This is not a removal if the StatefulSet is only being recreated. A hibernated group has
-        // no pods during that time either.
+        // The group is not being removed if its StatefulSet is only being recreated. A hibernated
+        // group can look removed too, because it has no pods while its StatefulSet is recreated.
         if self.is_wanted_open(set) || self.spec()["hibernated"] == true {
             return Ok(());
         }
@@ -704,7 +709,8 @@ impl History {
         }
     }
 
-    /// Checks that every broker has the protections that all recent specs require.
+    /// Checks that every broker has each security feature that all specs have required since the
+    /// cluster was last at rest.
     fn check_protections(&self) -> Checked {
         let state = self.fake.state();
         for (name, pod) in state.all_of("pods") {
@@ -993,9 +999,9 @@ impl History {
         Ok(())
     }
 
-    /// Checks that, with the update policy `Manual`, a change that fails and is reverted does not
-    /// trigger an operator update. This must hold no matter at which point in between the operator
-    /// is upgraded.
+    /// Checks that a failed change does not trigger an operator update if the update policy is
+    /// `Manual`. The test makes a change that fails, upgrades the operator, and reverts the change.
+    /// The rule must hold wherever the upgrade falls between the change and its revert.
     pub(super) async fn check_failed_change(&mut self) -> Checked {
         let mistakes = [
             ("image.tag", json!("bad")),
@@ -1026,8 +1032,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that an ignored slave that has no node does not block the restart of another slave,
-    /// provided that the group can spare two slaves.
+    /// Checks that one slave can be restarted while another slave is marked as ignored and has no
+    /// node. The check applies only if the group can spare two slaves.
     pub(super) async fn check_ignored_pod(&mut self) -> Checked {
         const STEPS: usize = 4;
         let spec = self.spec();

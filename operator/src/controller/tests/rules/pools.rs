@@ -6,7 +6,8 @@ use operator_core::build::ANNOTATION_STORAGE_CLASS;
 use super::accidents::play;
 use super::*;
 
-/// Pools with the same groups, but with another storage class and on other nodes.
+/// Returns a pool spec that keeps the broker groups, but moves them to another storage class and to
+/// other nodes.
 fn moved() -> Value {
     json!([{"name": "ssd", "storage": {"size": "2Gi", "storageClassName": "ssd"}, "pod": {"nodeSelector": {"disk": "ssd"}}}])
 }
@@ -32,8 +33,9 @@ impl History {
         }))
     }
 
-    /// Waits until the brokers have moved to their new nodes and storage class. A local volume
-    /// cannot follow its pod to another node.
+    /// Waits until the brokers have moved to their new nodes and storage class. Meanwhile, checks
+    /// that no broker runs on a new node with its old volume, because a local volume cannot follow
+    /// its pod to another node.
     async fn finish_move(&mut self) -> Checked {
         const MAX_STEPS: usize = 100;
         for _ in 0..MAX_STEPS {

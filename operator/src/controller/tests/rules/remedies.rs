@@ -123,8 +123,9 @@ impl History {
             && (state.no_pods.is_empty() || !state.no_pods.keys().all(is_surplus))
     }
 
-    /// Whether the operator has used up its retry after a rollback. Until then, the simulated
-    /// administrator must not help, because the operator has to retry a correct spec by itself.
+    /// Whether the operator has already made its automatic retry after a rollback. The simulated
+    /// administrator must not help before that retry, because the operator has to roll out a
+    /// correct spec without help.
     fn has_had_its_retry(&self) -> bool {
         self.model.rollbacks > 1 || self.spec()["updates"]["skipImageCheck"] == true
     }

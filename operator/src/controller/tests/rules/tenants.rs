@@ -17,12 +17,12 @@ pub(super) const OBJECTS: [ObjectName; 6] = [
     ("team/rockettopics", "RocketTopic", "team-refunds"),
     ("team/rocketconsumergroups", "RocketConsumerGroup", "team-mailer"),
     ("team/rocketusers", "RocketUser", USER),
-    // Names that belong to others.
+    // These objects use names that do not belong to the tenant.
     ("team/rockettopics", "RocketTopic", "orders"),
     ("team/rocketusers", "RocketUser", "intruder"),
 ];
 
-/// Whether an object has a name that can never be granted to its namespace.
+/// Whether an object in the tenant's namespace has a name that can never be granted to the tenant.
 pub(super) fn is_foreign(object: &Value) -> bool {
     let meta = &object["metadata"];
     meta["namespace"] == NAMESPACE && !meta["name"].as_str().unwrap().starts_with(PREFIX)
@@ -44,7 +44,7 @@ impl History {
         prefix.as_str().is_some_and(|own| name.starts_with(own))
     }
 
-    /// Checks an entry that the operator has written to a broker against the tenant's grant.
+    /// Checks that the tenant's grant allows an entry that the operator has written to a broker.
     pub(super) fn check_tenant_write(&self, name: &str, entry: &BrokerMetadataEntry) -> Checked {
         let is_tenants = name.starts_with(PREFIX)
             || name.starts_with("intruder")

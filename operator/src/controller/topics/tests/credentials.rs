@@ -85,7 +85,8 @@ async fn a_new_password_reaches_all_brokers_before_the_secret_and_the_old_one_ex
 #[tokio::test]
 async fn the_secret_is_valid_wherever_a_renewal_is_interrupted() {
     for when in [CrashPoint::Before, CrashPoint::After] {
-        // Crash at each of the three writes: the notes, the Secret and the status.
+        // Crash at each of the three writes: the operator's notes about the accounts, the user's
+        // Secret, and the user's status.
         for call in 1..=3 {
             let (fake, memory, shared) = setup_with_user().await;
             let old = published(&fake);
@@ -203,7 +204,8 @@ async fn a_younger_object_gets_no_account_of_a_renewed_user() {
 async fn an_object_never_gets_a_password_that_it_has_not_set() {
     let (fake, memory, shared) = setup_with_user().await;
     let (_, foreign) = published(&fake);
-    // The user stays on the brokers, as if somebody had created it manually.
+    // Remove the RocketUser and its Secret. The account stays on the brokers, as if somebody had
+    // created it manually.
     fake.remove(USERS, "billing");
     fake.remove("secrets", USER_SECRET);
     let spec = json!({"clusterRef": {"name": "demo"}, "user": "billing", "bindingSecretRef": {"name": USER_SECRET}});

@@ -1,4 +1,4 @@
-//! The broker groups of ordered topics.
+//! Tests of the placement of ordered topics on broker groups.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Tests reconciles that use the cache which the watches fill, and counts the requests that these
+//! Tests how reconciles use the cache of watched objects, and counts the requests that these
 //! reconciles make.
 
 use kube::runtime::watcher::Event;
@@ -113,7 +113,8 @@ async fn many_topics_cost_one_status_write_each_and_then_almost_nothing() {
     assert!(!operator.report(Event::Apply(operator.object("t0"))));
     assert_eq!(operator.reconcile(Duration::ZERO).await, counts(0, 0, &[]));
 
-    // The operator's own writes have changed the versions of the tables.
+    // The operator's own writes have changed the versions of the brokers' metadata tables, so the
+    // next resync reads the tables again.
     assert_eq!(
         operator.reconcile(RESYNC_INTERVAL).await,
         counts(1, 0, &[VERSIONS, reads].concat())
@@ -185,7 +186,8 @@ async fn drift_is_repaired_in_time_while_other_objects_change() {
     }
     assert_eq!(operator.brokers.has("b"), ["t0=8", "x=8", "y=8", "z=8"]);
 
-    // A status that somebody else has written is treated as a change.
+    // If somebody other than the operator writes an object's status, the operator treats the object
+    // as changed.
     let stale = |o: &mut Value| o["status"] = operator_core::api::initial_status();
     operator.fake.edit(TOPICS, "x", stale);
     assert!(operator.report(Event::Apply(operator.object("x"))));
@@ -202,16 +204,17 @@ async fn a_late_watch_deletes_nothing_and_an_interrupted_one_forgets_nothing() {
     operator.list();
     operator.reconcile(Duration::ZERO).await;
 
-    // A second object takes over the topic. The watch has reported the deletion of the first
-    // object, but not yet the creation of the second.
+    // A second `RocketTopic` takes over the topic `orders`. The watch has reported the deletion of
+    // the first `RocketTopic`, but not yet the creation of the second.
     operator.create("second", spec("orders"));
     operator.report(Event::Delete(operator.object("first")));
     operator.fake.remove(TOPICS, "first");
     operator.reconcile(Duration::ZERO).await;
     assert_eq!(operator.brokers.has("a"), ["orders=8", "other=8"]);
 
-    // Reconciling only `orders` must have kept the deletion note of `other`, so `other` is still
-    // deleted when its object is gone.
+    // The operator has noted that the topic `other` must be deleted with its `RocketTopic`. The
+    // last reconcile covered only `orders`, and must have kept that note. So removing the
+    // `RocketTopic` still deletes the topic `other`.
     operator.fake.remove(TOPICS, "other");
     operator.list();
     operator.reconcile(Duration::ZERO).await;

@@ -63,8 +63,8 @@ impl TenantRig {
         self.fake.get(plural, name).unwrap()["status"].take()
     }
 
-    /// Lists the names that the first broker has in its tables, except for the cluster's own user
-    /// `admin`.
+    /// Lists the topics, consumer groups and users that the first broker has. The cluster's own
+    /// user `admin` is left out.
     fn names(&self) -> Vec<String> {
         let mut all = self.brokers.has("a");
         all.retain(|name| name != "admin=null");
@@ -123,8 +123,8 @@ async fn deleting_a_namespace_respects_the_deletion_policies_of_its_objects() {
 async fn a_withdrawn_grant_revokes_users_and_deletes_no_topic() {
     for tenants in [json!([]), json!([{"namespace": "team", "prefix": "u-"}])] {
         let mut rig = TenantRig::with_objects().await;
-        // Withdrawing the grant must also work if the operator can no longer read the tenant's
-        // namespace.
+        // Withdrawing the tenant's grant must work even if the operator can no longer read the
+        // tenant's namespace.
         if tenants == json!([]) {
             rig.restart(&["shop"]).await;
         }
@@ -477,7 +477,7 @@ async fn queues_count_against_the_quota_until_they_are_removed_from_the_brokers(
     let rig = TenantRig::new(json!({"queues": 6})).await;
     rig.apply(TOPICS, "t-a", json!({"queues": 5}));
     rig.reconcile().await;
-    // The brokers reject this change.
+    // The brokers reject this change, so the topic keeps its five queues.
     rig.apply(
         TOPICS,
         "t-a",

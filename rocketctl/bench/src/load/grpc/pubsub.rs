@@ -60,11 +60,7 @@ pub(super) async fn run(
     let mut send_for = async |duration: Duration| {
         let send_deadline = Instant::now() + duration;
         while Instant::now() < send_deadline {
-            // Wait for the timer's next tick. Reading the timer's 8-byte tick counter resets the
-            // counter.
-            let mut ready = timer.readable().await?;
-            let _ = rustix::io::read(timer.get_ref(), &mut [0u8; 8]);
-            ready.clear_ready();
+            wait_for_tick(&timer).await?;
 
             while let Some((number, due_at)) = schedule.next_due(Instant::now()) {
                 let message = PubSubMessage::new(number, topics.len(), load.queues);
@@ -106,7 +102,16 @@ pub(super) async fn run(
     if let Some(consumer_result) = consumers.try_join_next() {
         consumer_result?.context("a consumer")?;
     }
-    Ok(stats.lock().with_failures(report))
+    Ok(stats.lock().add_failure_counts(report))
+}
+
+/// Waits for the next tick of a timer descriptor.
+async fn wait_for_tick(timer: &AsyncFd<std::os::fd::OwnedFd>) -> std::io::Result<()> {
+    let mut ready = timer.readable().await?;
+    // Reading the timer's 8-byte tick counter resets the counter.
+    let _ = rustix::io::read(timer.get_ref(), &mut [0u8; 8]);
+    ready.clear_ready();
+    Ok(())
 }
 
 /// Connects the consumers, and starts a task for each topic of each consumer group. The clients of
