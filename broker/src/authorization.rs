@@ -948,7 +948,11 @@ pub(crate) fn audit(
 
     let user = user.unwrap_or("-");
     let Err(denied) = decision else {
-        return tracing::info!(user, %from, what = request_name, code, on = subject, "audit: allowed");
+        // A list of resources must be logged in full, so it may take several lines.
+        for part in logging::split_list(subject) {
+            tracing::info!(name: logging::AUDIT, user, %from, what = request_name, code, on = part, "audit: allowed");
+        }
+        return;
     };
 
     // The throttle returns `None` if this line must be suppressed. Otherwise it returns the number
@@ -967,6 +971,7 @@ pub(crate) fn audit(
     };
 
     tracing::warn!(
+        name: logging::AUDIT,
         user = quoted(user),
         %from,
         what = request_name,

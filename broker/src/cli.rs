@@ -102,7 +102,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    init_logging();
+    logging::init();
     match run(options, &launcher_args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => failed(&error),
@@ -112,21 +112,6 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn failed(error: &anyhow::Error) -> ExitCode {
     eprintln!("mqbroker: {error:#}");
     ExitCode::FAILURE
-}
-
-/// Sets up logging to standard error, with the filter in `ROCKETMQ_LOG`.
-pub fn init_logging() {
-    let filter = tracing_subscriber::EnvFilter::try_from_env("ROCKETMQ_LOG")
-        .unwrap_or_else(|_| "info".into());
-    let is_plain_text = std::env::var_os("NO_COLOR").is_some()
-        || !std::io::IsTerminal::is_terminal(&std::io::stderr());
-    // This fails if another server in the same process has already set up logging, which is fine.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(!is_plain_text)
-        .with_target(false)
-        .try_init();
 }
 
 /// Loads the configuration. Returns it with the hash of the broker's file and the warnings about

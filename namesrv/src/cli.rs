@@ -2,7 +2,6 @@
 //! upstream's `boot success` line.
 
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -11,7 +10,6 @@ use config::jvm_args;
 use config::namesrv::NamesrvConfig;
 use container::{health, installation, storage};
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 use crate::server::NameServer;
 
@@ -114,7 +112,7 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         return ExitCode::SUCCESS;
     }
 
-    init_logging();
+    logging::init();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("namesrv")
@@ -128,20 +126,6 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => failed(&e),
     }
-}
-
-/// Logs to stderr, at the level that `ROCKETMQ_LOG` sets.
-fn init_logging() {
-    let filter = EnvFilter::try_from_env("ROCKETMQ_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    let is_plain = std::env::var_os("NO_COLOR").is_some() || !std::io::stderr().is_terminal();
-
-    // This fails if the process already has a subscriber (tests, embedding), which is fine.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(!is_plain)
-        .with_target(false)
-        .try_init();
 }
 
 /// Runs the name server until the process receives `SIGTERM` or `SIGINT`. With `only_controller`,

@@ -174,7 +174,7 @@ impl ReadinessProbe for AdvertisedAddresses {
 
 /// Runs a name server, a broker and the console in this process, until SIGTERM or SIGINT.
 pub(crate) fn run(args: &StandaloneArgs) -> Result<()> {
-    broker::cli::init_logging();
+    logging::init();
 
     // The closure sets only defaults. The configuration file and the environment override them.
     let settings = broker::cli::embedded_settings(args.config.as_deref(), |config| {

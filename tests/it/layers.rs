@@ -21,6 +21,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("protocol", ""),
     ("config", ""),
     ("container", ""),
+    ("logging", ""),
     ("runtime", ""),
     ("memory", "runtime"),
     ("controller", "protocol"),
@@ -28,7 +29,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("admin", "config protocol remoting"),
     (
         "namesrv",
-        "broker-raft config container controller memory protocol remoting runtime",
+        "broker-raft config container controller logging memory protocol remoting runtime",
     ),
     ("grpc", "memory runtime"),
     ("store", "runtime"),
@@ -39,7 +40,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     (
         "broker",
-        "admin broker-core broker-raft config container controller grpc memory protocol remoting runtime store",
+        "admin broker-core broker-raft config container controller grpc logging memory protocol remoting runtime store",
     ),
     ("operator-core", "config protocol"),
     (
@@ -59,7 +60,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     (
         "rocketctl",
-        "admin backup bench broker config console container health namesrv operator-core operator-executor protocol remoting store",
+        "admin backup bench broker config console container health logging namesrv operator-core operator-executor protocol remoting store",
     ),
 ];
 

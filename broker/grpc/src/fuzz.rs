@@ -3,10 +3,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use hyper::header::{HeaderMap, HeaderValue};
-use prost::Message;
 
+use crate::layout::{self, GrpcRequest};
 use crate::message::*;
 use crate::service::GrpcCallContext;
 use crate::wire;
@@ -77,8 +77,8 @@ pub fn framing(bytes: &[u8]) {
 
 /// Decodes `bytes` as a message. If that succeeds, checks that encoding and decoding the message
 /// again does not change it.
-fn check_round_trip<M: Message + Default>(bytes: &[u8]) {
-    if let Ok(decoded) = M::decode(bytes) {
+fn check_round_trip<M: GrpcRequest>(bytes: &[u8]) {
+    if let Ok(decoded) = layout::decode::<M>(Bytes::copy_from_slice(bytes)) {
         let encoded = decoded.encode_to_vec();
         let reencoded = M::decode(&encoded[..]).map(|message| message.encode_to_vec());
         assert_eq!(reencoded.ok(), Some(encoded));

@@ -11,11 +11,13 @@ pub mod code;
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]
 pub mod fuzz;
+mod layout;
 pub mod message;
 mod server;
 mod service;
 mod wire;
 
+pub use layout::{Field, GrpcRequest, Layout};
 pub use server::{GrpcServerLimits, serve};
 pub use service::{GrpcAuthenticationError, GrpcCallContext, MessagingService, WeakGrpcConnection};
 pub use wire::{

@@ -17,6 +17,7 @@ use memory::{MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
 
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
+use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
 
 /// A stream of telemetry commands that the broker sends to a client.
@@ -78,6 +79,17 @@ impl GrpcError {
     }
 }
 
+impl From<DecodeError> for GrpcError {
+    fn from(error: DecodeError) -> Self {
+        match error {
+            DecodeError::Malformed(error) => Self::internal(error.to_string()),
+            DecodeError::TooLarge => Self::resource_exhausted(format!(
+                "the request is too large: decoding it would take more than {MAX_DECODED_BYTES} bytes of memory"
+            )),
+        }
+    }
+}
+
 /// The messages of a request.
 pub struct GrpcRequestStream {
     body: Incoming,
@@ -104,7 +116,7 @@ impl GrpcRequestStream {
 
     /// Returns the next message, or `None` at the end of the request. Releases the memory that was
     /// reserved for the previous message.
-    pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, GrpcError> {
+    pub async fn next<M: GrpcRequest>(&mut self) -> Result<Option<M>, GrpcError> {
         self.memory = None;
 
         loop {
@@ -115,9 +127,7 @@ impl GrpcRequestStream {
                     // message.
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
-                return M::decode(message)
-                    .map(Some)
-                    .map_err(|error| GrpcError::internal(error.to_string()));
+                return Ok(Some(layout::decode(message)?));
             }
 
             // The next message is incomplete. If its prefix has arrived, its length is known, so
@@ -196,7 +206,7 @@ impl GrpcRequestStream {
     }
 
     /// Reads a request that must consist of exactly one message.
-    pub(crate) async fn single<M: Message + Default>(&mut self) -> Result<M, GrpcError> {
+    pub(crate) async fn single<M: GrpcRequest>(&mut self) -> Result<M, GrpcError> {
         let message = self
             .next()
             .await?

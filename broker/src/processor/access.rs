@@ -386,7 +386,7 @@ fn group(needs: &RequiredPermission, name: String) -> RequestedAclResource<'stat
 
 /// The resources in the body of LOCK_BATCH_MQ and UNLOCK_BATCH_MQ.
 pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let lock: LockBatchRequestBody = json::from_slice(body)?;
+    let lock: LockBatchRequestBody = json::from_request(body)?;
     let queues = lock.mq_set.into_iter();
     let mut resources: Vec<_> = queues.map(|queue| topic(needs, queue.topic)).collect();
     resources.push(group(needs, lock.consumer_group));
@@ -395,7 +395,7 @@ pub(super) fn of_lock(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesR
 
 /// The resources in the body of QUERY_ASSIGNMENT.
 pub(super) fn of_assignment(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let query: QueryAssignmentRequestBody = json::from_slice(body)?;
+    let query: QueryAssignmentRequestBody = json::from_request(body)?;
     Ok(vec![
         topic(needs, query.topic),
         group(needs, query.consumer_group),
@@ -404,7 +404,7 @@ pub(super) fn of_assignment(needs: &RequiredPermission, body: &[u8]) -> BodyReso
 
 /// The resources in the body of UPDATE_AND_CREATE_TOPIC_LIST.
 pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let list: CreateTopicListRequestBody = json::from_slice(body)?;
+    let list: CreateTopicListRequestBody = json::from_request(body)?;
     let configs = list.topic_config_list.into_iter();
     Ok(configs
         .map(|config| topic(needs, config.topic_name))
@@ -413,7 +413,7 @@ pub(super) fn of_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResource
 
 /// The resources in the body of UPDATE_AND_CREATE_SUBSCRIPTIONGROUP.
 pub(super) fn of_group(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let config: SubscriptionGroupConfig = json::from_slice(body)?;
+    let config: SubscriptionGroupConfig = json::from_request(body)?;
     Ok(of_group_config(needs, config))
 }
 
@@ -434,7 +434,7 @@ fn of_group_config(
 
 /// The resources in the body of UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST.
 pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let list: SubscriptionGroupList = json::from_slice(body)?;
+    let list: SubscriptionGroupList = json::from_request(body)?;
     let configs = list.group_config_list.into_iter();
     Ok(configs
         .flat_map(|config| of_group_config(needs, config))
@@ -443,14 +443,14 @@ pub(super) fn of_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResource
 
 /// The resources in the body of DELETE_TOPIC_IN_BROKER_LIST.
 pub(super) fn of_deleted_topics(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let list: DeleteTopicListRequestBody = json::from_slice(body)?;
+    let list: DeleteTopicListRequestBody = json::from_request(body)?;
     let names = list.topic_list.into_iter();
     Ok(names.map(|name| topic(needs, name)).collect())
 }
 
 /// The resources in the body of DELETE_SUBSCRIPTION_GROUP_LIST.
 pub(super) fn of_deleted_groups(needs: &RequiredPermission, body: &[u8]) -> BodyResourcesResult {
-    let list: DeleteSubscriptionGroupListRequestBody = json::from_slice(body)?;
+    let list: DeleteSubscriptionGroupListRequestBody = json::from_request(body)?;
     let names = list.group_name_list.into_iter();
     Ok(names.map(|name| group(needs, name)).collect())
 }

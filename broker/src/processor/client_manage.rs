@@ -18,6 +18,9 @@ use crate::authorization::{
 };
 use crate::pull::subscription;
 
+/// The maximum length of a client id or of a producer group's name, in bytes.
+const MAX_NAME_BYTES: usize = 1_024;
+
 /// HEART_BEAT (34).
 ///
 /// This handler and [`connection_closed`] both run on the connection's own task. A client is
@@ -32,6 +35,11 @@ pub(crate) fn heartbeat(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let heartbeat = principal.authorize(body::<HeartbeatData>(request)?)?;
+    check_name_length("client id", &heartbeat.client_id)?;
+    for producer in &heartbeat.producer_data_set {
+        check_name_length("producer group", &producer.group_name)?;
+    }
+
     let info = ClientChannelInfo {
         connection_id: connection.id(),
         user: principal.user().map(Arc::from),
@@ -45,6 +53,16 @@ pub(crate) fn heartbeat(
     broker.clients.connections.insert(connection);
     register(broker, &heartbeat, &info)?;
     ok()
+}
+
+fn check_name_length(kind: &str, name: &str) -> Result<(), RequestError> {
+    let len = name.len();
+    if len > MAX_NAME_BYTES {
+        return Err(RequestError::system_error(format!(
+            "a {kind} may have at most {MAX_NAME_BYTES} bytes, but this one has {len}"
+        )));
+    }
+    Ok(())
 }
 
 impl AccessControlledRequest for HeartbeatData {

@@ -858,7 +858,7 @@ fn read_batch_acks(
     principal: &Principal,
     body: &[u8],
 ) -> Result<Vec<(LeaseOwner, Vec<PoppedMessageId>)>, RequestError> {
-    let body: BatchAckMessageRequestBody = json::from_slice(body).map_err(|error| {
+    let body: BatchAckMessageRequestBody = json::from_request(body).map_err(|error| {
         RequestError::system_error(format!("the acknowledgements cannot be read: {error}"))
     })?;
     if body.acks.is_empty() {

@@ -239,7 +239,9 @@ async fn query_status(
     if !response.is_success() || response.body.is_empty() {
         return None;
     }
-    let status = response.json().inspect_err(|error| {
+
+    // The response comes from a client, so it has the same memory limit as a request.
+    let status = json::from_request(&response.body).inspect_err(|error| {
         tracing::warn!(%error, peer = %connection.peer(), "cannot parse a consumer's response to request 221");
     });
     status.ok()

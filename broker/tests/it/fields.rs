@@ -493,3 +493,62 @@ async fn no_default_replaces_an_invalid_number_or_a_required_field() {
 
     rig.stop().await;
 }
+
+/// Every served request has a row in [`request`], so a new request with a JSON body is covered.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_json_body_is_decoded_within_the_memory_limit() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(small_config(directory.path())).await;
+    let client = TestClient::of(&broker);
+    let call = async |code: i32, fields: &[(&str, &str)], body: String| {
+        let mut request = RemotingCommand::request(code).with_body(body.into_bytes());
+        for (name, value) in fields {
+            request = request.with_ext(*name, *value);
+        }
+        let response = client.call(harness::always_answered(request)).await;
+        (response.code, response.remark.unwrap_or_default())
+    };
+
+    // The decoder counts at least 1 KiB for each object.
+    let padding = "{},".repeat(protocol::json::MAX_REQUEST_MEMORY >> 10);
+    let mut refused_count = 0;
+    for code in served().chain(SERVED_DIRECTLY) {
+        let (fields, body) = request(code).unwrap();
+        let Some(members) = body.strip_prefix('{') else {
+            continue;
+        };
+
+        let padded_body = format!(r#"{{"padding":[{padding}{{}}],{members}"#);
+        let padded = call(code, fields, padded_body).await;
+        if padded.1.contains("the JSON is too large") {
+            refused_count += 1;
+            continue;
+        }
+
+        // Otherwise, this broker must refuse the request before it reads the body.
+        let name = code::name(code);
+        assert_ne!(padded.0, response_code::SUCCESS, "{name}");
+        assert_eq!(padded, call(code, fields, "{".to_owned()).await, "{name}");
+    }
+    assert!(refused_count > 10, "{refused_count}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_ids_and_producer_groups_have_a_length_limit() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(small_config(directory.path())).await;
+    let client = TestClient::of(&broker);
+
+    for (id_len, group_len, expected_code) in [
+        (1_024, 1_024, response_code::SUCCESS),
+        (1_025, 1, response_code::SYSTEM_ERROR),
+        (1, 1_025, response_code::SYSTEM_ERROR),
+    ] {
+        let heartbeat = serde_json::json!({
+            "clientID": "c".repeat(id_len),
+            "producerDataSet": [{"groupName": "g".repeat(group_len)}],
+        });
+        let request = RemotingCommand::request(code::HEART_BEAT).json_body(&heartbeat);
+        assert_eq!(client.call(request).await.code, expected_code);
+    }
+}

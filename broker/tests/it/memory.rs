@@ -51,7 +51,7 @@ fn bodies(response: &RemotingCommand) -> Vec<Vec<u8>> {
 
 /// Opens a connection with small socket buffers, which accepts little data until the test reads
 /// from it.
-async fn slow_peer(rig: &TestBroker) -> TcpStream {
+pub(crate) async fn slow_peer(rig: &TestBroker) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(32 << 10).unwrap();
     // Limit the segment size. With the large packets of the loopback interface, the kernel would
@@ -201,14 +201,25 @@ async fn a_query_by_key_returns_a_limited_number_of_bytes() {
 async fn requests_add_only_a_limited_amount_to_tables() {
     let rig = rig().await;
     let client = rig.client();
-    let heartbeat = async |group: &str| {
-        let body = serde_json::to_vec(&producer("client", group)).unwrap();
+    let heartbeat = async |groups: &[String]| {
+        let mut data = producer("client", "P");
+        for group in groups {
+            let memberships = producer("client", group).producer_data_set;
+            data.producer_data_set.extend(memberships);
+        }
+        let body = serde_json::to_vec(&data).unwrap();
         client.with_body(code::HEART_BEAT, body).await.code
     };
-    let long = "P".repeat(MESSAGE);
-    assert_eq!(heartbeat(&long).await, response_code::SYSTEM_BUSY);
-    assert!(!rig.broker.state.clients.producers.group_online(&long));
-    assert_eq!(heartbeat("P").await, response_code::SUCCESS);
+    let groups: Vec<String> = (0..4_096).map(|number| format!("{number:01024}")).collect();
+    assert_eq!(heartbeat(&groups).await, response_code::SYSTEM_BUSY);
+    assert!(
+        !rig.broker
+            .state
+            .clients
+            .producers
+            .group_online(&groups[4_095])
+    );
+    assert_eq!(heartbeat(&[]).await, response_code::SUCCESS);
 
     rig.admin.create_group("G").await;
     for (queue, expected) in [

@@ -5,8 +5,12 @@
 //! of our keys, and often cause errors such as "not a number". Bytes that are not valid UTF-8 are
 //! read as ISO-8859-1, as Java's own loader does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
+
+/// The maximum number of entries. Requests carry properties too, and a short entry takes many times
+/// its length in memory.
+const MAX_ENTRIES: usize = 100_000;
 
 /// One `key = value` entry of a properties file. For error messages, it includes the number of the
 /// line on which the entry begins, counted from 1.
@@ -20,7 +24,7 @@ pub struct Property {
     pub line: usize,
 }
 
-/// A syntax error in a properties file. Java rejects the same input.
+/// An error in a properties file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
 pub struct PropertiesParseError {
@@ -42,7 +46,7 @@ impl Properties {
     ///
     /// # Errors
     ///
-    /// If an escape sequence is malformed.
+    /// If an escape sequence is malformed, or if there are more than 100,000 entries.
     pub fn parse(bytes: &[u8]) -> Result<Self, PropertiesParseError> {
         let text = match std::str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
@@ -61,25 +65,34 @@ impl Properties {
                 continue;
             }
 
-            // Join the continuation lines: a trailing backslash continues the entry on the next
-            // line.
-            let mut logical_line = first_line.to_owned();
-            while ends_with_odd_backslashes(&logical_line) {
-                logical_line.pop();
-                match lines.next() {
-                    Some((_, next_line)) => {
-                        logical_line.push_str(next_line.trim_start_matches(is_blank))
-                    }
-                    None => break,
-                }
+            if entries.len() == MAX_ENTRIES {
+                return Err(PropertiesParseError {
+                    line: line_number,
+                    reason: "there are too many entries",
+                });
             }
 
-            // If a key occurs more than once, its last value wins, so drop any earlier entry with
-            // this key.
-            let property = split(&logical_line, line_number)?;
-            entries.retain(|p| p.key != property.key);
-            entries.push(property);
+            // Join the continuation lines: a trailing backslash continues the entry on the next
+            // line.
+            let mut logical_line = String::new();
+            let mut line = first_line;
+            while ends_with_odd_backslashes(line) {
+                logical_line.push_str(&line[..line.len() - 1]);
+                line = lines
+                    .next()
+                    .map_or("", |(_, next)| next.trim_start_matches(is_blank));
+            }
+            logical_line.push_str(line);
+
+            entries.push(split(&logical_line, line_number)?);
         }
+
+        // If a key occurs more than once, keep only its last entry.
+        let mut later_keys = HashSet::new();
+        entries.reverse();
+        entries.retain(|entry| later_keys.insert(entry.key.clone()));
+        entries.reverse();
+
         Ok(Self { entries })
     }
 
@@ -371,6 +384,16 @@ mod tests {
             pairs("a=1\nb=2\na=3"),
             vec![pair("b", "2", 2), pair("a", "3", 3)]
         );
+    }
+
+    #[test]
+    fn the_number_of_entries_is_limited() {
+        let mut text: String = (0..MAX_ENTRIES).map(|key| format!("{key}=\n")).collect();
+        assert_eq!(pairs(&text).len(), MAX_ENTRIES);
+
+        text.push_str("more=");
+        let error = Properties::parse(text.as_bytes()).unwrap_err();
+        assert_eq!(error.line, MAX_ENTRIES + 1);
     }
 
     #[test]

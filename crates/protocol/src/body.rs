@@ -279,7 +279,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
                 let mut entries = BTreeMap::new();
                 while let Some(key) = map.next_key::<String>()? {
                     let queue =
-                        json::from_slice(key.as_bytes()).map_err(serde::de::Error::custom)?;
+                        json::from_request(key.as_bytes()).map_err(serde::de::Error::custom)?;
                     entries.insert(queue, map.next_value()?);
                 }
                 Ok(MessageQueueMap(entries))

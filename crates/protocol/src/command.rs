@@ -251,9 +251,14 @@ impl RemotingCommand {
     ///
     /// # Errors
     ///
-    /// If the JSON is malformed or does not have the shape of `T`.
+    /// If the JSON is malformed or does not have the shape of `T`. For a request, also if the body
+    /// needs more than [`super::json::MAX_REQUEST_MEMORY`].
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, super::json::JsonError> {
-        super::json::from_slice(&self.body)
+        if self.is_response() {
+            super::json::from_slice(&self.body)
+        } else {
+            super::json::from_request(&self.body)
+        }
     }
 
     /// Decodes a frame whose length field has already been removed. The header and the body are

@@ -27,6 +27,11 @@ use super::{LanguageCode, json};
 /// Size of a binary header without remark and ext fields.
 const BINARY_FIXED: usize = 21;
 
+/// The maximum number of ext fields in a header. A request has a few dozen at most, but the response
+/// with a topic's route can have one for each broker. Without a limit, the map that holds the fields
+/// could be 20 times as large as the longest header.
+pub(crate) const MAX_EXT_FIELDS: usize = 16_384;
+
 /// The maximum number of fields in a [`JsonHeaderFieldIndex`]. The header of a send request has 14
 /// fields.
 const MAX_INDEXED_FIELDS: usize = 16;
@@ -141,7 +146,7 @@ impl<'a> RemotingHeaderView<'a> {
     ///
     /// # Errors
     ///
-    /// If the header is truncated or malformed.
+    /// If the header is truncated or malformed, or has too many ext fields.
     pub fn parse(serialize_type: SerializeType, header: &'a [u8]) -> Result<Self, DecodeError> {
         match serialize_type {
             SerializeType::Json => Self::parse_json(header, &mut JsonHeaderFieldIndex::default()),
@@ -154,17 +159,18 @@ impl<'a> RemotingHeaderView<'a> {
     ///
     /// # Errors
     ///
-    /// If the header is truncated or malformed.
+    /// If the header is truncated or malformed, or has too many ext fields.
     pub fn parse_dialect(
         serialize_type: SerializeType,
         header: &'a [u8],
         strict_json: &'a mut Vec<u8>,
     ) -> Result<Self, DecodeError> {
         let error = match Self::parse(serialize_type, header) {
+            Err(error @ DecodeError::TooManyFields(_)) => return Err(error),
             Err(error) if serialize_type == SerializeType::Json => error,
             result => return result,
         };
-        let parsed_header: SlowPathJsonHeader = json::from_slice(header).map_err(|_| error)?;
+        let parsed_header: SlowPathJsonHeader = json::from_request(header).map_err(|_| error)?;
         *strict_json = json::to_vec(&parsed_header, json::MessageQueueJsonKeyStyle::Escaped);
         Self::parse(serialize_type, strict_json)
     }
@@ -327,9 +333,14 @@ impl<'a> RemotingHeaderView<'a> {
 
         // Validate the ext fields now, so that iterating over them cannot fail.
         let mut remaining_fields = ext;
+        let mut field_count = 0;
         while !remaining_fields.is_empty() {
             let (_, after_key) = split_i16_prefixed(remaining_fields)?;
             (_, remaining_fields) = split_i32_prefixed(after_key)?;
+            field_count += 1;
+        }
+        if field_count > MAX_EXT_FIELDS {
+            return Err(DecodeError::TooManyFields(field_count));
         }
 
         Ok(RemotingHeaderView {
@@ -746,6 +757,10 @@ impl<'a> JsonScanner<'a> {
                     break;
                 }
             }
+        }
+
+        if field_count > MAX_EXT_FIELDS {
+            return Err(DecodeError::TooManyFields(field_count));
         }
 
         // A span cannot represent the positions in a very long header. For such a header, mark the

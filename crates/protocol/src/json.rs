@@ -6,18 +6,28 @@
 //! dropped, because a missing member and a null member mean the same. References are replaced by
 //! their targets. Comments and extra commas are skipped. The nesting depth is limited. The module
 //! `typed` then converts the values to the types of the target's fields.
+//!
+//! A [`Value`] can be a hundred times larger than its text. Read anything that a client has sent
+//! with [`from_request`] or [`parse_request`], which stop at [`MAX_REQUEST_MEMORY`]. [`from_slice`]
+//! and [`parse`] have no such limit. They are for files, and for the tables of other servers.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Number, Value};
 
+use self::memory::MemoryAllowance;
 use super::LanguageCode;
 
+mod memory;
 mod typed;
 
 /// The maximum nesting depth. Real bodies have six levels, and the stack has room for many more
 /// levels than this limit.
 const MAX_DEPTH: usize = 64;
+
+/// The memory, in bytes, that decoding one request may take. This is enough for a list of 10,000
+/// topics or subscriptions.
+pub const MAX_REQUEST_MEMORY: usize = 40 << 20;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -38,6 +48,12 @@ pub enum JsonError {
     /// Valid JSON that does not fit the target type.
     #[error("unexpected JSON: {0}")]
     Shape(#[from] serde_json::Error),
+    /// The decoded document would take too much memory.
+    #[error("the JSON is too large: decoding it would take more than {max_bytes} bytes of memory")]
+    TooLarge {
+        /// The limit that applied.
+        max_bytes: usize,
+    },
     /// A failure outside the JSON itself, such as damaged compression.
     #[error("{0}")]
     Body(String),
@@ -63,7 +79,26 @@ impl MessageQueueJsonKeyStyle {
     }
 }
 
-/// Parses a body in the dialect. `typed.rs` lists the accepted conversions.
+/// Parses the body or a header field of a request. `typed.rs` lists the accepted conversions.
+///
+/// # Errors
+///
+/// If the JSON is malformed, does not have the shape of `T`, or needs more than
+/// [`MAX_REQUEST_MEMORY`].
+pub fn from_request<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
+    Ok(typed::read(&parse_request(text)?)?)
+}
+
+/// Like [`parse`], but for the body of a request.
+///
+/// # Errors
+///
+/// If the text is not exactly one well-formed value, or needs more than [`MAX_REQUEST_MEMORY`].
+pub fn parse_request(text: &[u8]) -> Result<Value, JsonError> {
+    parse_within(text, MAX_REQUEST_MEMORY)
+}
+
+/// Parses a file or a response, of any size. `typed.rs` lists the accepted conversions.
 ///
 /// # Errors
 ///
@@ -87,10 +122,16 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
 ///
 /// If the text is not exactly one well-formed value.
 pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
+    parse_within(text, usize::MAX)
+}
+
+/// Parses `text`, and fails as soon as the decoded values would take more than `max_bytes`.
+fn parse_within(text: &[u8], max_bytes: usize) -> Result<Value, JsonError> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let mut parser = FastjsonParser {
         text,
         position: 0,
+        allowance: MemoryAllowance::new(max_bytes),
         has_references: false,
         is_inside_object_key: false,
     };
@@ -102,9 +143,12 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
     }
 
     if parser.has_references {
-        let root = value.clone();
-        let mut budget = MAX_REFERENCED;
-        resolve_references(&root, &mut value, &mut budget);
+        // All targets are copied before any reference is replaced, so that every path refers to the
+        // document as it was written.
+        let mut allowance = parser.allowance.for_references();
+        let mut targets = Vec::new();
+        copy_targets(&value, &value, &mut allowance, &mut targets)?;
+        replace_references(&mut value, &mut targets.into_iter());
     }
     Ok(value)
 }
@@ -187,51 +231,52 @@ fn write_plain<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     debug_assert!(written.is_ok());
 }
 
-/// The maximum number of bytes by which a document may grow when its `$ref` references are
-/// resolved. Without this limit, many references to one large value could use an enormous amount of
-/// memory.
-const MAX_REFERENCED: usize = 16 * 1024 * 1024;
-
-/// Replaces the references within `value` by copies of their targets in `root`, and subtracts the
-/// size of each copy from `budget`. A reference is left in place if it has no target, or if the
-/// copy would exceed the budget. Such an unresolved reference is later handled like any other
-/// unexpected value.
-fn resolve_references(root: &Value, value: &mut Value, budget: &mut usize) {
+/// Returns the path of `value` if it is a reference, which has the form `{"$ref":path}`.
+fn reference_path(value: &Value) -> Option<&str> {
     match value {
-        Value::Object(members) => {
-            if members.len() == 1
-                && let Some(Value::String(path)) = members.get("$ref")
-                && let Some(target) = lookup(root, path)
-                && let Some(remaining) = budget.checked_sub(estimated_size(target))
-            {
-                *budget = remaining;
-                *value = target.clone();
-                return;
-            }
-            for member in members.values_mut() {
-                resolve_references(root, member, budget);
-            }
-        }
-        Value::Array(items) => {
-            for item in items {
-                resolve_references(root, item, budget);
-            }
-        }
-        _ => {}
+        Value::Object(members) if members.len() == 1 => members.get("$ref")?.as_str(),
+        _ => None,
     }
 }
 
-/// Estimates how many bytes of memory a copy of `value` takes.
-fn estimated_size(value: &Value) -> usize {
-    const NODE: usize = 64;
-    NODE + match value {
-        Value::Object(members) => members
-            .iter()
-            .map(|(key, member)| key.len() + estimated_size(member))
-            .sum(),
-        Value::Array(items) => items.iter().map(estimated_size).sum(),
-        Value::String(text) => text.len(),
-        _ => 0,
+/// Appends one entry to `targets` for each reference within `value`: a copy of the reference's
+/// target in `root`, or `None` if there is no such target. Fails if the copies exceed `allowance`.
+fn copy_targets(
+    root: &Value,
+    value: &Value,
+    allowance: &mut MemoryAllowance,
+    targets: &mut Vec<Option<Value>>,
+) -> Result<(), JsonError> {
+    if let Some(path) = reference_path(value) {
+        let target = lookup(root, path);
+        allowance.charge(target.map_or(0, memory::of_tree))?;
+        targets.push(target.cloned());
+        return Ok(());
+    }
+
+    let visit = |child| copy_targets(root, child, allowance, targets);
+    match value {
+        Value::Object(members) => members.values().try_for_each(visit),
+        Value::Array(items) => items.iter().try_for_each(visit),
+        _ => Ok(()),
+    }
+}
+
+/// Replaces the references within `value` by the `targets` that [`copy_targets`] has collected. A
+/// reference without a target stays, and is later handled like any other unexpected value.
+fn replace_references(value: &mut Value, targets: &mut std::vec::IntoIter<Option<Value>>) {
+    if reference_path(value).is_some() {
+        if let Some(target) = targets.next().flatten() {
+            *value = target;
+        }
+        return;
+    }
+
+    let visit = |child| replace_references(child, targets);
+    match value {
+        Value::Object(members) => members.values_mut().for_each(visit),
+        Value::Array(items) => items.iter_mut().for_each(visit),
+        _ => {}
     }
 }
 
@@ -259,6 +304,8 @@ fn lookup<'v>(root: &'v Value, path: &str) -> Option<&'v Value> {
 struct FastjsonParser<'a> {
     text: &'a [u8],
     position: usize,
+    /// Each value is charged to this allowance before it is built.
+    allowance: MemoryAllowance,
     has_references: bool,
     /// Whether the parser is inside an object that is used as a key.
     is_inside_object_key: bool,
@@ -324,6 +371,8 @@ impl FastjsonParser<'_> {
     }
 
     fn value(&mut self, depth: usize) -> Result<Value, JsonError> {
+        self.allowance.charge(memory::VALUE_BYTES)?;
+
         self.skip_whitespace();
         match self.peek() {
             Some(b'{') => self.object(depth),
@@ -345,6 +394,8 @@ impl FastjsonParser<'_> {
 
     fn object(&mut self, depth: usize) -> Result<Value, JsonError> {
         self.enter(depth)?;
+        self.allowance.charge(memory::OBJECT_BYTES)?;
+
         let mut members = Map::new();
         while !self.consume_close(b'}') {
             let key = match self.peek() {
@@ -384,9 +435,13 @@ impl FastjsonParser<'_> {
 
     fn array(&mut self, depth: usize) -> Result<Value, JsonError> {
         self.enter(depth)?;
+        self.allowance.charge(memory::ARRAY_BYTES)?;
+
         let mut items = Vec::new();
         while !self.consume_close(b']') {
-            items.push(self.value(depth + 1)?);
+            let item = self.value(depth + 1)?;
+            self.allowance.charge(memory::of_slot(&item))?;
+            items.push(item);
             self.expect_separator(b']', "a comma or the end of an array")?;
         }
         Ok(Value::Array(items))
@@ -403,7 +458,10 @@ impl FastjsonParser<'_> {
         if start == self.position {
             return Err(self.error("a key"));
         }
-        Ok(String::from_utf8_lossy(&self.text[start..self.position]).into_owned())
+
+        let key = &self.text[start..self.position];
+        self.allowance.charge(memory::of_text(key))?;
+        Ok(String::from_utf8_lossy(key).into_owned())
     }
 
     fn literal(&mut self) -> Result<Value, JsonError> {
@@ -448,8 +506,11 @@ impl FastjsonParser<'_> {
             }
         }
 
-        let raw = super::text::EscapedHeaderText::new(&self.text[start..self.position], escaped);
+        let bytes = &self.text[start..self.position];
         self.position += 1;
+        self.allowance.charge(memory::of_text(bytes))?;
+
+        let raw = super::text::EscapedHeaderText::new(bytes, escaped);
         Ok(raw.to_cow().into_owned())
     }
 }

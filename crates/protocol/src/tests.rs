@@ -541,3 +541,36 @@ fn version_numbers_and_names_are_converted_both_ways() {
         ]
     );
 }
+
+#[test]
+fn a_header_has_a_limited_number_of_fields_in_every_format() {
+    use crate::header_view::MAX_EXT_FIELDS;
+
+    let parse_with_fields = |count: usize| {
+        let mut command = RemotingCommand::request(1);
+        for index in 0..count {
+            command.ext_fields.insert(index.to_string(), String::new());
+        }
+
+        let [json, binary] = [SerializeType::Json, SerializeType::RocketMq].map(|format| {
+            command.serialize_type = format;
+            let mut frame = BytesMut::new();
+            command.encode(&mut frame);
+            let (_, header, _) = split_frame(&frame[4..]).unwrap();
+            (format, header.to_vec())
+        });
+        let dialect = (json.0, [b"/**/", &json.1[..]].concat());
+
+        [json, binary, dialect].map(|(format, header)| {
+            RemotingHeaderView::parse_dialect(format, &header, &mut Vec::new())
+                .map(|view| view.ext().count())
+        })
+    };
+
+    for result in parse_with_fields(MAX_EXT_FIELDS) {
+        assert_eq!(result, Ok(MAX_EXT_FIELDS));
+    }
+    for result in parse_with_fields(MAX_EXT_FIELDS + 1) {
+        assert_eq!(result, Err(DecodeError::TooManyFields(MAX_EXT_FIELDS + 1)));
+    }
+}

@@ -14,7 +14,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert!(text.len() < 64 * bytes.len() + (64 << 20));
         assert!(json::parse(text.as_bytes()).is_ok());
     }
-    let _ = json::from_slice::<HeartbeatData>(bytes);
+    let _ = json::from_request::<HeartbeatData>(bytes);
     let _ = json::from_slice::<TopicRouteData>(bytes);
     let _ = json::from_slice::<ResetOffsetBody>(bytes);
     let _ = json::from_slice::<ConsumerRunningInfo>(bytes);

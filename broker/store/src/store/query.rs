@@ -16,6 +16,10 @@ use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 /// How long running consumers are expected to need to reconnect after their master has failed.
 const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
 
+/// The longest body that a record can have, even if `maxMessageSize` has been lowered since it was
+/// stored. A longer body would not fit into a frame of the remoting protocol.
+const MAX_STORED_BODY_BYTES: usize = 16 << 20;
+
 /// Maximum number of records that one query by key returns, even if more are requested (upstream
 /// `maxMsgsNumBatch`).
 const MAX_QUERY: usize = 64;
@@ -143,7 +147,7 @@ impl MessageStore {
     ///
     /// If a file cannot be read now.
     pub fn record_at(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
-        let bytes = self.record_at_known_position(phy_offset)?;
+        let bytes = self.read_record(phy_offset, self.max_record_bytes())?;
         let Some(record) = bytes.as_ref().and_then(|b| StoredRecord::parse(b, false)) else {
             return Ok(None);
         };
@@ -154,6 +158,12 @@ impl MessageStore {
         let unit = self.read_unit(&queue, record.queue_offset)?;
         let is_listed = unit.is_some_and(|unit| is_unit_of(unit, &record));
         Ok(if is_listed { bytes } else { None })
+    }
+
+    /// The size of the longest possible record. At a position that a client names, the bytes may be
+    /// part of a message body, and may claim any size. No more than this is read there.
+    fn max_record_bytes(&self) -> usize {
+        self.config.max_message_size.max(MAX_STORED_BODY_BYTES) + record::RECORD_OVERHEAD
     }
 
     /// Appends bytes of the log to `out`. Returns false if the log does not have them.
@@ -203,6 +213,11 @@ impl MessageStore {
     ///
     /// If a file cannot be read now.
     pub fn record_at_known_position(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
+        self.read_record(phy_offset, usize::MAX)
+    }
+
+    /// Returns the visible record at `phy_offset`, unless it is longer than `max_bytes`.
+    fn read_record(&self, phy_offset: u64, max_bytes: usize) -> Result<Option<Bytes>, ReadError> {
         let visible_bytes = self.confirm_offset().saturating_sub(phy_offset);
         if phy_offset < self.min_phy_offset() || visible_bytes < END_FILE_MIN_BLANK {
             return Ok(None);
@@ -220,7 +235,8 @@ impl MessageStore {
 
         let segment_rest = self.log.segment_size() - phy_offset % self.log.segment_size();
         bytes.clear();
-        let is_found = size as u64 <= segment_rest.min(visible_bytes)
+        let is_found = size <= max_bytes
+            && size as u64 <= segment_rest.min(visible_bytes)
             && read(size, &mut bytes)?
             && StoredRecord::parse(&bytes, false).is_some_and(|r| r.phy_offset == phy_offset);
         Ok(is_found.then(|| bytes.into()))
@@ -258,6 +274,10 @@ impl MessageStore {
         let PeekResult::Record { size } = record::peek(&head) else {
             return None;
         };
+        if size > self.max_record_bytes() {
+            return None;
+        }
+
         let bytes = read(phy_offset.checked_add(size as u64)?)?;
         let record = StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
 

@@ -457,6 +457,38 @@ fn the_checkpoint_covers_the_index_also_before_its_file_is_full() {
 }
 
 #[test]
+fn lookup_by_position_reads_no_more_than_the_longest_record() {
+    const MIB: usize = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = small(dir.path());
+    config.segment_size = 32 << 20;
+    config.tail_cache_bytes = 32 * MIB;
+    config.max_message_size = MIB;
+    let store = open(config);
+
+    // A body can contain anything, such as the first bytes of a record that is impossibly long.
+    let first = put(&store, "topic", 0, b"first").phy_offset;
+    let mut body = store.record_at(first).unwrap().unwrap()[..8].to_vec();
+    body[..4].copy_from_slice(&(17_i32 << 20).to_be_bytes());
+    let carrier = put(&store, "topic", 0, &body).phy_offset;
+    for _ in 0..18 {
+        put(&store, "topic", 0, &vec![0; MIB]);
+    }
+
+    let record = store.record_at(carrier).unwrap().unwrap();
+    let body_start = record
+        .windows(body.len())
+        .position(|bytes| bytes == body)
+        .unwrap();
+    let position = carrier + body_start as u64;
+    let allocations = allocation_counter::measure(|| {
+        assert!(store.record_at(position).unwrap().is_none());
+        assert!(store.record_in_memory(position).is_none());
+    });
+    assert!(allocations.bytes_max < MIB as u64, "{allocations:?}");
+}
+
+#[test]
 fn lookup_by_position_finds_only_records_listed_in_their_queue() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));

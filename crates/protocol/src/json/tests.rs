@@ -70,14 +70,136 @@ fn references_are_resolved() {
 }
 
 #[test]
-fn reference_expansion_is_bounded() {
-    let mut text = format!("{{\"a\":\"{}\"", "x".repeat(1 << 20));
-    for index in 0..200 {
-        text += &format!(",\"k{index}\":{{\"$ref\":\"$.a\"}}");
+fn references_refer_to_the_document_as_it_was_written() {
+    let text = br#"{"a":{"$ref":"$.none"},"b":[{"$ref":"$.d"},{"$ref":"$.b[0]"}],"d":1}"#;
+    let expected = json!({"a": {"$ref": "$.none"}, "b": [1, {"$ref": "$.d"}], "d": 1});
+    assert_eq!(parse(text).unwrap(), expected);
+}
+
+#[test]
+fn references_may_grow_a_document_only_by_a_fixed_factor() {
+    let with_references = |count: usize| {
+        let references = r#"{"$ref":"$.a"},"#.repeat(count);
+        let text = format!(r#"{{"a":"{}","b":[{references}]}}"#, "x".repeat(50_000));
+        parse(text.as_bytes())
+    };
+    assert!(with_references(16).is_ok());
+    assert!(matches!(
+        with_references(40),
+        Err(JsonError::TooLarge { .. })
+    ));
+}
+
+#[test]
+fn a_request_may_list_ten_thousand_topics_or_subscriptions() {
+    fn assert_fits<T: Serialize + DeserializeOwned>(entry: T) {
+        let text = to_string(&vec![&entry; 10_000]);
+        assert_eq!(
+            from_request::<Vec<T>>(text.as_bytes()).unwrap().len(),
+            10_000
+        );
     }
-    text.push('}');
-    let size = parse(text.as_bytes()).unwrap().to_string().len();
-    assert!(size < 20 << 20, "{size}");
+
+    let name = "n".repeat(64);
+    assert_fits(TopicConfig {
+        topic_name: name.clone(),
+        ..Default::default()
+    });
+    assert_fits(SubscriptionData {
+        topic: name,
+        ..Default::default()
+    });
+}
+
+#[test]
+fn a_request_may_list_a_hundred_thousand_lite_topics() {
+    let text = to_string(&vec!["n".repeat(64); 100_000]);
+    assert!(from_request::<Vec<String>>(text.as_bytes()).is_ok());
+}
+
+#[test]
+fn only_the_body_of_a_request_has_a_memory_limit() {
+    let body = vec![json!({}); MAX_REQUEST_MEMORY / memory::OBJECT_BYTES];
+    let request = crate::RemotingCommand::request(0).json_body(&body);
+    let response = crate::RemotingCommand::response(0).json_body(&body);
+
+    assert!(matches!(
+        request.json::<Value>(),
+        Err(JsonError::TooLarge { .. })
+    ));
+    assert!(response.json::<Value>().is_ok());
+}
+
+const SMALL_LIMIT: usize = 64 << 10;
+/// The costs are estimates, so the real peak may exceed the limit, but only by half.
+const MAX_PEAK_BYTES: usize = SMALL_LIMIT * 3 / 2;
+
+#[test]
+fn an_empty_string_in_a_list_costs_as_much_as_the_struct_that_it_becomes() {
+    assert!(peak_bytes_of_repeating(b"''", 257) <= MAX_PEAK_BYTES);
+}
+
+/// Decodes a heartbeat in which `entry` is repeated, within [`SMALL_LIMIT`]. The entries are placed
+/// in each list, map and text that a heartbeat has. Returns the highest peak of allocated bytes.
+fn peak_bytes_of_repeating(entry: &[u8], count: usize) -> usize {
+    const PLACES: [(&str, &str); 5] = [
+        ("{clientID:[", "]}"),
+        ("{producerDataSet:[", "]}"),
+        ("{consumerDataSet:[", "]}"),
+        ("{consumerDataSet:{subscriptionDataSet:[", "]}}"),
+        ("{consumerDataSet:{subscriptionDataSet:{tagsSet:[", "]}}}"),
+    ];
+    let entries = [entry, b","].concat().repeat(count);
+
+    let peak_bytes = PLACES.map(|(before, after)| {
+        let text = [before.as_bytes(), &entries, after.as_bytes()].concat();
+        let allocations = allocation_counter::measure(|| {
+            if let Ok(value) = parse_within(&text, SMALL_LIMIT) {
+                drop(typed::read::<HeartbeatData>(&value));
+            }
+        });
+        usize::try_from(allocations.bytes_max).unwrap()
+    });
+    peak_bytes.into_iter().max().unwrap()
+}
+
+/// Generates the text of a value from every kind of token that the parser knows.
+fn any_dialect_value() -> impl Strategy<Value = Vec<u8>> {
+    let literals = [
+        "0",
+        "true",
+        "null",
+        "''",
+        "'null'",
+        "{'$ref':'$'}",
+        "{'$ref':'$.clientID[0]'}",
+    ];
+    let literal = prop::sample::select(literals.to_vec()).prop_map(|text| text.as_bytes().to_vec());
+    let text_byte = prop::sample::select(vec![b'a', b'"', 0x01, 0xff]);
+    let text = (text_byte, 0..300usize)
+        .prop_map(|(byte, len)| [b"'", &vec![byte; len][..], b"'"].concat());
+
+    prop_oneof![literal, text].prop_recursive(3, 12, 3, |inner| {
+        let keys = ["k", "{a:1}", "tagsSet", "subscriptionDataSet", "subString"];
+        let member = (prop::sample::select(keys.to_vec()), inner.clone())
+            .prop_map(|(key, value)| [key.as_bytes(), b":", &value].concat());
+        let enclose = |open: u8, close: u8| {
+            move |parts: Vec<Vec<u8>>| [&[open], &parts.join(&b',')[..], &[close]].concat()
+        };
+        prop_oneof![
+            prop::collection::vec(inner, 0..3).prop_map(enclose(b'[', b']')),
+            prop::collection::vec(member, 0..3).prop_map(enclose(b'{', b'}')),
+        ]
+    })
+}
+
+proptest! {
+    #[test]
+    fn decoding_stays_near_its_memory_limit(entry in any_dialect_value(), doublings in 0..12u32) {
+        let count = (1 << doublings) + 1;
+        let peak_bytes = peak_bytes_of_repeating(&entry, count);
+        prop_assert!(peak_bytes <= MAX_PEAK_BYTES, "{peak_bytes}");
+    }
 }
 
 #[test]

@@ -46,6 +46,7 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     }
 
     // The second pass skips the missing values, so that their fields get their defaults.
+    drop(first_result);
     T::deserialize(deserializer)
 }
 
@@ -66,7 +67,7 @@ impl MissingValues {
 }
 
 /// Whether `text` is treated as a missing value where a number, a boolean or a list is expected.
-fn is_blank(text: &str) -> bool {
+pub(super) fn is_blank(text: &str) -> bool {
     text.is_empty() || text.eq_ignore_ascii_case("null")
 }
 

@@ -104,7 +104,7 @@ impl Namespace {
         if body.is_empty() {
             Ok(None)
         } else if JSON_REQUESTS.contains(&request_code) {
-            let mut root = json::parse(body).map_err(body_error)?;
+            let mut root = json::parse_request(body).map_err(body_error)?;
             // Inside the JSON, a value's key says what kind of name the value is. The root value
             // has no key, and no enclosing group.
             let name_kind = None;

@@ -1,0 +1,92 @@
+//! Estimates the memory that a JSON document takes while it is decoded. The estimates cover both
+//! the tree of values and the typed body that is built from that tree.
+
+use serde_json::Value;
+
+use super::JsonError;
+
+/// The cost of any value: its slots in the growing lists or maps that hold it.
+pub(super) const VALUE_BYTES: usize = 128;
+/// The additional cost of an object: the first node of its map.
+pub(super) const OBJECT_BYTES: usize = 768;
+/// The cost of a struct in a growing list.
+const STRUCT_SLOT_BYTES: usize = 384;
+/// The additional cost of an array: the minimum capacity of its list.
+pub(super) const ARRAY_BYTES: usize = 128;
+
+/// A text is copied into the tree, and from there into the typed body.
+const TEXT_COPIES: usize = 2;
+/// The additional cost of a byte that can grow. Invalid UTF-8 is replaced by three bytes. If an
+/// object is converted to text, a control character is escaped with six bytes.
+const GROWING_BYTE_BYTES: usize = 16;
+
+/// The copies that references stand for may be this many times as large as the document itself.
+/// This keeps the time and memory for a document proportional to its length.
+const MAX_REFERENCE_GROWTH: usize = 16;
+/// The maximum size of the copies that the references of one document stand for.
+const MAX_REFERENCED_BYTES: usize = 64 << 20;
+
+/// The cost of a key or string.
+pub(super) fn of_text(text: &[u8]) -> usize {
+    let can_grow = |byte: &&u8| !matches!(byte, b' ' | b'!' | b'#'..=b'~');
+    let growing_count = text.iter().filter(can_grow).count();
+    text.len() * TEXT_COPIES + growing_count * GROWING_BYTE_BYTES
+}
+
+/// The additional cost of `item` in an array. Besides an object, an empty array or a blank string
+/// can become a struct in the typed body.
+pub(super) fn of_slot(item: &Value) -> usize {
+    match item {
+        Value::Object(_) | Value::Array(_) => STRUCT_SLOT_BYTES,
+        Value::String(text) if super::typed::is_blank(text) => STRUCT_SLOT_BYTES,
+        _ => 0,
+    }
+}
+
+/// The cost of a copy of `value`, including everything that it contains.
+pub(super) fn of_tree(value: &Value) -> usize {
+    let of_member = |(key, member): (&String, &Value)| of_text(key.as_bytes()) + of_tree(member);
+    let of_item = |item: &Value| of_slot(item) + of_tree(item);
+    let content_bytes = match value {
+        Value::Object(members) => OBJECT_BYTES + members.iter().map(of_member).sum::<usize>(),
+        Value::Array(items) => ARRAY_BYTES + items.iter().map(of_item).sum::<usize>(),
+        Value::String(text) => of_text(text.as_bytes()),
+        _ => 0,
+    };
+    VALUE_BYTES + content_bytes
+}
+
+/// The memory that one document has used, and may use.
+pub(super) struct MemoryAllowance {
+    used_bytes: usize,
+    max_bytes: usize,
+}
+
+impl MemoryAllowance {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self {
+            used_bytes: 0,
+            max_bytes,
+        }
+    }
+
+    /// Adds `bytes` to the memory in use. Fails if that exceeds the limit.
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), JsonError> {
+        self.used_bytes = self.used_bytes.saturating_add(bytes);
+        if self.used_bytes > self.max_bytes {
+            let max_bytes = self.max_bytes;
+            return Err(JsonError::TooLarge { max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Lowers the limit for resolving references. Call this after the whole text has been charged.
+    pub(super) fn for_references(self) -> Self {
+        let growth_bytes = self.used_bytes.saturating_mul(MAX_REFERENCE_GROWTH);
+        let resolved_bytes = self.used_bytes + growth_bytes.min(MAX_REFERENCED_BYTES);
+        Self {
+            max_bytes: self.max_bytes.min(resolved_bytes),
+            ..self
+        }
+    }
+}
