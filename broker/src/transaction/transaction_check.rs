@@ -493,7 +493,8 @@ impl TransactionCheckService {
     /// - It copies the message *forward* to the end of the log, without a check.
     /// - It lets the message wait.
     ///
-    /// The round ends early at a message that is too new, or whose producers are all busy.
+    /// The round ends early at a message that is too new. A message whose producers are all busy
+    /// waits for the next round, so that it does not hold up the checks of other producer groups.
     ///
     /// A producer can give a message an *immunity* time, during which the message must wait.
     /// `immunities` caches when each immunity ends, so that a waiting message need not be read from
@@ -552,10 +553,13 @@ impl TransactionCheckService {
                     TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
                     TransactionCheckAction::Check(check_number) => {
                         let availability = self.choose_producer(&half, check_number);
-                        if matches!(availability, ProducerAvailability::Busy) {
-                            break 'round;
+                        if !matches!(availability, ProducerAvailability::Busy) {
+                            HalfMessageMoveReason::Check(check_number)
+                        } else if self.must_move_forward(offset, phy_offset, half_queue_end) {
+                            HalfMessageMoveReason::Forward
+                        } else {
+                            continue;
                         }
-                        HalfMessageMoveReason::Check(check_number)
                     }
                     TransactionCheckAction::Wait(_)
                         if self.must_move_forward(offset, phy_offset, half_queue_end) =>

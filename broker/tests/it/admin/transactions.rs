@@ -14,6 +14,7 @@ use harness::{
 use protocol::message::MessageRecordView;
 use protocol::{RemotingCommand, request_code as code, response_code};
 use store::{Clock, SystemClock};
+use tokio::io::AsyncWriteExt;
 
 use super::support::{producer, property};
 use super::takeover::unpack;
@@ -548,6 +549,43 @@ async fn half_messages_of_4_9_are_taken_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_messages_of_5_3_are_taken_over() {
     take_over("5.3.3-killed").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_producer_that_reads_no_checks_does_not_hold_up_other_producer_groups() {
+    let rig = rig(|config| config.mapped_file_size_commit_log = 128 << 20).await;
+    let state = &rig.broker.state;
+
+    // Group F has more bytes of open transactions than its connection may have unsent.
+    let properties = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}F\u{2}";
+    for _ in 0..12 {
+        let half = send_request("T", 0, 1, properties, &vec![0; 3 << 20])
+            .with_ext("f", "4")
+            .with_ext("g", SystemClock.now_ms().to_string());
+        HalfMessageRef::of_send(&rig.admin.send(half).await);
+    }
+
+    let heartbeat = RemotingCommand::request(code::HEART_BEAT).json_body(&producer("f", "F"));
+    let mut frame = bytes::BytesMut::new();
+    heartbeat.encode(&mut frame);
+    let mut frozen = crate::memory::slow_peer(&rig).await;
+    frozen.write_all(&frame).await.unwrap();
+    eventually("F is online", async || {
+        state.clients.producers.group_online("F")
+    })
+    .await;
+
+    // The first round fills the frozen connection. The later rounds find it busy.
+    prepare(&rig.admin, "healthy", "").await;
+    register_producer(&rig.admin).await;
+    state.update_config(often);
+    rig.admin
+        .until_asked(code::CHECK_TRANSACTION_STATE, 3)
+        .await;
+
+    assert!(state.clients.producers.group_online("F"));
+    drop(frozen);
+    rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
