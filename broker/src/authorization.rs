@@ -66,7 +66,7 @@ const MAX_LOGGED_NAMES: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit on the audit log lines about denied requests per second. Further denials are only counted,
 /// so that nobody can fill the disk by sending forbidden requests.
-const LINES_PER_SECOND: u32 = 100;
+const LINES_PER_SECOND: usize = 100;
 
 /// Decides who may send which request.
 #[derive(Clone)]
@@ -909,31 +909,6 @@ pub(crate) fn resource(
     }
 }
 
-/// Rate-limits the audit log lines about denied requests.
-struct AclDenialLogThrottle {
-    window_start: Instant,
-    logged_lines: u32,
-    suppressed_lines: u64,
-}
-
-impl AclDenialLogThrottle {
-    /// Returns `None` if a line must be suppressed now. Otherwise returns how many lines were
-    /// suppressed since the last one that was logged.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
-        if now.duration_since(self.window_start) >= Duration::from_secs(1) {
-            self.window_start = now;
-            self.logged_lines = 0;
-        }
-        if self.logged_lines >= LINES_PER_SECOND {
-            self.suppressed_lines += 1;
-            return None;
-        }
-
-        self.logged_lines += 1;
-        Some(std::mem::take(&mut self.suppressed_lines))
-    }
-}
-
 /// Writes an audit log line: who did what from where, and whether it was allowed. `request_name`
 /// and `code` identify the request, and `subject` names its resources. Lines about denials are
 /// rate-limited.
@@ -944,7 +919,7 @@ pub(crate) fn audit(
     subject: &str,
     decision: &Result<(), AclAccessDenied>,
 ) {
-    static THROTTLE: Mutex<Option<AclDenialLogThrottle>> = Mutex::new(None);
+    static THROTTLE: Mutex<Option<logging::RateLimiter>> = Mutex::new(None);
 
     let user = user.unwrap_or("-");
     let Err(denied) = decision else {
@@ -957,14 +932,10 @@ pub(crate) fn audit(
 
     // The throttle returns `None` if this line must be suppressed. Otherwise it returns the number
     // of lines that it has suppressed since the last logged line.
-    let now = Instant::now();
+    let now = Instant::now().into_std();
     let admission = THROTTLE
         .lock()
-        .get_or_insert(AclDenialLogThrottle {
-            window_start: now,
-            logged_lines: 0,
-            suppressed_lines: 0,
-        })
+        .get_or_insert(logging::RateLimiter::new(LINES_PER_SECOND, now))
         .admit(now);
     let Some(suppressed_line_count) = admission else {
         return;

@@ -19,6 +19,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::fields::SanitizedFields;
 pub use crate::fields::split_list;
 use crate::rate_limit::RateLimitedFormat;
+pub use crate::rate_limit::RateLimiter;
 
 /// The name of the events that form the audit log: `tracing::info!(name: logging::AUDIT, ...)`.
 /// These events are exempt from the rate limit.

@@ -22,20 +22,23 @@ pub(crate) const MAX_LINES_PER_SECOND: usize = 200;
 pub(crate) struct RateLimitedFormat<F, C> {
     inner: F,
     clock: C,
-    windows: Mutex<HashMap<Identifier, Window>>,
+    limiters: Mutex<HashMap<Identifier, RateLimiter>>,
 }
 
-/// The lines of one statement within one second.
-struct Window {
-    start: Instant,
+/// Admits a limited number of log lines per second, and counts the others.
+pub struct RateLimiter {
+    max_lines_per_second: usize,
+    window_start: Instant,
     written_count: usize,
     dropped_count: usize,
 }
 
-impl Window {
-    fn new(start: Instant) -> Self {
+impl RateLimiter {
+    /// Creates a limiter whose first second begins at `now`.
+    pub fn new(max_lines_per_second: usize, now: Instant) -> Self {
         Self {
-            start,
+            max_lines_per_second,
+            window_start: now,
             written_count: 0,
             dropped_count: 0,
         }
@@ -43,13 +46,13 @@ impl Window {
 
     /// Counts a line. Returns `None` if the line must be dropped. Otherwise returns the number of
     /// lines that were dropped since the last written line.
-    fn admit(&mut self, now: Instant) -> Option<usize> {
-        if now.saturating_duration_since(self.start) >= Duration::from_secs(1) {
-            self.start = now;
+    pub fn admit(&mut self, now: Instant) -> Option<usize> {
+        if now.saturating_duration_since(self.window_start) >= Duration::from_secs(1) {
+            self.window_start = now;
             self.written_count = 0;
         }
 
-        if self.written_count == MAX_LINES_PER_SECOND {
+        if self.written_count == self.max_lines_per_second {
             self.dropped_count += 1;
             return None;
         }
@@ -63,11 +66,11 @@ impl<F, C: Fn() -> Instant> RateLimitedFormat<F, C> {
         Self {
             inner,
             clock,
-            windows: Mutex::default(),
+            limiters: Mutex::default(),
         }
     }
 
-    /// Like [`Window::admit`], for the statement that has produced `event`.
+    /// Like [`RateLimiter::admit`], for the statement that has produced `event`.
     fn admit(&self, event: &Event<'_>) -> Option<usize> {
         let metadata = event.metadata();
         let is_verbose = *metadata.level() >= Level::DEBUG;
@@ -76,11 +79,11 @@ impl<F, C: Fn() -> Instant> RateLimitedFormat<F, C> {
         }
 
         let now = (self.clock)();
-        let mut windows = self.windows.lock();
-        let window = windows
+        let mut limiters = self.limiters.lock();
+        let limiter = limiters
             .entry(metadata.callsite())
-            .or_insert_with(|| Window::new(now));
-        window.admit(now)
+            .or_insert_with(|| RateLimiter::new(MAX_LINES_PER_SECOND, now));
+        limiter.admit(now)
     }
 }
 
