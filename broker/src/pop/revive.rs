@@ -844,7 +844,8 @@ impl ExpiredPopReviver<'_> {
 
         let stats = &broker.node.stats;
         for target in &targets {
-            let (message_count, byte_count) = (1, 0);
+            let message_count = 1;
+            let byte_count = 0;
             stats.put(target.topic.stats(stats), message_count, byte_count);
         }
         broker.wake_consumers(topic, group);

@@ -659,12 +659,14 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             // The leader uses the next two kinds of responses for flow control: they regulate how
             // much it sends to the follower. These responses carry no entries and no snapshot.
             RaftPeerMessageType::HeartbeatResponse if is_leader_of_message_term => {
-                let (entries, snapshot) = (&[], None);
+                let entries = &[];
+                let snapshot = None;
                 self.step_heartbeat_response(to_raft(message, entries, snapshot))?;
             }
             RaftPeerMessageType::AppendResponse if is_leader_of_message_term => {
                 self.limit_inflight(message.from);
-                let (entries, snapshot) = (&[], None);
+                let entries = &[];
+                let snapshot = None;
                 self.step_raft(to_raft(message, entries, snapshot))?;
             }
             _ => self.step_and_process_ready(message, frames)?,

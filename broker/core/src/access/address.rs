@@ -136,7 +136,8 @@ fn parse_parts<const N: usize>(
 
         // A single number is a range that starts and ends with that number.
         let (low, high) = part.split_once('-').unwrap_or((part, part));
-        let (low, high) = (parse_number(low)?, parse_number(high)?);
+        let low = parse_number(low)?;
+        let high = parse_number(high)?;
         if low > high {
             return None;
         }

@@ -52,7 +52,8 @@ fn write_log(
         let damage_value = u64::from_be_bytes(*damage_value);
 
         // A record's length does not depend on its queue offset or log position.
-        let (queue_offset, any_position) = (0, 0);
+        let queue_offset = 0;
+        let any_position = 0;
         let frame_len = FRAME_HEADER + encoded_record(queue_offset, any_position, &message).len();
 
         // If the entry does not fit into the current segment, pad that segment and start the next

@@ -116,7 +116,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.unanimous_election_term = Some(response.term);
         }
 
-        let (entries, snapshot) = (&[], None);
+        let entries = &[];
+        let snapshot = None;
         let vote = to_raft(response, entries, snapshot);
         if is_unanimous {
             // All voters agree, so the deferred votes take effect too.

@@ -384,7 +384,8 @@ impl GrpcBenchClient {
         message: &Q,
     ) -> Result<Vec<A>> {
         // The request stream stays open after the headers, and ends with the only message.
-        let (ends_after_headers, ends_after_message) = (false, true);
+        let ends_after_headers = false;
+        let ends_after_message = true;
         let mut sender = self.requests.clone().ready().await?;
         let (response, mut request_stream) =
             sender.send_request(self.request(method)?, ends_after_headers)?;
