@@ -9,8 +9,8 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_core::BrokerState;
@@ -349,6 +349,7 @@ impl Authorizer {
             authorizer: self.clone(),
             protocol,
             user: user.map(Arc::from),
+            is_administrator: OnceLock::new(),
             last_permitted: Mutex::default(),
             quota: self.quota_of(user),
             quota_generation: AtomicU64::new(0),
@@ -457,6 +458,8 @@ struct AuthenticatedIdentity {
     /// The name of the authenticated user. `None` if a whitelist has exempted the request from
     /// authentication.
     user: Option<Arc<str>>,
+    /// Caches the result of [`Principal::is_administrator`].
+    is_administrator: OnceLock<bool>,
     /// Caches the last permission that was granted. While a producer keeps sending to one topic,
     /// this avoids searching the user's policies for each send.
     last_permitted: Mutex<Option<CachedPermission>>,
@@ -534,6 +537,34 @@ impl Principal {
     /// The user; `None` without access control, or if the request needed no user.
     pub(crate) fn user(&self) -> Option<&str> {
         self.identity.as_ref()?.user.as_deref()
+    }
+
+    /// Like [`Self::user`], for callers that keep the name.
+    pub(crate) fn user_name(&self) -> Option<&Arc<str>> {
+        self.identity.as_ref()?.user.as_ref()
+    }
+
+    /// Whether this is a super user, such as a broker, or an administrator of `plain_acl.yml`.
+    /// False without access control. The result is cached, so it must not be used to authorize a
+    /// request.
+    #[inline]
+    pub(crate) fn is_administrator(&self) -> bool {
+        let Some(identity) = &self.identity else {
+            return false;
+        };
+
+        *identity.is_administrator.get_or_init(|| {
+            if identity.authorizer.uses_plain_acl() {
+                let permissions = || RequiredAclPermissions {
+                    needs_admin: true,
+                    ..RequiredAclPermissions::default()
+                };
+                return self.decide(NO_REQUEST_CODE, permissions).is_ok();
+            }
+            let users = &identity.authorizer.metadata.users;
+            let account = self.user().and_then(|user| users.find(user));
+            account.is_some_and(|account| account.is_super())
+        })
     }
 
     /// Whether to trust the fields that mark a request as forwarded. With access control, these

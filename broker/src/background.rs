@@ -2,38 +2,15 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::service::{NextStep, Service, ServiceMode, ServiceRunner, ServiceWakeupSignal};
-use runtime::event_loop::EventLoop;
+use broker_core::service::{ServiceMode, ServiceRunner};
 
 use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
 use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogService;
-
-/// The interval at which the watchdog checks the event loop. If a disk write hangs on the event
-/// loop, all connections are blocked for at most this long.
-const EVENT_LOOP_WATCH_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A watchdog that calls [`EventLoop::relieve`] periodically. The watchdog has its own thread,
-/// because a hanging disk may block any other thread as well as the event loop.
-struct EventLoopWatchdog {
-    event_loop: EventLoop,
-    signal: Arc<ServiceWakeupSignal>,
-}
-
-impl Service for EventLoopWatchdog {
-    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
-        &self.signal
-    }
-
-    fn step(&mut self) -> NextStep {
-        self.event_loop.relieve();
-        NextStep::After(EVENT_LOOP_WATCH_INTERVAL)
-    }
-}
+use crate::watchdog::Watchdog;
 
 pub(crate) struct BackgroundServices {
     state: Arc<BrokerState>,
@@ -43,7 +20,7 @@ pub(crate) struct BackgroundServices {
     pub(crate) compaction: ServiceRunner,
     pub(crate) timer_message_delivery: ServiceRunner,
     state_log: ServiceRunner,
-    event_loop_watchdog: ServiceRunner,
+    watchdog: ServiceRunner,
 }
 
 impl BackgroundServices {
@@ -64,16 +41,13 @@ impl BackgroundServices {
             compaction: runner("compaction"),
             timer_message_delivery: runner("timers"),
             state_log: runner("state-log"),
-            event_loop_watchdog: runner("loop-watchdog"),
+            watchdog: runner("watchdog"),
         }
     }
 
     pub(crate) fn start(&self, compaction: &Arc<CompactionService>) -> io::Result<()> {
         let state = &self.state;
-        self.event_loop_watchdog.start(EventLoopWatchdog {
-            event_loop: state.event_loop.clone(),
-            signal: Arc::default(),
-        })?;
+        self.watchdog.start(Watchdog::new(state))?;
         self.compaction.start(compaction.service())?;
         if state.timers.settings().enabled {
             self.timer_message_delivery.start(state.timers.service())?;
@@ -106,6 +80,6 @@ impl BackgroundServices {
         self.state.schedule.persist();
         stop_replication();
         self.state_log.stop();
-        self.event_loop_watchdog.stop();
+        self.watchdog.stop();
     }
 }

@@ -116,7 +116,9 @@ impl<'a> BacklogScanner<'a> {
             .set(self.remaining_entries.get() - entry_count);
         let entries =
             store.query_consume_queue(topic, queue_id, scan_start, entry_count as usize)?;
-        let is_match_per_entry = entries.iter().map(|(_, _, tag)| tag_hashes.contains(tag));
+        let is_match_per_entry = entries
+            .iter()
+            .map(|(_, _, tag)| tag_hashes.binary_search(tag).is_ok());
         let backlog = estimate(scan_start..offsets.end, is_match_per_entry);
 
         // `backlog.first_offset` is the offset of the first match, or the end of the scanned

@@ -3,22 +3,42 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::state::BlockingPool;
 
+use crate::authorization::Principal;
 use crate::request_error::{RequestError, busy};
 
-/// Runs a request on a thread that may block. The work continues if the caller stops waiting.
+/// Runs a request of `principal` on a thread that may block. The work continues if the caller stops
+/// waiting.
 ///
 /// # Errors
 ///
 /// Returns the error of `work`, or `SYSTEM_BUSY` if too many requests are waiting for a thread.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
+    work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
+) -> Result<T, RequestError> {
+    run_on(
+        &broker.pools.admin_requests,
+        broker,
+        principal.user_name(),
+        work,
+    )
+    .await
+}
+
+/// Like [`run_blocking`], but uses a thread of `pool`. The work counts toward the share of `user`.
+pub(crate) async fn run_on<T: Send + 'static>(
+    pool: &BlockingPool,
+    broker: &Arc<BrokerState>,
+    user: Option<&Arc<str>>,
     work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
 ) -> Result<T, RequestError> {
     let state = Arc::clone(broker);
     let (sender, result) = tokio::sync::oneshot::channel();
     let job = move || drop(sender.send(work(&state)));
-    let is_queued = broker.pools.admin_requests.run(job);
+    let is_queued = pool.run_for(user, job);
     if !is_queued {
         return Err(busy());
     }

@@ -67,9 +67,6 @@ const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
 /// advances. If more responses are waiting, a worker thread sends them, so that the store thread
 /// can continue to write or flush.
 const MAX_INLINE_ACKS: usize = 8;
-/// The maximum number of waiting pulls that are answered on the current thread when a batch of
-/// messages arrives. Further pulls are answered on another thread.
-const MAX_INLINE_WAKEUPS: usize = 64;
 /// The interval of small periodic tasks, such as updating statistics and checking for flush
 /// timeouts.
 const TICK: Duration = Duration::from_secs(1);
@@ -429,6 +426,11 @@ impl Broker {
         http::HealthCheck::ready(&*self.health)
     }
 
+    /// The result for `/livez`. The error says why the broker needs a restart.
+    pub fn live(&self) -> Result<(), http::HealthProbeFailure> {
+        http::HealthCheck::live(&*self.health)
+    }
+
     /// The services that run while this broker is master.
     pub fn master_services(&self) -> &MasterOnlyServices {
         &self.background.master_only
@@ -539,7 +541,7 @@ impl Broker {
     }
 
     fn spawn_periodic_tasks(&self) {
-        self.spawn(expire_polls(Arc::clone(&self.state), self.stop.clone()));
+        self.spawn(maintain_polls(Arc::clone(&self.state), self.stop.clone()));
         self.spawn(run_housekeeping(Arc::clone(&self.state), self.stop.clone()));
     }
 
@@ -685,17 +687,19 @@ impl std::fmt::Debug for Broker {
     }
 }
 
-/// Resumes suspended polls when their time is up, until `stop` is cancelled.
-async fn expire_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
+/// Answers the pulls that time out, and does the work on waiting polls that other threads have
+/// deferred, until `stop` is cancelled. Other tasks run between the slices of this work.
+async fn maintain_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
+    let polls = &broker.suspended_polls;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = broker.suspended_polls.wait_for_deadline() => {}
+            () = polls.wait_for_maintenance() => {}
         }
-        let expired = broker.suspended_polls.take_expired(Instant::now());
-        if !expired.is_empty() {
-            pull::resume(&broker, expired);
-        }
+
+        broker.lite_subscriptions.mark_deferred_slice(polls);
+        pull::resume(&broker, polls.maintain(Instant::now()));
+        tokio::task::yield_now().await;
     }
 }
 
@@ -885,11 +889,12 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
         .lite_subscriptions
         .mark_arrivals_ready(arrivals, &state.suspended_polls);
 
-    let woken = state.suspended_polls.take_matching(&state.store, arrivals);
-    if woken.len() > MAX_INLINE_WAKEUPS {
-        pull::resume_on_blocking_pool(state, woken);
-    } else if !woken.is_empty() {
-        pull::resume(state, woken);
+    match state.suspended_polls.take_matching(&state.store, arrivals) {
+        Some(woken) if !woken.is_cheap() => pull::resume_on_blocking_pool(state, woken),
+        Some(woken) if woken.count() > 0 => {
+            pull::resume(state, woken.into_pulls().map(|pull| *pull));
+        }
+        _ => {}
     }
 }
 

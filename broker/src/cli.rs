@@ -422,6 +422,10 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The default number of worker threads is at least this, even on one core. While one worker hangs
+/// in a write to the log, another one has to refuse the sends.
+const MIN_DEFAULT_WORKERS: usize = 2;
+
 /// Configures the allocator, and starts the threads that serve a broker's connections.
 ///
 /// # Errors
@@ -430,7 +434,8 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
 pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runtime> {
     let workers = usize::try_from(settings.raw_config.worker_threads).unwrap_or(0);
     let workers = if workers == 0 {
-        std::thread::available_parallelism().map_or(2, usize::from)
+        let cores = std::thread::available_parallelism().map_or(0, usize::from);
+        cores.max(MIN_DEFAULT_WORKERS)
     } else {
         workers
     };

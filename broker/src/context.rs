@@ -5,13 +5,16 @@ use std::sync::{Arc, OnceLock};
 
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
+use broker_core::shared_limit::SharedLimit;
 use remoting::http::HealthProbeFailure;
 use remoting::{IgnoredNamespaceLog, SignInThrottle};
 
 use crate::append::group_commit::GroupCommit;
+use crate::connection_shares::ConnectionShares;
 use crate::forward::GroupLinkPool;
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha;
+use crate::watchdog::EventLoopStall;
 
 /// The running parts of the broker that requests may control or query.
 pub(crate) struct BrokerContext {
@@ -24,10 +27,19 @@ pub(crate) struct BrokerContext {
     pub(crate) sign_in_throttle: Arc<SignInThrottle>,
     pub(crate) ignored_namespaces: Arc<IgnoredNamespaceLog>,
     pub(crate) group_links: Arc<GroupLinkPool>,
+    pub(crate) connection_shares: Arc<ConnectionShares>,
+    /// The memory of users' requests that wait for a thread or run on a task of their own.
+    pub(crate) waiting_request_bytes: SharedLimit,
+    /// The memory of the decoded bodies of users' waiting requests.
+    pub(crate) waiting_decoded_bytes: SharedLimit,
 }
 
 impl BrokerContext {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Arc<Self> {
+        // Waiting requests of ordinary users may fill half of each of these two pools.
+        let memory = &state.node.memory;
+        let waiting_bytes = memory.requests.limit() / 2 + memory.request_overflow.limit() / 2;
+
         Arc::new(Self {
             state: Arc::clone(state),
             dledger: OnceLock::new(),
@@ -35,11 +47,35 @@ impl BrokerContext {
             sign_in_throttle: Arc::default(),
             ignored_namespaces: Arc::default(),
             group_links: GroupLinkPool::new(state),
+            connection_shares: Arc::new(ConnectionShares::new(state)),
+            waiting_request_bytes: SharedLimit::new(waiting_bytes),
+            waiting_decoded_bytes: SharedLimit::new(memory.decoded_requests.limit()),
         })
     }
 
     pub(crate) fn separates_namespaces(&self) -> bool {
         self.state.node.settings.raw_config.enable_namespace_v2
+    }
+
+    /// Checks that the broker needs no restart. The error says why it does.
+    pub(crate) fn live(&self) -> Result<(), HealthProbeFailure> {
+        // Only a restart repairs a failed store, because the store is recovered from disk at
+        // startup.
+        let store = &self.state.store;
+        if let Some(reason) = store.poisoned() {
+            return Err(HealthProbeFailure::new(format!(
+                "the store failed: {reason}"
+            )));
+        }
+
+        // A restart does not repair a hanging disk, and the new process could not open its store.
+        // Brokers that share a storage system would also all be restarted at once.
+        match EventLoopStall::of(&self.state) {
+            Some(stall) if stall.needs_restart() && store.stall().is_none() => {
+                Err(HealthProbeFailure::new(stall))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the broker is ready to serve clients. The error says why it is not.
@@ -54,6 +90,9 @@ impl BrokerContext {
         }
 
         broker.store.writable().map_err(HealthProbeFailure::new)?;
+        if let Some(stall) = EventLoopStall::of(broker) {
+            return Err(HealthProbeFailure::new(stall));
+        }
         match self.dledger.get() {
             Some(group) => group.ready().map_err(HealthProbeFailure::new)?,
             None => ha::ready(broker).map_err(HealthProbeFailure::new)?,

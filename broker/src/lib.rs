@@ -14,6 +14,8 @@ mod backlog;
 mod blocking;
 pub mod broker;
 pub mod cli;
+mod cold_queues;
+mod connection_shares;
 mod context;
 mod forward;
 #[cfg(any(test, feature = "fuzz"))]
@@ -40,6 +42,7 @@ mod simulation;
 mod state_log;
 mod system_queues;
 mod transaction;
+mod watchdog;
 
 pub use broker::{Broker, BrokerStartError};
 pub use broker_core::node::settings::BrokerSettings;

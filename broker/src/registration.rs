@@ -1189,7 +1189,8 @@ struct Registration {
     /// The topics to register, sorted by name.
     topics: Arc<[Arc<Topic>]>,
     has_all_topics: bool,
-    /// `brokerPermission`, which limits the permissions of every topic.
+    /// `brokerPermission`, which limits the permissions of every topic. It lacks the write
+    /// permission while the disk of a master with a fixed role hangs.
     broker_permission: i32,
 }
 
@@ -1252,6 +1253,11 @@ impl Registration {
                 register_request.with_ext("heartbeatTimeoutMillis", timeout.to_string());
         }
 
+        let mut broker_permission = config.broker_permission;
+        if crate::watchdog::must_turn_producers_away(broker) {
+            broker_permission &= !perm::WRITE;
+        }
+
         Self {
             last_topic_change_seq,
             broker_id,
@@ -1260,7 +1266,7 @@ impl Registration {
             version,
             topics,
             has_all_topics: matches!(selection, TopicSelection::All),
-            broker_permission: config.broker_permission,
+            broker_permission,
         }
     }
 

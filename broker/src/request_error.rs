@@ -28,6 +28,16 @@ pub(crate) struct RequestError {
     pub(crate) is_illegal_delivery_time: bool,
     /// Whether the request names a user but failed to authenticate as that user.
     pub(crate) is_failed_sign_in: bool,
+    /// Set if the request needs a queue that must be loaded first. The request has stored nothing,
+    /// and can be served again after the load.
+    pub(crate) cold_queue: Option<Box<ColdQueue>>,
+}
+
+/// A queue whose files have not been read since the broker started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ColdQueue {
+    pub(crate) topic: String,
+    pub(crate) queue_id: i32,
 }
 
 /// The reasons why a pull is forbidden, for 5.x clients (upstream `ForbiddenType`).
@@ -48,6 +58,7 @@ impl RequestError {
             is_not_master: false,
             is_illegal_delivery_time: false,
             is_failed_sign_in: false,
+            cold_queue: None,
         }
     }
 

@@ -75,7 +75,7 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
 }
 
 /// Calls [`force_rebalance`] once for each term in which this broker becomes master.
-async fn rebalance_after_elections(broker: &BrokerState) {
+async fn rebalance_after_elections(broker: &Arc<BrokerState>) {
     let mut roles = broker.node.role.subscribe();
     let mut term = 0;
     loop {
@@ -96,7 +96,7 @@ async fn rebalance_after_elections(broker: &BrokerState) {
 /// get them back. So the broker first answers the group's members with an empty member list, which
 /// revokes their queues. Later it answers with the real list again. After each of the two changes,
 /// it notifies the members to rebalance.
-async fn force_rebalance(broker: &BrokerState) {
+async fn force_rebalance(broker: &Arc<BrokerState>) {
     // Give the consumers some time, and note which groups pull on their own.
     let rebalances = &broker.clients.forced_rebalances;
     rebalances.start_recording_pulls();
@@ -192,12 +192,16 @@ async fn may_rebalance(broker: &BrokerState, group_name: &str, group: &ConsumerG
 /// offset, the next consumer of a queue may begin at the queue's end.
 fn can_resume_all_queues(broker: &BrokerState, group_name: &str, topic: &str) -> bool {
     let metadata = &broker.metadata;
+    let is_empty = |queue_id| {
+        !broker.store.is_queue_cold(topic, queue_id)
+            && broker.store.cached_end_offset(topic, queue_id) == Some(0)
+    };
     let can_resume_queue = |queue_id| {
         metadata
             .offsets
             .query(group_name, topic, queue_id)
             .is_some()
-            || broker.store.cached_end_offset(topic, queue_id) == Some(0)
+            || is_empty(queue_id)
     };
     metadata
         .topics

@@ -59,8 +59,8 @@ fn size(tables: &BTreeMap<String, KvNamespace>) -> usize {
         .sum()
 }
 
-/// The key-value tables. This type does no locking, so its owner must protect it with a lock. `put`
-/// and `delete` write the tables to their file before they return.
+/// The key-value tables. `put` and `delete` write the tables to their file before they return.
+#[derive(Clone)]
 pub struct KvConfigManager {
     path: PathBuf,
     entries_by_namespace: BTreeMap<String, KvNamespace>,

@@ -16,6 +16,7 @@ mod external;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod kv_config;
+mod listing;
 mod metrics;
 mod processor;
 pub mod route_info;

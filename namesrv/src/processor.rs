@@ -1,6 +1,6 @@
 //! The name server's request handlers, one for each request code. Most handlers get the decoded
 //! request and respond immediately. A request that writes a file (KV tables, configuration) is
-//! handled on a blocking thread, which sends the response.
+//! handled on a blocking thread, which sends the response. Long lists are built by [`listing`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -10,19 +10,21 @@ use std::time::Duration;
 use bytes::BytesMut;
 use config::broker::GRPC_PORT_FIELD;
 use config::namesrv::NamesrvConfig;
+use memory::{DECODING_RETRY_DELAY, MemoryBudget};
 use protocol::body::{
     BrokerData, BrokerMemberGroup, DataVersion, GetBrokerMemberGroupResponseBody, KVTable,
     RegisterBrokerBody, TopicList, TopicRouteData,
 };
 use protocol::command::OwnedCorrelationFields;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG, external_address_key};
+use protocol::ext::parse_bool;
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
 use protocol::health::MISSING_BROKER_GROUPS_FIELD;
 use protocol::namespace::{
     NAMESPACE_FIELD, Namespace, NamespaceError, REPLY_TOPIC_SUFFIX, is_shared_topic,
 };
 use protocol::{
-    CustomHeaderError, RemotingCommand, request_code as request, response_code as response,
+    CustomHeaderError, RemotingCommand, json, request_code as request, response_code as response,
 };
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
@@ -31,9 +33,10 @@ use tokio::sync::Semaphore;
 
 use crate::controller::{ControllerRequestProcessor, is_admin_request};
 use crate::external::{self, AddressMapper, ListenerAudience};
+use crate::listing::{self, PendingListing};
 use crate::route_info::{
     BrokerRegistration, BrokerUnregistration, RegisterBrokerResult, RegistrationError,
-    TopicNameRange,
+    TopicNameRange, TopicSelection,
 };
 use crate::state::NamesrvState;
 
@@ -53,6 +56,7 @@ const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 pub(crate) struct NamesrvRequestProcessor {
     /// One permit for each byte of the requests that wait to write a file.
     pub(crate) pending_write_permits: Arc<Semaphore>,
+    pub(crate) memory: MemoryBudget,
     pub(crate) state: Arc<NamesrvState>,
     pub(crate) listener_audience: ListenerAudience,
     pub(crate) controller: Option<Arc<ControllerRequestProcessor>>,
@@ -80,6 +84,7 @@ const READ_ONLY: &[i32] = &[
 #[derive(Default)]
 pub(crate) struct NamesrvConnectionState {
     has_registered_broker: bool,
+    listing: PendingListing,
 }
 
 impl RemotingService for NamesrvRequestProcessor {
@@ -94,6 +99,13 @@ impl RemotingService for NamesrvRequestProcessor {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
+        // This is not a new request if the connection has paused for a listing.
+        if connection_state.listing.is_pending() {
+            if let Some(reply) = connection_state.listing.poll(connection) {
+                reply.reply_to(&request).encode(out);
+            }
+            return;
+        }
         self.state.metrics.requests.count(request.header.code);
 
         if let Some(controller) = &self.controller
@@ -105,6 +117,16 @@ impl RemotingService for NamesrvRequestProcessor {
             let controller_connection_state = None;
             return controller.process(connection, controller_connection_state, &request, out);
         }
+
+        // Refuse a request before anything of it is copied or decoded.
+        if let Some(rejection) = self.rejection(connection, request.header.code) {
+            return rejection.reply_to(&request).encode(out);
+        }
+
+        let decoding_bytes = decoding_bytes(&request);
+        let Some(_decoding_memory) = self.memory.try_reserve_for_decoding(decoding_bytes) else {
+            return connection.defer_request(DECODING_RETRY_DELAY);
+        };
 
         // `reply` is `None` if the handler sends its response later.
         let mut command = request.to_command();
@@ -121,6 +143,12 @@ impl RemotingService for NamesrvRequestProcessor {
         {
             reply.reply_to(&command).encode(out);
         }
+    }
+
+    /// Only a broker keeps a reserved slot. Tools are served on such a slot, but must not be able
+    /// to use up the reserve.
+    fn may_keep_slot(&self, connection: &Connection, local: &NamesrvConnectionState) -> bool {
+        local.has_registered_broker || !connection.uses_reserved_slot()
     }
 
     fn closed(&self, connection: &Arc<Connection>, local: &mut NamesrvConnectionState) {
@@ -229,8 +257,8 @@ impl NamesrvRequestProcessor {
         connection_state: &mut NamesrvConnectionState,
         command: &RemotingCommand,
     ) -> Option<RemotingCommand> {
-        if let Some(rejection) = self.rejection(connection, command.code) {
-            return Some(rejection);
+        if let Some(selection) = topic_selection(command) {
+            return self.list_topics(connection, connection_state, selection);
         }
 
         Some(match command.code {
@@ -241,19 +269,6 @@ impl NamesrvRequestProcessor {
             request::QUERY_DATA_VERSION => self.query_data_version(command),
             request::GET_BROKER_CLUSTER_INFO => self.cluster_info(connection),
             request::GET_BROKER_MEMBER_GROUP => self.member_group(command),
-            request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => {
-                if self.state.config.load().enable_all_topic_list {
-                    topic_list(self.state.routes.read().all_topics())
-                } else {
-                    disabled()
-                }
-            }
-            request::GET_TOPICS_BY_CLUSTER => {
-                let cluster = text(command, "cluster").unwrap_or_default();
-                self.if_topic_list_enabled(|| {
-                    topic_list(self.state.routes.read().topics_of_cluster(cluster))
-                })
-            }
             request::GET_SYSTEM_TOPIC_LIST_FROM_NS => {
                 let (topics, broker_addr) = self.state.routes.read().system_topics();
                 ok_json(&TopicList {
@@ -261,14 +276,6 @@ impl NamesrvRequestProcessor {
                     broker_addr,
                 })
             }
-            request::GET_UNIT_TOPIC_LIST => {
-                self.if_topic_list_enabled(|| topic_list(self.state.routes.read().unit_topics()))
-            }
-            request::GET_HAS_UNIT_SUB_TOPIC_LIST => self
-                .if_topic_list_enabled(|| topic_list(self.state.routes.read().unit_sub_topics())),
-            request::GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST => self.if_topic_list_enabled(|| {
-                topic_list(self.state.routes.read().unit_sub_un_unit_topics())
-            }),
             request::DELETE_TOPIC_IN_NAMESRV => with_field(command, "topic", |topic| {
                 let cluster = text(command, "clusterName").filter(|c| !c.is_empty());
                 self.state.routes.write().delete_topic(topic, cluster);
@@ -286,7 +293,14 @@ impl NamesrvRequestProcessor {
             request::PUT_KV_CONFIG => return self.put_kv(connection, command),
             request::DELETE_KV_CONFIG => return self.delete_kv(connection, command),
             request::GET_KV_CONFIG => self.get_kv(command),
-            request::GET_KVLIST_BY_NAMESPACE => self.list_kv(command),
+            request::GET_KVLIST_BY_NAMESPACE => {
+                let namespace = text(command, "namespace").unwrap_or_default().to_owned();
+                let build = move |state: &NamesrvState| list_kv(state, &namespace);
+                connection_state
+                    .listing
+                    .start(&self.state, connection, build);
+                return None;
+            }
             request::UPDATE_NAMESRV_CONFIG => return self.update_config(connection, command),
             request::GET_NAMESRV_CONFIG => {
                 let config = self.state.config.load();
@@ -353,7 +367,7 @@ impl NamesrvRequestProcessor {
             route.order_topic_conf = self
                 .state
                 .kv
-                .read()
+                .load()
                 .get(ORDER_TOPIC_CONFIG, topic)
                 .map(str::to_owned);
         }
@@ -420,7 +434,7 @@ impl NamesrvRequestProcessor {
                     let key = external_address_key(&listener, address);
                     state
                         .kv
-                        .read()
+                        .load()
                         .get(EXTERNAL_ADDRESSES, &key)
                         .map(str::to_owned)
                 }))
@@ -498,7 +512,7 @@ impl NamesrvRequestProcessor {
         }
 
         if config.return_order_topic_config_to_broker
-            && let Some(table) = self.state.kv.read().list(ORDER_TOPIC_CONFIG)
+            && let Some(table) = self.state.kv.load().list(ORDER_TOPIC_CONFIG)
         {
             reply = reply.json_body(&KVTable {
                 table: table.clone(),
@@ -590,13 +604,27 @@ impl NamesrvRequestProcessor {
         }
     }
 
-    /// Responds with `list()` if `enableTopicList` is set.
-    fn if_topic_list_enabled(&self, list: impl FnOnce() -> RemotingCommand) -> RemotingCommand {
-        if self.state.config.load().enable_topic_list {
-            list()
-        } else {
-            disabled()
+    /// Starts listing topics. Returns an error response if the configuration disables the list.
+    fn list_topics(
+        &self,
+        connection: &Connection,
+        connection_state: &mut NamesrvConnectionState,
+        selection: TopicSelection,
+    ) -> Option<RemotingCommand> {
+        let config = self.state.config.load();
+        let is_enabled = match selection {
+            TopicSelection::All => config.enable_all_topic_list,
+            _ => config.enable_topic_list,
+        };
+        if !is_enabled {
+            return Some(disabled());
         }
+
+        let build = move |state: &NamesrvState| topic_list(listing::topic_names(state, &selection));
+        connection_state
+            .listing
+            .start(&self.state, connection, build);
+        None
     }
 
     fn put_kv(
@@ -616,8 +644,7 @@ impl NamesrvRequestProcessor {
         };
 
         self.respond_blocking(connection, command, move |state| {
-            let stored = state.kv.write().put(&namespace, &key, &value);
-            state.kv_change_response(stored)
+            state.change_kv(|tables| tables.put(&namespace, &key, &value))
         })
     }
 
@@ -631,32 +658,18 @@ impl NamesrvRequestProcessor {
             Err(refusal) => return Some(refusal),
         };
         self.respond_blocking(connection, command, move |state| {
-            let stored = state.kv.write().delete(&namespace, &key);
-            state.kv_change_response(stored)
+            state.change_kv(|tables| tables.delete(&namespace, &key))
         })
     }
 
     fn get_kv(&self, command: &RemotingCommand) -> RemotingCommand {
         let namespace = text(command, "namespace").unwrap_or_default();
         let key = text(command, "key").unwrap_or_default();
-        match self.state.kv.read().get(namespace, key) {
+        match self.state.kv.load().get(namespace, key) {
             Some(value) => success().with_ext("value", value),
             None => RemotingCommand::error(
                 response::QUERY_NOT_FOUND,
                 format!("No config item, Namespace: {namespace} Key: {key}"),
-            ),
-        }
-    }
-
-    fn list_kv(&self, command: &RemotingCommand) -> RemotingCommand {
-        let namespace = text(command, "namespace").unwrap_or_default();
-        match self.state.kv.read().list(namespace) {
-            Some(table) => ok_json(&KVTable {
-                table: table.clone(),
-            }),
-            None => RemotingCommand::error(
-                response::QUERY_NOT_FOUND,
-                format!("No config item, Namespace: {namespace}"),
             ),
         }
     }
@@ -722,6 +735,47 @@ impl NamesrvRequestProcessor {
             }
         });
         None
+    }
+}
+
+/// Returns the memory, in bytes, that decoding the body of `request` takes at most.
+fn decoding_bytes(request: &RemotingRequestView<'_>) -> usize {
+    if READ_ONLY.contains(&request.header.code) {
+        // These requests need no certificate, and their bodies are ignored.
+        return 0;
+    }
+
+    let compressed = request.header.ext_get("compressed");
+    if compressed.is_some_and(|text| parse_bool(text.trim().as_bytes())) {
+        RegisterBrokerBody::MAX_COMPRESSED_DECODING_BYTES
+    } else {
+        json::decoding_bytes(request.body)
+    }
+}
+
+/// The topics that a request lists, or `None` if it is another kind of request.
+fn topic_selection(command: &RemotingCommand) -> Option<TopicSelection> {
+    Some(match command.code {
+        request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => TopicSelection::All,
+        request::GET_TOPICS_BY_CLUSTER => {
+            TopicSelection::OfCluster(text(command, "cluster").unwrap_or_default().to_owned())
+        }
+        request::GET_UNIT_TOPIC_LIST => TopicSelection::Unit,
+        request::GET_HAS_UNIT_SUB_TOPIC_LIST => TopicSelection::UnitSub,
+        request::GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST => TopicSelection::UnitSubWithoutUnit,
+        _ => return None,
+    })
+}
+
+fn list_kv(state: &NamesrvState, namespace: &str) -> RemotingCommand {
+    match state.kv.load().list(namespace) {
+        Some(table) => ok_json(&KVTable {
+            table: table.clone(),
+        }),
+        None => RemotingCommand::error(
+            response::QUERY_NOT_FOUND,
+            format!("No config item, Namespace: {namespace}"),
+        ),
     }
 }
 
@@ -921,21 +975,73 @@ mod tests {
     use super::*;
     use crate::kv_config::KvConfigManager;
 
-    #[tokio::test]
-    async fn pending_file_writes_are_bounded() {
-        let directory = tempfile::tempdir().unwrap();
-        let kv = KvConfigManager::load(&directory.path().join("kvConfig.json")).unwrap();
+    fn processor(directory: &std::path::Path) -> NamesrvRequestProcessor {
+        let kv = KvConfigManager::load(&directory.join("kvConfig.json")).unwrap();
         let (state, _waiting) = NamesrvState::new(
             NamesrvConfig::default(),
             kv,
             remoting::TlsContext::disabled(),
         );
-        let processor = NamesrvRequestProcessor {
+        NamesrvRequestProcessor {
             pending_write_permits: Arc::new(Semaphore::new(MIN_REQUEST_WEIGHT)),
+            memory: MemoryBudget::new(16 << 20),
             state,
             listener_audience: ListenerAudience::Internal,
             controller: None,
+        }
+    }
+
+    /// Passes `command` to `processor`. Returns whether the request was deferred.
+    fn is_deferred(processor: &NamesrvRequestProcessor, command: &RemotingCommand) -> bool {
+        let frame = command.to_frame();
+        let (serialize_type, header, body) = protocol::frame::split_frame(&frame[4..]).unwrap();
+        let view = RemotingRequestView {
+            header: protocol::RemotingHeaderView::parse(serialize_type, header).unwrap(),
+            body,
+            serialize_type,
+            frame_len: frame.len(),
+            received: tokio::time::Instant::now(),
+            namespaced: None,
         };
+
+        let address = "127.0.0.1:1".parse().unwrap();
+        let connection = Connection::detached(address, address);
+        let mut out = BytesMut::new();
+        let mut connection_state = NamesrvConnectionState::default();
+        processor.request(&connection, &mut connection_state, view, &mut out);
+
+        let is_deferred = connection.take_deferral().is_some();
+        assert_eq!(out.is_empty(), is_deferred);
+        is_deferred
+    }
+
+    #[tokio::test]
+    async fn a_large_body_is_decoded_only_if_it_is_allowed_and_there_is_memory() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut processor = processor(directory.path());
+        let small = RemotingCommand::request(request::REGISTER_BROKER).with_body("{}");
+        let compressed = small.clone().with_ext("compressed", "true");
+        let large = small.clone().json_body(&vec![[0]; 1_000]);
+        let requests = [small, compressed, large];
+        let deferrals = |processor: &NamesrvRequestProcessor| {
+            let commands = requests.each_ref();
+            commands.map(|command| is_deferred(processor, command))
+        };
+        assert_eq!(deferrals(&processor), [false; 3]);
+
+        let pool = processor.memory.decoding.clone();
+        let _others = pool.charge(pool.limit());
+        assert_eq!(deferrals(&processor), [false, true, true]);
+
+        // An external listener refuses registrations, so they need no memory there.
+        processor.listener_audience = ListenerAudience::External("public".into());
+        assert_eq!(deferrals(&processor), [false; 3]);
+    }
+
+    #[tokio::test]
+    async fn pending_file_writes_are_bounded() {
+        let directory = tempfile::tempdir().unwrap();
+        let processor = processor(directory.path());
         let address = "127.0.0.1:1".parse().unwrap();
         let connection = Connection::detached(address, address);
         let put = RemotingCommand::request(request::PUT_KV_CONFIG)
@@ -949,5 +1055,50 @@ mod tests {
 
         let small = put.with_ext("value", "v");
         assert!(processor.put_kv(&connection, &small).is_none());
+    }
+
+    #[tokio::test]
+    async fn lists_are_not_built_on_the_task_of_the_connection() {
+        let directory = tempfile::tempdir().unwrap();
+        let processor = processor(directory.path());
+        processor
+            .state
+            .change_kv(|tables| tables.put("n", "k", "v"));
+        let address = "127.0.0.1:1".parse().unwrap();
+        let connection = Connection::detached(address, address);
+        let mut local = NamesrvConnectionState::default();
+
+        for code in [
+            request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+            request::GET_TOPICS_BY_CLUSTER,
+            request::GET_UNIT_TOPIC_LIST,
+            request::GET_HAS_UNIT_SUB_TOPIC_LIST,
+            request::GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST,
+            request::GET_KVLIST_BY_NAMESPACE,
+        ] {
+            let command = RemotingCommand::request(code).with_ext("namespace", "n");
+            let reply = processor.process_request(&connection, &mut local, &command);
+            assert!(reply.is_none(), "{code}");
+
+            let _ = connection.take_resume_signal().unwrap().await;
+            assert!(local.listing.poll(&connection).unwrap().is_success());
+            assert!(!local.listing.is_pending());
+        }
+    }
+
+    #[tokio::test]
+    async fn kv_entries_are_served_while_the_file_is_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let processor = processor(directory.path());
+        let get = RemotingCommand::request(request::GET_KV_CONFIG)
+            .with_ext("namespace", "n")
+            .with_ext("key", "k");
+
+        processor.state.change_kv(|tables| {
+            tables.put("n", "k", "v")?;
+            assert_eq!(processor.get_kv(&get).code, response::QUERY_NOT_FOUND);
+            Ok(())
+        });
+        assert_eq!(processor.get_kv(&get).ext("value"), Some("v"));
     }
 }

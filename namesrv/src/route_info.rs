@@ -216,6 +216,19 @@ impl Default for RouteInfoManagerOptions {
     }
 }
 
+/// The topics that a request lists.
+#[derive(Clone, Debug)]
+pub enum TopicSelection {
+    All,
+    OfCluster(String),
+    /// Unit topics.
+    Unit,
+    /// Topics with unit subscriptions.
+    UnitSub,
+    /// Topics with unit subscriptions that are not unit topics.
+    UnitSubWithoutUnit,
+}
+
 /// Sizes of the tables, for `/metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteTableSizes {
@@ -932,19 +945,44 @@ impl RouteInfoManager {
         self.broker_names_by_cluster.contains_key(cluster)
     }
 
-    pub fn all_topics(&self) -> BTreeSet<String> {
-        self.topics.keys().map(ToString::to_string).collect()
+    /// Examines up to `max_count` topics whose names sort after `after`, and adds those that match
+    /// `selection` to `names`. Returns the last examined name, or `None` if no topic was left.
+    pub fn select_topics(
+        &self,
+        selection: &TopicSelection,
+        after: Option<&str>,
+        max_count: usize,
+        names: &mut BTreeSet<String>,
+    ) -> Option<String> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let topics = self.topics.range::<str, _>((start, Bound::Unbounded));
+
+        let mut last_name = None;
+        for (name, queues) in topics.take(max_count) {
+            if self.is_selected(selection, queues) {
+                names.insert(name.to_string());
+            }
+            last_name = Some(name);
+        }
+        last_name.map(ToString::to_string)
     }
 
-    pub fn topics_of_cluster(&self, cluster: &str) -> BTreeSet<String> {
-        let Some(names) = self.broker_names_by_cluster.get(cluster) else {
-            return BTreeSet::new();
-        };
-        self.topics
-            .iter()
-            .filter(|(_, queues)| queues.iter().any(|q| names.contains(&*q.broker_name)))
-            .map(|(t, _)| t.to_string())
-            .collect()
+    fn is_selected(&self, selection: &TopicSelection, queues: &TopicQueueDataByBroker) -> bool {
+        // Like upstream, look only at a topic's first queue, because the flag is the same in all of
+        // them.
+        let sys_flag = queues.iter().next().map_or(0, |queue| queue.topic_sys_flag);
+        match selection {
+            TopicSelection::All => true,
+            TopicSelection::OfCluster(cluster) => self
+                .broker_names_by_cluster
+                .get(cluster)
+                .is_some_and(|names| queues.iter().any(|q| names.contains(&*q.broker_name))),
+            TopicSelection::Unit => sys_flag & FLAG_UNIT != 0,
+            TopicSelection::UnitSub => sys_flag & FLAG_UNIT_SUB != 0,
+            TopicSelection::UnitSubWithoutUnit => {
+                sys_flag & (FLAG_UNIT | FLAG_UNIT_SUB) == FLAG_UNIT_SUB
+            }
+        }
     }
 
     /// GET_SYSTEM_TOPIC_LIST_FROM_NS (304): returns the names of all clusters and broker groups,
@@ -962,32 +1000,6 @@ impl RouteInfoManager {
             .values()
             .find_map(|group| group.addr_by_broker_id.values().next().cloned());
         (list, any_broker_addr)
-    }
-
-    pub fn unit_topics(&self) -> BTreeSet<String> {
-        self.topics_by_flag(|flag| flag & FLAG_UNIT != 0)
-    }
-
-    pub fn unit_sub_topics(&self) -> BTreeSet<String> {
-        self.topics_by_flag(|flag| flag & FLAG_UNIT_SUB != 0)
-    }
-
-    pub fn unit_sub_un_unit_topics(&self) -> BTreeSet<String> {
-        self.topics_by_flag(|flag| flag & FLAG_UNIT == 0 && flag & FLAG_UNIT_SUB != 0)
-    }
-
-    /// The topics whose system flag satisfies `predicate`. Like upstream, this looks only at a
-    /// topic's first queue, because the flag is the same in all of them.
-    fn topics_by_flag(&self, predicate: impl Fn(i32) -> bool) -> BTreeSet<String> {
-        let matches = |queues: &TopicQueueDataByBroker| {
-            let mut queues = queues.iter();
-            queues.next().is_some_and(|q| predicate(q.topic_sys_flag))
-        };
-        self.topics
-            .iter()
-            .filter(|(_, queues)| matches(queues))
-            .map(|(t, _)| t.to_string())
-            .collect()
     }
 
     /// DELETE_TOPIC_IN_NAMESRV (216). If a cluster is given, only its brokers lose the topic.

@@ -293,7 +293,7 @@ fn build_server_config(
         requires_authentication: tls.checks_peers(),
         max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
         // Producers and consumers ask only for routes, so assume that any other request comes from
-        // a server.
+        // a server or a tool.
         is_server_request: Some(|code| code != protocol::request_code::GET_ROUTEINFO_BY_TOPIC),
         idle_timeout: Duration::from_secs(config.server_channel_max_idle_time_seconds.max(1)),
         tls: Some(Arc::clone(tls)),
@@ -397,6 +397,7 @@ fn spawn_listeners(
     {
         let processor = Arc::new(NamesrvRequestProcessor {
             pending_write_permits: Arc::clone(&write_permits),
+            memory: server_config.memory.clone(),
             state: Arc::clone(state),
             listener_audience: audience,
             controller: controller.cloned(),

@@ -33,10 +33,14 @@ const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 
 pub(crate) struct NamesrvState {
     pub(crate) config: ArcSwap<NamesrvConfig>,
-    /// The route table. Its lock is held for one look-up or one registration, but not while a
-    /// response is encoded.
+    /// The route table. Its lock is held for one look-up, one registration or one slice of a
+    /// listing, but not while a response is encoded.
     pub(crate) routes: RwLock<RouteInfoManager>,
-    pub(crate) kv: RwLock<KvConfigManager>,
+    /// The KV tables. Readers take no lock, so they never wait while the file is written.
+    pub(crate) kv: ArcSwap<KvConfigManager>,
+    kv_change_lock: Mutex<()>,
+    /// Held while a [listing](crate::listing) is built, so that only one is built at a time.
+    pub(crate) listing_lock: tokio::sync::Mutex<()>,
     pub(crate) metrics: NamesrvMetrics,
     pub(crate) tls: Arc<TlsContext>,
     pub(crate) ignored_namespaces: IgnoredNamespaceLog,
@@ -63,7 +67,9 @@ impl NamesrvState {
         let state = Self {
             config: ArcSwap::from_pointee(config),
             routes: RwLock::default(),
-            kv: RwLock::new(kv),
+            kv: ArcSwap::from_pointee(kv),
+            kv_change_lock: Mutex::default(),
+            listing_lock: tokio::sync::Mutex::default(),
             metrics: NamesrvMetrics::default(),
             tls,
             ignored_namespaces: IgnoredNamespaceLog::default(),
@@ -257,12 +263,21 @@ impl NamesrvState {
         }
     }
 
+    /// Applies `change` to a copy of the KV tables, and serves that copy if the change succeeds.
+    /// Returns the response to the request. Blocks.
+    pub(crate) fn change_kv(
+        &self,
+        change: impl FnOnce(&mut KvConfigManager) -> Result<(), kv_config::KvConfigError>,
+    ) -> RemotingCommand {
+        let _change_guard = self.kv_change_lock.lock();
+        let mut tables = KvConfigManager::clone(&self.kv.load());
+        let result = change(&mut tables).map(|()| self.kv.store(Arc::new(tables)));
+        self.kv_change_response(result)
+    }
+
     /// Turns the result of a KV change into a response. A failure is also logged, because the
     /// client may ignore the response.
-    pub(crate) fn kv_change_response(
-        &self,
-        result: Result<(), kv_config::KvConfigError>,
-    ) -> RemotingCommand {
+    fn kv_change_response(&self, result: Result<(), kv_config::KvConfigError>) -> RemotingCommand {
         let mut failure_log_throttle = self.kv_failure_log_throttle.lock();
         let Err(error) = result else {
             if failure_log_throttle

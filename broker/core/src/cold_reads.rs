@@ -4,12 +4,12 @@
 //! Upstream: `ColdDataCgCtrService`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
 use runtime::sync::Mutex;
 use serde_json::json;
-use tokio::sync::Semaphore;
+
+use crate::shared_limit::SharedLimit;
 
 /// The length of an accounting period. All byte counts are reset when a period ends.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -35,14 +35,14 @@ pub struct ColdReadLimits {
 pub struct ColdReadLimiter {
     table: Mutex<ColdReadAccountingTable>,
     /// Bounds the number of throttled pulls: each holds one permit while it waits.
-    pub waiting_pull_permits: Arc<Semaphore>,
+    pub waiting_pull_permits: SharedLimit,
 }
 
 impl Default for ColdReadLimiter {
     fn default() -> Self {
         Self {
             table: Mutex::default(),
-            waiting_pull_permits: Arc::new(Semaphore::new(MAX_THROTTLED_PULLS)),
+            waiting_pull_permits: SharedLimit::new(MAX_THROTTLED_PULLS),
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod quota;
 pub mod replication;
 pub mod retry_topics;
 pub mod service;
+pub mod shared_limit;
 pub mod state;
 pub mod state_log;
 pub mod stored_message;

@@ -14,6 +14,7 @@
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
+use crate::metadata::topic::MAX_RETRY_TOPIC_BYTES;
 use crate::pop::PopSourceTopicKind;
 use crate::state::BrokerMetadata;
 
@@ -27,8 +28,17 @@ pub struct RetryTopicOwner<'a> {
 }
 
 /// Every way to split a retry topic's name, without its `%RETRY%` prefix, into a group and a topic.
+///
+/// Callers look up each split, and the name may come from a request. So a name that is too long for
+/// any topic has no splits.
 fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
-    name.match_indices('_')
+    let valid_name = if name.len() <= MAX_RETRY_TOPIC_BYTES {
+        name
+    } else {
+        ""
+    };
+    valid_name
+        .match_indices('_')
         .map(|(index, _)| (&name[..index], &name[index + 1..]))
 }
 
@@ -123,5 +133,17 @@ impl BrokerMetadata {
         let name = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX);
         splits(name.unwrap_or_default())
             .filter(move |(group, _)| self.offsets.query(group, topic, 0).is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_no_topic_can_have_is_not_split() {
+        let longest_name = "_".repeat(MAX_RETRY_TOPIC_BYTES);
+        assert_eq!(splits(&longest_name).count(), MAX_RETRY_TOPIC_BYTES);
+        assert_eq!(splits(&format!("{longest_name}_")).count(), 0);
     }
 }

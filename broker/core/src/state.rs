@@ -2,9 +2,10 @@
 //! calls a running component. Instead, the components hold a reference to the state and write
 //! values into it.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
@@ -26,6 +27,7 @@ use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
 use crate::delay::timers::TimerMessageService;
+use crate::fair_share::user_share;
 use crate::filter::FilterCache;
 use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
@@ -44,6 +46,7 @@ use crate::replication::election::{ControllerModeState, is_synchronous, required
 use crate::replication::ha_client::SharedHaClientStatus;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
+use crate::shared_limit::SharedLimit;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
 
@@ -52,9 +55,17 @@ use crate::transaction::HalfMessageTable;
 const COLD_READERS: usize = 4;
 /// Limit of concurrent administrative requests that may block.
 const BLOCKING_WORKERS: usize = 8;
+/// Maximum number of cold queues that are loaded for requests at the same time.
+pub const QUEUE_LOADERS: usize = 8;
+/// The number of threads in [`SlowRequestResourcePools::table_scans`]. Each may need a whole
+/// processor, and memory for a copy of a table.
+const TABLE_SCANNERS: usize = 2;
 /// Maximum number of running and waiting tasks in a [`BlockingPool`]. Further tasks are rejected as
 /// overload.
 const MAX_BLOCKING_TASKS: usize = 10_000;
+/// A user may always have this many tasks in a [`BlockingPool`], even if other users have filled
+/// the pool. The same holds for the broker's own tasks.
+const GUARANTEED_BLOCKING_TASKS: usize = 16;
 /// Limit of pulls that wait for memory; further ones are refused as overload.
 const MAX_PULLS_WAITING_FOR_MEMORY: usize = 20_000;
 /// Timeout for writing a message that the broker itself produces.
@@ -261,8 +272,14 @@ pub struct SlowRequestResourcePools {
     /// The threads for administrative requests that block, because they read or write files or wait
     /// for the log.
     pub admin_requests: BlockingPool,
+    /// The threads that load cold queues. They are separate from the other threads, because sends
+    /// wait for them.
+    pub queue_loads: BlockingPool,
+    /// The threads for work that grows with a table in memory, such as listing all topics. These
+    /// threads never wait for the disk or for another broker.
+    pub table_scans: BlockingPool,
     /// One permit for each pull that waits for memory.
-    pub waiting_pull_permits: Arc<Semaphore>,
+    pub waiting_pull_permits: SharedLimit,
     /// Memory for oneway sends that wait for a quota. Such sends may wait for hours, so they have
     /// their own memory pool.
     pub throttled_oneway_sends: memory::MemoryPool,
@@ -278,7 +295,9 @@ impl SlowRequestResourcePools {
         Self {
             cold_reads: BlockingPool::new(COLD_READERS),
             admin_requests: BlockingPool::new(BLOCKING_WORKERS),
-            waiting_pull_permits: Arc::new(Semaphore::new(MAX_PULLS_WAITING_FOR_MEMORY)),
+            queue_loads: BlockingPool::new(QUEUE_LOADERS),
+            table_scans: BlockingPool::new(TABLE_SCANNERS),
+            waiting_pull_permits: SharedLimit::new(MAX_PULLS_WAITING_FOR_MEMORY),
             throttled_oneway_sends: memory::MemoryPool::new(THROTTLED_ONEWAY_BYTES),
             shared_response_buffers: SendBufferInterner::default(),
         }
@@ -292,12 +311,19 @@ impl Default for SlowRequestResourcePools {
 }
 
 /// Runs tasks that may block. Both the number of running tasks and the number of waiting ones are
-/// limited.
+/// limited, and each user has a share of both.
+///
+/// A task first waits for a permit of its user, and only then joins the pool's queue for a thread.
+/// So however many tasks one user has, only a few of them are ahead of another user's task, and
+/// they never occupy all threads.
 pub struct BlockingPool {
     runtime: runtime::task::Handle,
     permits: Arc<Semaphore>,
-    /// The number of tasks that are running or waiting.
-    task_count: Arc<AtomicUsize>,
+    threads_per_user: usize,
+    /// The permits of each user. They exist only while the user has tasks.
+    permits_by_user: Mutex<HashMap<Arc<str>, Weak<Semaphore>>>,
+    /// The tasks that are running or waiting.
+    tasks: SharedLimit,
 }
 
 impl BlockingPool {
@@ -305,36 +331,67 @@ impl BlockingPool {
         Self {
             runtime: runtime::task::Handle::current(),
             permits: Arc::new(Semaphore::new(threads)),
-            task_count: Arc::default(),
+            // Even the smallest pool keeps one thread for other users.
+            threads_per_user: user_share(threads, 0).min(threads - 1),
+            permits_by_user: Mutex::default(),
+            tasks: SharedLimit::new(MAX_BLOCKING_TASKS),
         }
     }
 
-    /// Runs `work` on a thread that may block, when one is free. Returns false if too many tasks
-    /// are waiting.
+    /// Like [`Self::run_for`], for the broker's own work.
     #[must_use]
     pub fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
-        if self.task_count.fetch_add(1, Ordering::Relaxed) >= MAX_BLOCKING_TASKS {
-            self.task_count.fetch_sub(1, Ordering::Relaxed);
-            return false;
-        }
+        self.run_for(None, work)
+    }
 
+    /// Runs `work` for `user` on a thread that may block, when one is free. Returns false if too
+    /// many tasks are waiting, in the whole pool or for this user.
+    #[must_use]
+    pub fn run_for(&self, user: Option<&Arc<str>>, work: impl FnOnce() + Send + 'static) -> bool {
+        let place = match self.tasks.try_take(user, 1) {
+            Some(place) => place,
+            None if self.tasks.held_by(user) < GUARANTEED_BLOCKING_TASKS => {
+                self.tasks.charge(user, 1)
+            }
+            None => return false,
+        };
+
+        let user_permits = user.map(|user| self.permits_of(user));
         let permits = Arc::clone(&self.permits);
-        let task_count = Arc::clone(&self.task_count);
         self.runtime.spawn(async move {
+            let user_permit = match user_permits {
+                Some(user_permits) => Some(user_permits.acquire_owned().await),
+                None => None,
+            };
             let permit = permits.acquire_owned().await;
             let task = runtime::task::spawn_blocking(move || {
-                let _permit = permit;
+                let _permits = (permit, user_permit);
                 work();
             });
             let _ = task.await;
-            task_count.fetch_sub(1, Ordering::Relaxed);
+            drop(place);
         });
         true
     }
 
+    fn permits_of(&self, user: &Arc<str>) -> Arc<Semaphore> {
+        let mut permits_by_user = self.permits_by_user.lock();
+        if let Some(permits) = permits_by_user.get(user).and_then(Weak::upgrade) {
+            return permits;
+        }
+
+        // Forget the users without tasks before the table grows.
+        if permits_by_user.len() == permits_by_user.capacity() {
+            permits_by_user.retain(|_, permits| permits.strong_count() > 0);
+        }
+        let permits = Arc::new(Semaphore::new(self.threads_per_user));
+        permits_by_user.insert(Arc::clone(user), Arc::downgrade(&permits));
+        permits
+    }
+
     /// Number of tasks that run or wait.
     pub fn tasks(&self) -> usize {
-        self.task_count.load(Ordering::Relaxed)
+        self.tasks.used()
     }
 
     /// The runtime of the pool.

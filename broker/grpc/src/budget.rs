@@ -1,24 +1,30 @@
 //! Charges the memory that a connection's gRPC calls use to the process's memory budget.
 //!
 //! If a request message does not arrive in one piece, memory for its full length is reserved before
-//! the rest is read. A long response counts against the budget until it is written. While a peer
-//! holds memory that other peers are waiting for, that peer must keep making progress. The same
-//! rule applies on the remoting ports.
+//! the rest is read. The memory for its decoded form is reserved before it is decoded. A long
+//! response counts against the budget until it is written. While a peer holds memory that other
+//! peers are waiting for, that peer must keep making progress. The same rule applies on the
+//! remoting ports.
 
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
-use memory::{MemoryBudget, MemoryPool, MemoryReservation, SMALL_BYTES, SlowPeerDetector};
+use memory::{
+    DecodeReservation, MemoryBudget, MemoryPool, MemoryReservation, SMALL_BYTES, SlowPeerDetector,
+};
 use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
+
+/// A value that a protected connection holds until it ends, such as a permit of its user.
+pub type GrpcConnectionProtection = Box<dyn Send + Sync>;
 
 /// The HTTP/2 flow-control window of one call: the bytes a client may send before they are read.
 pub(crate) const CALL_WINDOW: u32 = 128 << 10;
@@ -46,7 +52,8 @@ pub(crate) struct ConnectionBudget {
     /// The responses that hold memory. Entries of finished responses are removed lazily.
     monitored_responses: Mutex<Vec<(Weak<SentBytesCounter>, SlowPeerDetector)>>,
     has_monitored_responses: AtomicBool,
-    pub(crate) is_authenticated: AtomicBool,
+    /// Set once the connection may no longer be evicted.
+    pub(crate) protection: OnceLock<GrpcConnectionProtection>,
 }
 
 /// Counts the bytes of a response that were handed to HTTP/2 since the last progress review.
@@ -60,7 +67,7 @@ impl ConnectionBudget {
             waiting_call_permits: Semaphore::new(MAX_WAITING_CALLS as usize),
             monitored_responses: Mutex::default(),
             has_monitored_responses: AtomicBool::new(false),
-            is_authenticated: AtomicBool::new(false),
+            protection: OnceLock::new(),
         }
     }
 
@@ -80,6 +87,17 @@ impl ConnectionBudget {
             .pre_admission_requests
             .try_reserve(CALL_WINDOW as usize)?;
         Some(requests.reserve(bytes).await)
+    }
+
+    /// Waits for memory for the decoded form of a request. Returns `None` if too many calls of this
+    /// connection are already waiting.
+    pub(crate) async fn reserve_decoded(&self, bytes: usize) -> Option<DecodeReservation> {
+        if let Some(memory) = self.memory.try_reserve_decoded(bytes) {
+            return Some(memory);
+        }
+
+        let _permit = self.waiting_call_permits.try_acquire().ok()?;
+        Some(self.memory.decoded_requests.reserve(bytes).await.into())
     }
 
     /// Wraps a response body. If `may_be_long` is set, the body's chunks are counted in the memory

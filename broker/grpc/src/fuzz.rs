@@ -78,7 +78,9 @@ pub fn framing(bytes: &[u8]) {
 /// Decodes `bytes` as a message. If that succeeds, checks that encoding and decoding the message
 /// again does not change it.
 fn check_round_trip<M: GrpcRequest>(bytes: &[u8]) {
-    if let Ok(decoded) = layout::decode::<M>(Bytes::copy_from_slice(bytes)) {
+    if layout::decoded_bytes::<M>(bytes).is_ok()
+        && let Ok(decoded) = M::decode(Bytes::copy_from_slice(bytes))
+    {
         let encoded = decoded.encode_to_vec();
         let reencoded = M::decode(&encoded[..]).map(|message| message.encode_to_vec());
         assert_eq!(reencoded.ok(), Some(encoded));

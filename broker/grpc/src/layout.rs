@@ -1,10 +1,11 @@
 //! Limits the memory of a decoded request.
 //!
 //! An empty entry of a protobuf list takes two bytes on the wire, but hundreds of bytes once it is
-//! decoded, and prost has no limit for lists. So [`decode`] first walks over the encoded request
-//! without allocating, and estimates its decoded size. A [`Layout`] tells it where the lists are.
+//! decoded, and prost has no limit for lists. So [`decoded_bytes`] first walks over the encoded
+//! request without allocating, and estimates its decoded size. A [`Layout`] tells it where the
+//! lists are.
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
 use crate::message::*;
@@ -124,13 +125,14 @@ pub(crate) enum DecodeError {
     TooLarge,
 }
 
-/// Decodes a request, unless it would take too much memory.
-pub(crate) fn decode<M: GrpcRequest>(encoded: Bytes) -> Result<M, DecodeError> {
-    let decoded_bytes = estimate(&encoded, M::LAYOUT).map_err(DecodeError::Malformed)?;
-    if decoded_bytes > MAX_DECODED_BYTES {
+/// Returns the memory, in bytes, that a request takes once it is decoded. Fails if the request must
+/// not be decoded.
+pub(crate) fn decoded_bytes<M: GrpcRequest>(encoded: &[u8]) -> Result<usize, DecodeError> {
+    let bytes = estimate(encoded, M::LAYOUT).map_err(DecodeError::Malformed)?;
+    if bytes > MAX_DECODED_BYTES {
         return Err(DecodeError::TooLarge);
     }
-    M::decode(encoded).map_err(DecodeError::Malformed)
+    Ok(bytes)
 }
 
 /// Estimates how many bytes decoding a message allocates. Stops early once the estimate exceeds
@@ -191,6 +193,7 @@ fn take_value<'a>(
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use prost::Message as _;
     use prost::encoding::{encode_key, encode_varint};
 
@@ -269,7 +272,7 @@ mod tests {
                 body,
             };
             let messages = vec![message; count];
-            decode::<SendMessageRequest>(SendMessageRequest { messages }.encode_to_vec().into())
+            decoded_bytes::<SendMessageRequest>(&SendMessageRequest { messages }.encode_to_vec())
         };
 
         assert!(send(10_000, Bytes::new()).is_ok());

@@ -17,6 +17,7 @@ mod server;
 mod service;
 mod wire;
 
+pub use budget::GrpcConnectionProtection;
 pub use layout::{Field, GrpcRequest, Layout};
 pub use server::{GrpcServerLimits, serve};
 pub use service::{GrpcAuthenticationError, GrpcCallContext, MessagingService, WeakGrpcConnection};

@@ -42,9 +42,9 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Limits of a server.
 #[derive(Clone, Debug)]
 pub struct GrpcServerLimits {
-    /// Limit on open connections. At the limit, a new connection replaces the oldest connection
-    /// that has made no authenticated call. If there is no such connection, the new one is closed
-    /// at once.
+    /// Limit on open connections. At the limit, a new connection replaces an old connection that is
+    /// not [protected](MessagingService::protect_connection). If there is no such connection, the
+    /// new one is closed at once.
     pub max_connections: usize,
     /// Limit on the concurrent requests of one connection. Further requests wait.
     pub max_requests_per_connection: u32,
@@ -76,7 +76,8 @@ pub async fn serve<S, A, F, IO>(
     F: Future<Output = Option<(IO, SocketAddr)>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let mut connections = ConnectionTaskSet::for_clients(limits.max_connections);
+    let client_ports = &limits.memory.client_ports;
+    let mut connections = ConnectionTaskSet::for_clients(limits.max_connections, client_ports);
     let shutdown = ShutdownSignal::default();
 
     loop {
@@ -98,7 +99,7 @@ pub async fn serve<S, A, F, IO>(
             }
         };
 
-        // Only a connection that has not authenticated can be evicted.
+        // Only a connection that is not protected can be evicted.
         let slot = match connections.make_room() {
             Ok(slot) => slot,
             Err(limit) => {
@@ -117,10 +118,10 @@ pub async fn serve<S, A, F, IO>(
         // `connections` keeps this closure, so that later calls of `make_room` can tell whether
         // this connection may be evicted.
         let weak_budget = Arc::downgrade(&budget);
-        let has_authenticated = move || {
+        let is_protected = move || {
             weak_budget
                 .upgrade()
-                .is_some_and(|budget| budget.is_authenticated.load(Ordering::Relaxed))
+                .is_some_and(|budget| budget.protection.get().is_some())
         };
 
         // The connection's task completes the handshake, and then serves the connection. It
@@ -138,7 +139,8 @@ pub async fn serve<S, A, F, IO>(
                 serve_connection(stream, client, max_requests, budget, service, shutdown).await;
             }
         };
-        connections.spawn(has_authenticated, limits.event_loop.run(task));
+        let task = runtime::blocking::forbid_blocking(task);
+        connections.spawn(peer.ip(), is_protected, limits.event_loop.run(task));
     }
 
     // Stop accepting, and give the calls in flight the grace period to finish.
@@ -324,7 +326,11 @@ async fn handle_call<S: MessagingService>(
             return Box::pin(refuse(method, request_stream, authentication_error)).await;
         }
     };
-    budget.is_authenticated.store(true, Ordering::Relaxed);
+    if budget.protection.get().is_none()
+        && let Some(protection) = service.protect_connection(&caller)
+    {
+        budget.protection.get_or_init(|| protection);
+    }
 
     /// Dispatches on the gRPC method. Each argument pairs the name of a method that has a single
     /// response with the function of `service` that serves the method.

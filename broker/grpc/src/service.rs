@@ -5,6 +5,7 @@ use std::time::Duration;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
 
+use crate::budget::GrpcConnectionProtection;
 use crate::message::*;
 use crate::wire::{GrpcError, GrpcRequestStream, GrpcResponseChunkStream, TelemetryCommandStream};
 
@@ -176,6 +177,9 @@ pub trait MessagingService: Send + Sync + 'static {
     /// Authenticates the sender of a call. The server calls this before it reads the request into
     /// memory.
     fn authenticate(&self, call: GrpcCallContext) -> Result<Self::Caller, GrpcAuthenticationError>;
+    /// Decides whether the caller's connection is protected from being closed to make room for a
+    /// new connection. The server asks at each call until the result is `Some`.
+    fn protect_connection(&self, from: &Self::Caller) -> Option<GrpcConnectionProtection>;
     fn query_route(&self, from: Self::Caller, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
     fn query_assignment(&self, from: Self::Caller, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
     fn heartbeat(&self, from: Self::Caller, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;

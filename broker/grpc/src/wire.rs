@@ -13,7 +13,7 @@ use futures::{Stream, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
-use memory::{MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
+use memory::{DecodeReservation, MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
 
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
@@ -90,6 +90,10 @@ impl From<DecodeError> for GrpcError {
     }
 }
 
+fn no_memory() -> GrpcError {
+    GrpcError::resource_exhausted("no memory for this request now")
+}
+
 /// The messages of a request.
 pub struct GrpcRequestStream {
     body: Incoming,
@@ -99,6 +103,8 @@ pub struct GrpcRequestStream {
     /// The memory reservation for the latest message. Memory is reserved only for a message that
     /// does not arrive in one piece.
     memory: Option<MemoryReservation>,
+    /// The memory reservation for the decoded form of the latest message.
+    decoded_memory: DecodeReservation,
     /// Size limit for one message.
     max_message_bytes: usize,
 }
@@ -111,14 +117,39 @@ impl GrpcRequestStream {
             buffer: BytesMut::new(),
             budget,
             memory: None,
+            decoded_memory: DecodeReservation::default(),
         }
     }
 
     /// Returns the next message, or `None` at the end of the request. Releases the memory that was
     /// reserved for the previous message.
     pub async fn next<M: GrpcRequest>(&mut self) -> Result<Option<M>, GrpcError> {
-        self.memory = None;
+        self.release_memory();
+        match self.next_encoded().await? {
+            Some(encoded) => self.decode(encoded).await.map(Some),
+            None => Ok(None),
+        }
+    }
 
+    /// Releases the memory that was reserved for the latest message. Call this once the message has
+    /// been dropped, before waiting for the client.
+    pub fn release_memory(&mut self) {
+        self.memory = None;
+        self.decoded_memory = DecodeReservation::default();
+    }
+
+    /// Reserves memory for the decoded form of a message, and decodes the message.
+    async fn decode<M: GrpcRequest>(&mut self, encoded: Bytes) -> Result<M, GrpcError> {
+        let decoded_bytes = layout::decoded_bytes::<M>(&encoded)?;
+        if decoded_bytes > SMALL_BYTES {
+            let reservation = Box::pin(self.budget.reserve_decoded(decoded_bytes)).await;
+            self.decoded_memory = reservation.ok_or_else(no_memory)?;
+        }
+        Ok(M::decode(encoded).map_err(DecodeError::Malformed)?)
+    }
+
+    /// Returns the next message without decoding it, or `None` at the end of the request.
+    async fn next_encoded(&mut self) -> Result<Option<Bytes>, GrpcError> {
         loop {
             if let Some(message) = take_message(&mut self.buffer, self.max_message_bytes)? {
                 if self.memory.is_some() {
@@ -127,7 +158,7 @@ impl GrpcRequestStream {
                     // message.
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
-                return Ok(Some(layout::decode(message)?));
+                return Ok(Some(message));
             }
 
             // The next message is incomplete. If its prefix has arrived, its length is known, so
@@ -162,7 +193,6 @@ impl GrpcRequestStream {
     /// Fails if too many calls are already waiting for memory. Also fails if the sender stalls
     /// while other calls need the reserved memory.
     async fn read_rest_of_message(&mut self, length: usize) -> Result<(), GrpcError> {
-        let no_memory = || GrpcError::resource_exhausted("no memory for this request now");
         let Some(memory) = self.budget.reserve_request(length).await else {
             self.discard().await;
             return Err(no_memory());
@@ -205,10 +235,11 @@ impl GrpcRequestStream {
         }
     }
 
-    /// Reads a request that must consist of exactly one message.
+    /// Reads a request that must consist of exactly one message. The message is decoded only when
+    /// the request has ended, so that a client cannot make the server keep the decoded form.
     pub(crate) async fn single<M: GrpcRequest>(&mut self) -> Result<M, GrpcError> {
-        let message = self
-            .next()
+        let encoded = self
+            .next_encoded()
             .await?
             .ok_or_else(|| GrpcError::internal("the request has no message"))?;
 
@@ -233,7 +264,7 @@ impl GrpcRequestStream {
                 // The empty buffer still shares the message's allocation, and would keep it alive
                 // until the call ends. Replace the buffer.
                 self.buffer = BytesMut::new();
-                return Ok(message);
+                return self.decode(encoded).await;
             }
         }
 

@@ -29,7 +29,7 @@ use crate::forward::{ForwardPolicy, MasterLink};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases::{self, InvisibleTimeChange, PopAckOutcome, PoppedMessageId};
 use crate::pop::pop_request::{self, PopOptions};
-use crate::pop::send_back::{SendBackRequest, send_back};
+use crate::pop::send_back::{SendBackRequest, send_back, wait_for_retry_quota};
 use crate::pop::{self, EmptyPopReason, PopAttemptOutcome, PopResult, ValidatedPopRequest};
 use crate::request_error::RequestError;
 
@@ -677,10 +677,15 @@ impl GrpcGateway {
 
         let group = subject.group.clone();
 
+        // This future is dropped if the client stops waiting.
+        let is_consumer_present = || true;
+        let turn = wait_for_retry_quota(&self.broker, &caller.principal, is_consumer_present).await;
+
         // Copy and acknowledge in one blocking task, which finishes even if the client stops
         // waiting. The task returns a value whose `wait` ends once the acknowledgement is durable.
         // The task returns `None` if the message is no longer leased under this handle.
-        let move_task = run_blocking(&self.broker, move |broker| {
+        let move_task = run_blocking(&self.broker, &caller.principal, move |broker| {
+            let _turn = turn;
             let lite_topic = handle.lite_topic.as_deref();
             let message = (&handle).into();
             let Some(phy_offset) = leases::position_if_held(broker, &subject, lite_topic, message)?

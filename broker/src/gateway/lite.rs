@@ -118,7 +118,7 @@ impl GrpcGateway {
         } else {
             let principal = caller.principal.clone();
             let connection = session.id();
-            run_blocking(&self.broker, move |broker| {
+            run_blocking(&self.broker, &caller.principal, move |broker| {
                 change_subscriptions(broker, &principal, &change, connection)
             })
             .await?;

@@ -8,7 +8,7 @@ use std::io::Read;
 use broker_core::metadata::topic::Topic;
 use bytes::Bytes;
 use config::broker::BrokerConfig;
-use flate2::read::GzDecoder;
+use flate2::bufread::GzDecoder;
 use grpc::code;
 use grpc::message::{
     self, Message, SendResultEntry, Status, SystemProperties, Timestamp, encoding, message_type,
@@ -215,17 +215,11 @@ fn decode_body(body: Bytes, body_encoding: i32, max_bytes: usize) -> Result<Byte
         ));
     }
 
-    let plain_body = match body_encoding {
-        // One byte more than the limit is enough to detect a body that is too large.
-        encoding::GZIP => {
-            read_at_most(GzDecoder::new(&*body), max_bytes as u64 + 1).map_err(|_| {
-                Status::new(
-                    code::MESSAGE_CORRUPTED,
-                    "the body of the message cannot be decompressed",
-                )
-            })?
-        }
-        _ => body,
+    let is_compressed = body_encoding == encoding::GZIP;
+    let plain_body = if is_compressed {
+        inflate(&body, max_bytes)?
+    } else {
+        body
     };
 
     if plain_body.len() > max_bytes {
@@ -235,6 +229,54 @@ fn decode_body(body: Bytes, body_encoding: i32, max_bytes: usize) -> Result<Byte
         ));
     }
     Ok(plain_body)
+}
+
+/// Decompresses a gzip body. Returns more than `max_bytes` bytes if the body is too large, but not
+/// all of them. Fails if the body is corrupted, or is longer than it declares.
+#[cold]
+fn inflate(body: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
+    // One byte more than a limit is enough to detect a body that exceeds it.
+    let declared_bytes = declared_plain_bytes(body);
+    let read_limit = declared_bytes.min(max_bytes) as u64 + 1;
+
+    match read_at_most(GzDecoder::new(body), read_limit) {
+        Ok(plain_body) if plain_body.len() <= declared_bytes => Ok(plain_body),
+        _ => Err(Status::new(
+            code::MESSAGE_CORRUPTED,
+            "the body of the message cannot be decompressed",
+        )),
+    }
+}
+
+/// The length after decompression that a gzip body declares in its last four bytes (RFC 1952).
+fn declared_plain_bytes(body: &[u8]) -> usize {
+    body.last_chunk()
+        .map_or(0, |length| u32::from_le_bytes(*length) as usize)
+}
+
+/// Checks that the compressed bodies of one call have at most `max_bytes` in total after
+/// decompression. Nothing is decompressed here, because [`inflate`] holds each body to the length
+/// that it declares.
+pub(super) fn check_compressed_total(messages: &[Message], max_bytes: usize) -> Result<(), Status> {
+    let is_compressed = |message: &&Message| {
+        let system = message.system_properties.as_ref();
+        system.is_some_and(|system| system.body_encoding == encoding::GZIP)
+    };
+    let total_bytes = messages
+        .iter()
+        .filter(is_compressed)
+        .map(|message| declared_plain_bytes(&message.body))
+        .fold(0, usize::saturating_add);
+
+    if total_bytes > max_bytes {
+        return Err(Status::new(
+            code::MESSAGE_BODY_TOO_LARGE,
+            format!(
+                "the compressed bodies of one request may have {max_bytes} bytes in total after decompression"
+            ),
+        ));
+    }
+    Ok(())
 }
 
 /// Checks the number, size and characters of the user properties. The tag and the keys count
@@ -704,6 +746,17 @@ mod tests {
             validate(sent, 499).unwrap_err().code,
             code::MESSAGE_BODY_TOO_LARGE
         );
+    }
+
+    #[test]
+    fn a_compressed_body_may_not_be_longer_than_it_declares() {
+        let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+        gzip.write_all(&[7; 500]).unwrap();
+        let mut body = gzip.finish().unwrap();
+        body.extend(10u32.to_le_bytes());
+
+        let refusal = inflate(&body, 1_000).unwrap_err();
+        assert_eq!(refusal.code, code::MESSAGE_CORRUPTED);
     }
 
     #[test]

@@ -34,8 +34,8 @@ use futures::channel::mpsc;
 use futures::{SinkExt, StreamExt};
 use grpc::message::*;
 use grpc::{
-    GrpcAuthenticationError, GrpcCallContext, GrpcError, GrpcRequestStream,
-    GrpcResponseChunkStream, GrpcServerLimits, code,
+    GrpcAuthenticationError, GrpcCallContext, GrpcConnectionProtection, GrpcError,
+    GrpcRequestStream, GrpcResponseChunkStream, GrpcServerLimits, code,
 };
 use protocol::namespace::Namespace;
 use protocol::request_code;
@@ -51,8 +51,10 @@ use self::session::{ConsumerGroupAclRequest, GrpcSession, TICK};
 use self::trace::{ClientTracer, MessageTracer};
 use crate::append::group_commit::GroupCommit;
 use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Principal};
+use crate::connection_shares::ConnectionShares;
 use crate::context::BrokerContext;
 use crate::forward::{GroupLinkPool, GroupLinks};
+use crate::processor::client_manage::MAX_NAME_BYTES;
 use crate::request_error::RequestError;
 
 /// The maximum size of a request: 32 messages of 4 MiB, as in upstream.
@@ -63,8 +65,8 @@ const MAX_CONCURRENT_CALLS: u32 = 10_000;
 const LINGER: Duration = Duration::from_secs(1);
 /// The most telemetry commands that may be queued for one client.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
-/// The maximum length of the client id and of the user name, both of which a session stores.
-const MAX_NAME_BYTES: usize = 1_024;
+/// The number of sessions beyond `maxConnections` that only administrators may open.
+const MAX_RESERVED_SESSIONS: usize = 64;
 
 /// The gRPC service of one port, with the state that all its sessions share.
 struct GrpcGateway {
@@ -72,6 +74,7 @@ struct GrpcGateway {
     group_commit: Arc<GroupCommit>,
     authorizer: Option<Authorizer>,
     endpoint_resolver: EndpointResolver,
+    connection_shares: Arc<ConnectionShares>,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
     /// Connections for forwarding subscription changes to masters. All sessions can share these
@@ -161,6 +164,7 @@ pub(crate) async fn serve(
             listener: external.map(|listener| listener.name),
         },
         authorizer: Authorizer::of(&broker),
+        connection_shares: Arc::clone(&context.connection_shares),
         max_sessions: max_connections,
         sessions: RwLock::default(),
         master_connections: GroupLinks::default(),
@@ -343,7 +347,13 @@ impl GrpcGateway {
             return Ok(session);
         }
 
-        if sessions.len >= self.max_sessions {
+        let is_administrator = principal.is_administrator();
+        let reserved_sessions = if is_administrator {
+            MAX_RESERVED_SESSIONS
+        } else {
+            0
+        };
+        if sessions.len >= self.max_sessions + reserved_sessions {
             let text = "the broker has too many clients";
             return Err(Status::new(code::TOO_MANY_REQUESTS, text));
         }
@@ -355,6 +365,7 @@ impl GrpcGateway {
             .map_or(0, HashMap::len);
         let other_session_count = sessions.len - user_session_count;
         if principal.user().is_some()
+            && !is_administrator
             && user_session_count >= user_share(self.max_sessions, other_session_count)
         {
             let text = "this user has its share of the broker's clients (maxConnections), and the rest is kept for others";
@@ -628,6 +639,14 @@ impl grpc::MessagingService for GrpcGateway {
             principal,
             session,
         })
+    }
+
+    fn protect_connection(&self, caller: &GrpcCaller) -> Option<GrpcConnectionProtection> {
+        if self.authorizer.is_none() || caller.principal.is_administrator() {
+            return Some(Box::new(()));
+        }
+        let permit = self.connection_shares.try_take(&caller.principal)?;
+        Some(Box::new(permit))
     }
 
     /// Tells a client which queues a topic has, and at which endpoints it can reach them.
@@ -923,12 +942,13 @@ impl grpc::MessagingService for GrpcGateway {
         // Reply to each report of settings, until the client disconnects or its settings are
         // refused.
         runtime::task::spawn(async move {
-            while let Ok(Some(report)) = reports.next::<TelemetryCommand>().await {
+            while let Ok(Some(mut report)) = reports.next::<TelemetryCommand>().await {
                 // The client also sends its responses to the broker's commands on this stream.
                 // Ignore them: only settings matter.
-                let Some(settings) = report.settings else {
+                let Some(settings) = report.settings.take() else {
                     continue;
                 };
+                drop(report);
 
                 let negotiated = self
                     .negotiate_settings(&session, &caller, settings)
@@ -940,6 +960,9 @@ impl grpc::MessagingService for GrpcGateway {
                     settings: Some(settings),
                     ..TelemetryCommand::default()
                 });
+
+                // A client that reads no replies must not hold memory that other calls wait for.
+                reports.release_memory();
                 if reply_sender.send(reply).await.is_err() || is_refused {
                     break;
                 }

@@ -34,6 +34,7 @@ use crate::append::group_commit::DurabilityRequirement;
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
 use crate::blocking::run_blocking;
+use crate::cold_queues;
 use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
 use crate::send::put::{
@@ -169,6 +170,8 @@ impl GrpcGateway {
         let messages = request.messages;
         if messages.len() != 1 {
             check_batch(&messages)?;
+            let max_body_bytes = max_body_bytes(&self.broker.node.config());
+            messages::check_compressed_total(&messages, max_body_bytes)?;
         }
         match self.order_routed_topic(&messages) {
             None => {
@@ -328,15 +331,20 @@ impl GrpcGateway {
         // Wait for a master if necessary. `link` is `None` if this broker is the master.
         let link = self.master_link(session, ForwardPolicy::Always).await?;
 
+        let must_wait_for_queues = link.is_none() && self.must_wait_for_queues(session, &messages);
+        if must_wait_for_queues {
+            Box::pin(self.wait_for_queues(&caller.principal, session, &messages)).await?;
+        }
+
         // While the call waited, this broker may have learned new queue counts, so ordered messages
         // may now belong to another group. In that case fail the call, so that the client's retry
         // is routed again.
-        let may_wait_for_quota = throttle.is_some();
-        let may_have_waited = may_wait_for_master || may_wait_for_quota;
+        let may_wait_locally = throttle.is_some() || must_wait_for_queues;
+        let may_have_waited = may_wait_for_master || may_wait_locally;
         if may_have_waited && let Some(topic) = self.order_routed_topic(&messages) {
             let was_routed_without_counts = order_queues.is_none();
             let is_routing_stale = was_routed_without_counts
-                || (may_wait_for_quota && topic.order_queues() != order_queues);
+                || (may_wait_locally && topic.order_queues() != order_queues);
             if is_routing_stale {
                 let text = "this broker has only just learned which groups have this topic";
                 return Err(Status::new(code::HA_NOT_AVAILABLE, text).into());
@@ -417,6 +425,34 @@ impl GrpcGateway {
             Box::pin(wait_for_handover(broker)).await;
         }
         Ok(batch.entries)
+    }
+
+    /// Whether the topic of `messages` has cold queues, or an earlier send of the client still
+    /// waits for such queues.
+    #[inline]
+    fn must_wait_for_queues(&self, session: &GrpcSession, messages: &[Message]) -> bool {
+        let topics = self.broker.metadata.topics.table();
+        let topic = topic_of_first(messages).and_then(|name| topics.get(name));
+        topic.is_some_and(|topic| !topic.cold_queue_ids(&self.broker.store).is_empty())
+            || session.queue_load_lock.try_lock().is_err()
+    }
+
+    /// Loads the cold queues of the topic of `messages`, after those of the client's earlier sends.
+    /// Fails if there is no memory to hold the messages during the wait.
+    async fn wait_for_queues(
+        &self,
+        principal: &Principal,
+        session: &GrpcSession,
+        messages: &[Message],
+    ) -> Result<(), RequestError> {
+        let _memory = self.reserve_for_wait(messages)?;
+        let _order_guard = session.queue_load_lock.lock().await;
+
+        let topics = &self.broker.metadata.topics;
+        if let Some(topic) = topic_of_first(messages).and_then(|name| topics.get(name)) {
+            cold_queues::load_topic(&self.broker, principal.user_name(), &topic).await;
+        }
+        Ok(())
     }
 
     /// Appends each message, and adds its outcome to `batch`. A rejected message fails only its own
@@ -580,7 +616,12 @@ impl GrpcGateway {
         };
         let durability = match durability_if_in_memory {
             Some(durability) => durability,
-            None => run_blocking(broker, move |broker| end_from_disk(broker, &end_request)).await?,
+            None => {
+                run_blocking(broker, &caller.principal, move |broker| {
+                    end_from_disk(broker, &end_request)
+                })
+                .await?
+            }
         };
 
         // Write the decision to the log, and wait until it is durable. Unlike a send, this call holds
@@ -662,6 +703,10 @@ fn end_transaction_command(ending: &EndTransactionRequest) -> RemotingCommand {
     RemotingCommand::request(request_code::END_TRANSACTION).with_header(&header)
 }
 
+fn topic_of_first(messages: &[Message]) -> Option<&str> {
+    Some(&messages.first()?.topic.as_ref()?.name)
+}
+
 fn encoded_len(messages: &[Message]) -> usize {
     messages.iter().map(Message::encoded_len).sum()
 }
@@ -715,6 +760,11 @@ fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Sta
     ))
 }
 
+#[inline]
+fn max_body_bytes(config: &BrokerConfig) -> usize {
+    usize::try_from(config.max_message_size).unwrap_or(0)
+}
+
 /// Validates a message for its topic, and replaces the content of `properties` with the message's
 /// encoded properties.
 #[inline]
@@ -725,7 +775,7 @@ pub(super) fn check_message(
     message: Message,
     properties: &mut Vec<u8>,
 ) -> Result<ValidatedGrpcMessage, Status> {
-    let max_body_bytes = usize::try_from(config.max_message_size).unwrap_or(0);
+    let max_body_bytes = max_body_bytes(config);
     let mut validated =
         messages::validate_message(topic.name(), message, max_body_bytes, properties)?;
     if let Some(name) = &validated.lite_topic {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use broker_core::BrokerState;
@@ -20,6 +21,7 @@ use futures::channel::mpsc::Sender;
 use grpc::message::{NotifyUnsubscribeLiteCommand, Status, TelemetryCommand, client_type};
 use grpc::{GrpcCallContext, GrpcError, WeakGrpcConnection};
 use md5::{Digest as _, Md5};
+use memory::{MemoryPool, MemoryReservation};
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
     SubscriptionData,
@@ -67,6 +69,9 @@ const MAX_IDLE_TICKS: u32 = 24;
 const MAX_DISCONNECTED_TICKS: u32 = 2;
 /// The maximum number of topics for which one client can be registered.
 const MAX_TOPICS: usize = 10_000;
+/// The maximum number of tags that are recorded for a subscription. A filter with more tags is too
+/// long to receive messages with.
+const MAX_TAGS: usize = broker_core::filter::MAX_TAG_EXPRESSION_BYTES / "a||".len() + 1;
 /// A transaction check up to this size is queued for a client without a memory reservation.
 const SMALL_CHECK_BYTES: usize = 1024;
 
@@ -215,6 +220,8 @@ pub(super) struct GrpcSession {
     /// For each topic, the lock that [`Self::throttle_queue`] returns. A lock exists only as long
     /// as a send request uses it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    /// A fair lock that keeps the client's sends in order while they wait for cold queues.
+    pub(super) queue_load_lock: tokio::sync::Mutex<()>,
     pub(super) forwarder: Mutex<ClientForwarder>,
     /// Whether [`Self::forwarder`] may have a link to the master. While this is false, a broker
     /// that is itself the master does not need to lock the forwarder.
@@ -229,6 +236,8 @@ pub(super) struct GrpcSession {
     /// polled first.
     pub(super) receive_round_robin_counter: AtomicUsize,
     liveness: Mutex<GrpcClientLiveness>,
+    /// Counts the bytes of the transaction checks that the client has not read yet.
+    unsent_checks: MemoryPool,
     pub_sub_settings: Mutex<PubSubSettings>,
     auto_renew_consumer_id: PopAutoRenewConsumerId,
     /// Batches that a push consumer has just received, oldest first. The consumer has not been
@@ -259,6 +268,23 @@ impl GrpcClientSession for GrpcSession {
             (Some(command), Some(commands)) => commands.try_send(Ok(command)).is_ok(),
             _ => false,
         }
+    }
+
+    fn has_room_for_check(&self, message_bytes: usize, max_unsent_bytes: usize) -> bool {
+        let is_full = |commands: &mut TelemetrySender| {
+            let mut context = Context::from_waker(Waker::noop());
+            commands.poll_ready(&mut context).is_pending()
+        };
+        let has_full_queue = self
+            .liveness
+            .lock()
+            .telemetry_sender
+            .as_mut()
+            .is_some_and(is_full);
+        if has_full_queue || self.unsent_checks.used() >= max_unsent_bytes {
+            return false;
+        }
+        message_bytes <= SMALL_CHECK_BYTES || self.reserve_spare(message_bytes).is_some()
     }
 
     fn notify_unsubscribe_lite(&self, lite_topic: String) {
@@ -312,10 +338,12 @@ impl GrpcSession {
             has_forwarded_to_master: AtomicBool::new(false),
             throttled_bytes: AtomicUsize::new(0),
             throttle_queues: Mutex::default(),
+            queue_load_lock: tokio::sync::Mutex::default(),
             lite_subscription_lock: tokio::sync::Mutex::default(),
             other_master_connections: GroupLinks::for_client(group_links),
             receive_round_robin_counter: AtomicUsize::new(0),
             liveness: Mutex::default(),
+            unsent_checks: MemoryPool::new(broker.node.memory.responses.limit()),
             pub_sub_settings: Mutex::default(),
             auto_renew_consumer_id: holder_of(call.access_key(), call.client_id()),
             batches_awaiting_first_renewal: Mutex::default(),
@@ -380,17 +408,22 @@ impl GrpcSession {
     ) -> Option<TelemetryCommand> {
         let check = command.recover_orphaned_transaction_command.as_mut()?;
         let body = &mut check.message.as_mut()?.body;
-        let pool = &self.broker.node.memory.responses;
         let bytes = record_bytes.max(body.len());
         if bytes > SMALL_CHECK_BYTES {
-            // A very large message might never fit into the spare memory, and would then never be
-            // checked. So ask for at most a quarter of the pool, and then grow the reservation to
-            // the full size.
-            let mut memory = pool.try_reserve_spare(bytes.min(pool.limit() / 4))?;
+            let mut memory = self.reserve_spare(bytes)?;
             memory.resize(bytes);
-            *body = memory.attach(std::mem::take(body));
+            let reserved_body = memory.attach(std::mem::take(body));
+            *body = self.unsent_checks.charge(bytes).attach(reserved_body);
         }
         Some(command)
+    }
+
+    /// Reserves spare memory for a transaction check of `bytes`. A very large message might never
+    /// fit into the spare memory, and would then never be checked. So the reservation is at most a
+    /// quarter of the pool, and the caller grows it to the full size.
+    fn reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
+        let pool = &self.broker.node.memory.responses;
+        pool.try_reserve_spare(bytes.min(pool.limit() / 4))
     }
 
     /// Returns the fair lock that keeps the client's sends to this topic in order while they wait
@@ -436,7 +469,11 @@ impl GrpcSession {
         }
 
         let item = ConnectionRegistrationItem::Producer(topic.to_owned());
-        let has_room = self.broker.clients.registration_memory.admit(self.id, item);
+        let has_room = self.broker.clients.registration_memory.admit(
+            self.id,
+            self.principal.user_name(),
+            item,
+        );
         has_room && topics.insert(topic.to_owned())
     }
 
@@ -521,6 +558,7 @@ impl GrpcSession {
         let registration_memory = &self.broker.clients.registration_memory;
         if !registration_memory.admit_session(
             self.id,
+            self.principal.user_name(),
             group,
             merged_filters.into_iter().map(subscription),
         ) {
@@ -786,6 +824,7 @@ fn subscription((topic, (kind, expression)): (&str, (&str, &str))) -> Subscripti
         .split("||")
         .map(str::trim)
         .filter(|tag| is_tags && !tag.is_empty())
+        .take(MAX_TAGS)
         .map(str::to_owned)
         .collect();
     SubscriptionData {

@@ -28,6 +28,7 @@ use super::delivery::ReceiveMessageStream;
 use crate::append::group_commit::GroupCommit;
 use crate::append::inner::{queue_of, system_topic};
 use crate::authorization::{Principal, publish_resource};
+use crate::cold_queues;
 use crate::forward::{GroupLinks, is_serving_master};
 use crate::request_error::RequestError;
 
@@ -173,6 +174,9 @@ impl MessageTracer {
         let messages = buffer.messages_by_client.into_values().flatten();
 
         if is_serving_master(&self.broker) {
+            if let Some(topic) = self.broker.metadata.topics.get(&self.topic) {
+                cold_queues::load_topic(&self.broker, None, &topic).await;
+            }
             for message in messages {
                 if let Err(error) = self.append(&message) {
                     drop_reason = Some(error.to_string());
@@ -198,6 +202,10 @@ impl MessageTracer {
         }
 
         let topic = system_topic(broker, &self.topic)?;
+        if topic.is_queue_cold(&broker.store, 0) {
+            return Err(PutError::Busy("the queue of the traces cannot be loaded"));
+        }
+
         let (keys, properties) = message.properties();
         let put_message = PutMessage {
             queue: queue_of(broker, &topic, 0)?,

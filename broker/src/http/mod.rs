@@ -42,17 +42,7 @@ impl HealthProbeState {
 
 impl remoting::http::HealthCheck for HealthProbeState {
     fn live(&self) -> Result<(), HealthProbeFailure> {
-        match self
-            .context()
-            .and_then(|context| context.state.store.poisoned())
-        {
-            // Fail the probe. Only a restart repairs a failed store, because the store is recovered
-            // from disk at startup.
-            Some(reason) => Err(HealthProbeFailure::new(format!(
-                "the store failed: {reason}"
-            ))),
-            None => Ok(()),
-        }
+        self.context().map_or(Ok(()), |context| context.live())
     }
 
     fn started(&self) -> Result<(), HealthProbeFailure> {

@@ -268,6 +268,9 @@ fn pop_queue(
     // committed since the last pop.
     let topic_leases = broker.pop_leases.open(group, queue);
     let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::TryAgain)?;
+    lease_queues
+        .retry_quota
+        .clone_from(&builder.request.user_quota);
     let (reset_offset, committed_offset) = broker
         .metadata
         .offsets

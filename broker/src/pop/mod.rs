@@ -51,6 +51,7 @@ use self::lite::LitePopWakeGuard;
 use self::single_queue::SingleQueuePopContext;
 use crate::append::group_commit::DurabilityRequirement;
 use crate::append::inner::{append, on_demand_topic, queue_of};
+use crate::cold_queues;
 use crate::send::put::busy;
 
 use crate::request_error::RequestError;
@@ -87,6 +88,8 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) order_attempt_id: Option<Box<str>>,
     /// The id of the consumer's connection; 0 if it has none.
     pub(crate) connection_id: u64,
+    /// The consumer's user, if access control is on.
+    pub(crate) user: Option<Arc<str>>,
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer's group.
@@ -155,6 +158,8 @@ pub(crate) enum PopAttemptOutcome {
     TryAgain,
     /// This queue must be read from disk.
     NeedsDisk(PopQueueId),
+    /// The attempt has reached a cold queue, which must be loaded first.
+    NeedsQueues,
     /// The memory budget currently has no room for the next messages. The variant holds their size
     /// in bytes.
     NeedsMemory(usize),
@@ -200,6 +205,7 @@ pub(crate) async fn pop(
     let mut granted_memory = None;
     let mut quota_slots = None;
     let mut has_wait_expired = false;
+    let mut has_loaded_queues = false;
 
     loop {
         if !broker.node.is_master() {
@@ -216,7 +222,7 @@ pub(crate) async fn pop(
         // Try the messages in memory first, and read from disk only if a queue requires that.
         let outcome = {
             let mut memory = granted_memory.take();
-            match attempt_in_memory(broker, request, &mut memory) {
+            match attempt_in_memory(broker, request, &mut memory, has_loaded_queues) {
                 PopAttemptOutcome::NeedsDisk(queue) => {
                     attempt_on_blocking_thread(broker, request, queue, memory).await
                 }
@@ -231,6 +237,14 @@ pub(crate) async fn pop(
                 return Err(EmptyPopReason::NoMessages);
             }
             PopAttemptOutcome::NoMessages => {}
+            PopAttemptOutcome::NeedsQueues => {
+                let loading = Box::pin(load_source_queues(broker, request));
+                tokio::time::timeout_at(search_deadline, loading)
+                    .await
+                    .map_err(|_| EmptyPopReason::NoMessages)?;
+                has_loaded_queues = true;
+                continue;
+            }
             PopAttemptOutcome::NeedsMemory(bytes) => {
                 // Wait until the memory budget has room for the response, and repeat the attempt
                 // with that reservation.
@@ -258,14 +272,21 @@ pub(crate) async fn pop(
 
         // Wait for a wake-up or for the deadline. After the deadline, make one last attempt,
         // because a message may have arrived at the same moment.
-        let wakeup = tokio::time::timeout_at(wait_deadline, waiter.woken()).await;
+        let is_woken = waiter.woken_before(wait_deadline).await;
         if !is_consumer_present() {
             // Dropping `waiter` passes the unused wake-up on to the next pop.
             return Err(EmptyPopReason::NoMessages);
         }
-        has_wait_expired = wakeup.is_err();
+        has_wait_expired = !is_woken;
         waiter.consume_wakeup();
         waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
+    }
+}
+
+/// Loads the cold queues of the topics from which a pop reads.
+async fn load_source_queues(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) {
+    for (_, topic) in source_topics(broker, request, false) {
+        cold_queues::load_topic(broker, request.user.as_ref(), &topic).await;
     }
 }
 
@@ -286,6 +307,7 @@ fn register_waiter<'a>(
         queue_id: request.queue_id,
         filter: request.filter.clone(),
         connection_id: request.connection_id,
+        user: request.user.clone(),
     })
 }
 
@@ -299,7 +321,8 @@ async fn attempt_on_blocking_thread(
     let (sender, receiver) = oneshot::channel();
     let state = Arc::clone(broker);
     let request = Arc::clone(request);
-    let is_accepted = broker.pools.cold_reads.run(move || {
+    let user = request.user.clone();
+    let is_accepted = broker.pools.cold_reads.run_for(user.as_ref(), move || {
         let outcome = attempt_with_disk(&state, &request, queue, &mut memory);
 
         // If the pop was cancelled meanwhile, nobody will send these messages to the consumer, so
@@ -365,21 +388,27 @@ pub(crate) fn attempt(
     if !quotas::may_pop(broker, request.quotas()) {
         return PopAttemptOutcome::TryAgain;
     }
-    attempt_in_memory(broker, request, &mut None)
+    let has_loaded_queues = false;
+    attempt_in_memory(broker, request, &mut None, has_loaded_queues)
 }
 
 /// Makes one pass over the queues, and pops the messages that are in memory.
 ///
 /// `memory` holds the memory that has been reserved for the response so far. If messages are
 /// popped, the reservation moves from `memory` into the result.
+///
+/// `has_loaded_queues` says that [`load_source_queues`] has run for this pop. A queue that is still
+/// cold is then unreadable, and is skipped.
 fn attempt_in_memory(
     broker: &Arc<BrokerState>,
     request: &ValidatedPopRequest,
     memory: &mut Option<MemoryReservation>,
+    has_loaded_queues: bool,
 ) -> PopAttemptOutcome {
     // The *lease table* tracks the messages that are popped but not acknowledged. Deliver nothing
-    // while that table is being loaded, or while it is full.
-    if !broker.pop_leases.is_loaded() || broker.pop_leases.is_full() {
+    // while that table is being loaded, or while it has no room for the consumer's user.
+    let lease_table = &broker.pop_leases;
+    if !lease_table.is_loaded() || !lease_table.batch_limit.has_room(request.user.as_deref()) {
         return PopAttemptOutcome::NoMessages;
     }
 
@@ -412,6 +441,8 @@ fn attempt_in_memory(
         return PopAttemptOutcome::NoMessages;
     };
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
+    lease_queues.retry_quota.clone_from(&request.user_quota);
+    lease_queues.charge_to(request.user.as_ref());
     let mut builder = PopResultBuilder::new(broker, request, memory);
 
     let order = PopReadOrder::choose_randomly(broker, request);
@@ -442,6 +473,19 @@ fn attempt_in_memory(
             if lease_queues.queues_being_read.contains(&queue_id) {
                 lease_queues.needs_consumer_wakeup = true;
                 continue;
+            }
+
+            // Do not pass over a cold queue before it is loaded, because it may have the messages
+            // with the highest priority.
+            if topic.is_queue_cold(&broker.store, id) {
+                if has_loaded_queues {
+                    continue;
+                }
+                if builder.batches.is_empty() {
+                    return PopAttemptOutcome::NeedsQueues;
+                }
+                builder.has_unscanned_messages = true;
+                break 'sources;
             }
             let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
                 continue;
@@ -1273,6 +1317,9 @@ fn queue_has_message(
     leases: Option<&QueuePopLeases>,
     now: i64,
 ) -> bool {
+    if topic.is_queue_cold(&broker.store, id) {
+        return false;
+    }
     let Some(Ok(queue)) = topic.queue(&broker.store, id) else {
         return false;
     };
@@ -1352,6 +1399,8 @@ pub(crate) async fn wait_for_message(
     timeout: Duration,
 ) -> MessageWaitOutcome {
     let deadline = Instant::now() + timeout;
+    load_source_queues(broker, request).await;
+
     loop {
         // Register as a waiter before checking for messages. A message that arrives just after the
         // check then wakes this request.
@@ -1366,8 +1415,7 @@ pub(crate) async fn wait_for_message(
         let Ok(_quota_slots) = request.quotas().admit_waiting_poll() else {
             return MessageWaitOutcome::TooManyWaiting;
         };
-        let wakeup = tokio::time::timeout_at(deadline, waiter.woken()).await;
-        if wakeup.is_err() {
+        if !waiter.woken_before(deadline).await {
             return if has_message(broker, request) {
                 MessageWaitOutcome::Available
             } else {

@@ -169,6 +169,7 @@ pub(crate) fn validate_common(
         new_group_starts_from_last: false,
         order_attempt_id,
         connection_id: 0,
+        user: request.principal().user_name().cloned(),
         user_quota: request.principal().quota().cloned(),
         group_quota: broker.metadata.groups.quota(&settings),
         lite_client: None,

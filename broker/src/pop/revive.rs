@@ -11,6 +11,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::lite::LiteClientKey;
 use broker_core::metadata::topic::LEASE_TOPIC;
+use broker_core::pop::batch_limit::PopBatchCounts;
 use broker_core::pop::queue::PopBatchId;
 use broker_core::pop::record::PopLeaseRecordEncoder;
 use broker_core::pop::{
@@ -26,7 +27,9 @@ use store::PutError;
 use super::checkpoints;
 use super::leases::{self, InvisibleTimeChange, record_at};
 use super::retries::{self, PopRedeliveryTarget, redelivery_target};
-use crate::append::inner::{append_inner, internal_message, on_demand_topic};
+use crate::append::inner::{
+    BrokerProducedMessage, append_inner, internal_message, on_demand_topic,
+};
 
 /// The name of an internal consumer group. The group's committed offset marks where a new master
 /// must begin to read the lease topic.
@@ -57,9 +60,6 @@ const RECORDS_PER_READ: usize = 1_024;
 const SUMMARY_AFTER: i64 = 20_000;
 /// The size at which a summary record is full.
 const SUMMARY_BYTES: usize = 256 * 1024;
-/// If more batches than this are on lease, no further messages are delivered. This many batches
-/// need about 200 MB.
-const MAX_BATCHES: usize = 2_000_000;
 /// A group's entry for a topic is removed from the lease table if the entry has no leases and the
 /// group has not popped for this long.
 const FORGET_AFTER: Duration = Duration::from_mins(10);
@@ -383,6 +383,10 @@ impl PopReviveService {
                     next_run_ms = next_run_ms.min(now + FLUSH_POLL_INTERVAL_MS);
                 }
                 let scan = scan_for_expired(&mut lease_queues, now);
+                let quota_delay = match &lease_queues.retry_quota {
+                    Some(quota) => quota.redelivery_delay(self.state.node.clock.monotonic()),
+                    None => Duration::ZERO,
+                };
                 drop(lease_queues);
 
                 // The expired messages of an ordered queue are not copied, because the next pop
@@ -393,6 +397,13 @@ impl PopReviveService {
                 }
                 if scan.batches.is_empty() {
                     next_run_ms = next_run_ms.min(scan.next_expiry_ms);
+                    break;
+                }
+
+                // While the consumer's user is over its quota, the messages stay expired.
+                if !quota_delay.is_zero() {
+                    let delay_ms = quota_delay.min(CLOCK_CHECK_INTERVAL).as_millis() as i64 + 1;
+                    next_run_ms = next_run_ms.min(now + delay_ms);
                     break;
                 }
 
@@ -470,10 +481,11 @@ impl PopReviveService {
         let durable_end = store.flushed_offset().min(store.confirm_offset());
         let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
         let log_end = store.appended_offset();
-        let leased_batches = self.commit_and_prune();
+        let batch_counts = self.commit_and_prune();
+        let leased_batches = batch_counts.total();
 
         self.remove_idle_lite_clients();
-        self.update_is_full(leased_batches);
+        lease_table.batch_limit.update(&batch_counts);
         lease_table.forget_overdue_holders(node.clock.now_ms());
 
         // Commit the replay offset that an earlier call has proposed.
@@ -523,38 +535,26 @@ impl PopReviveService {
             .remove_clients(|_, idle| idle > timeout);
     }
 
-    /// Records whether the lease table is full, which stops all deliveries. Warns when the table
-    /// becomes full.
-    fn update_is_full(&self, leased_batches: usize) {
-        let lease_table = &self.state.pop_leases;
-        let is_full = leased_batches > MAX_BATCHES;
-        if is_full && !lease_table.is_full() {
-            tracing::warn!(
-                batches = leased_batches,
-                "consumers have popped too many messages without acknowledging them; they get no more until they do"
-            );
-        }
-        lease_table.set_full(is_full);
-    }
-
     /// Commits the offsets of all popped queues, and removes idle entries from the lease table.
     /// Returns the number of batches on lease. A queue adds one more to that number if the copies
     /// of its expired messages are not durable yet.
-    fn commit_and_prune(&self) -> usize {
+    fn commit_and_prune(&self) -> PopBatchCounts {
         let lease_table = &self.state.pop_leases;
         let now = self.state.node.clock.monotonic();
 
-        let mut batches = 0;
+        let mut counts = PopBatchCounts::default();
         for topic_leases in lease_table.all() {
             let Some(mut lease_queues) = topic_leases.lock() else {
                 continue;
             };
             let GroupTopicPopLeases { group, topic, .. } = &*topic_leases;
+            let mut batches = 0;
             for (id, leases) in &mut lease_queues.queues {
                 // The commit also covers messages that were skipped because no filter matches them.
                 leases::commit_acked_offset(&self.state, group, topic, *id, leases);
                 batches += leases.batch_count() + usize::from(leases.has_unconfirmed_revives());
             }
+            counts.add(lease_queues.user.as_ref(), batches);
             drop(lease_queues);
 
             // The idle entry of a lite topic is removed at once. The entry of any other topic is
@@ -566,7 +566,7 @@ impl PopReviveService {
                     && (is_lite || now.saturating_sub(last_pop_at) > FORGET_AFTER)
             });
         }
-        batches
+        counts
     }
 
     /// Appends a summary of all current leases on popped messages to the lease topic. A new master
@@ -808,6 +808,9 @@ impl ExpiredPopReviver<'_> {
         if messages.is_empty() {
             return Ok(());
         }
+        let size_of_copy =
+            |copy: &BrokerProducedMessage<'_>| copy.body.len() + copy.properties.len();
+        let copied_bytes = messages.iter().map(size_of_copy).sum();
         messages.push(internal_message(broker, &lease_topic, encoder.body()));
 
         let appended = match append_inner(broker, &messages) {
@@ -824,6 +827,10 @@ impl ExpiredPopReviver<'_> {
             }
             Err(error) => return Err(error),
         };
+
+        if let Some(quota) = &lease_queues.retry_quota {
+            quota.charge_retry(copied_bytes, broker.node.clock.monotonic());
+        }
 
         // Apply the releases now. `record_revive` keeps the consumer offset from moving past an
         // original message until the copy is durable.

@@ -13,12 +13,15 @@ use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{MessageRecordView, find_property, property, set_property};
 use protocol::{request_code, response_code};
 use smallvec::smallvec;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::retries::retry_properties;
 use crate::append::inner::{self, BrokerProducedMessage};
 use crate::append::remote;
-use crate::authorization::{AccessControlledRequest, AclResources, Authorized, group_resource};
+use crate::authorization::{
+    AccessControlledRequest, AclResources, Authorized, Principal, group_resource,
+};
 use crate::request_error::RequestError;
 
 /// The number of queues of a dead-letter topic (upstream `DLQ_NUMS_PER_GROUP`).
@@ -55,12 +58,43 @@ impl AccessControlledRequest for SendBackRequest {
     }
 }
 
+/// Whether the messages that `principal` sends back count in a quota.
+pub(crate) fn has_retry_quota(principal: &Principal) -> bool {
+    principal
+        .quota()
+        .is_some_and(|quota| quota.limits_retries())
+}
+
+/// Waits until the quota of `principal` allows a message to be sent back, however long that takes.
+/// The caller must hold the returned permit until [`send_back`] has returned.
+///
+/// If `is_consumer_present` returns false, the wait is cut short, and the caller must not send the
+/// message back.
+pub(crate) async fn wait_for_retry_quota(
+    broker: &BrokerState,
+    principal: &Principal,
+    is_consumer_present: impl FnOnce() -> bool,
+) -> Option<OwnedSemaphorePermit> {
+    let quota = principal.quota().filter(|quota| quota.limits_retries())?;
+    let turn = quota.retry_turn().await;
+
+    if is_consumer_present() {
+        let delay = quota.admit_retry(broker.node.clock.monotonic());
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+    }
+    turn
+}
+
 /// Handles a message that a consumer has failed to consume. The message is at the log position
 /// `request.phy_offset`. The function stores a copy of it, as a retry or as a dead letter.
 ///
 /// If this broker group is read-only, the function first tries to hand the copy off to another
 /// broker group. If the consumer group has no retry queues, nothing is stored and the request
 /// succeeds.
+///
+/// The copy is charged to the user's quota, so the caller must first call [`wait_for_retry_quota`].
 ///
 /// Blocks, because it reads the record and waits until the copy is durable.
 pub(crate) fn send_back(
@@ -131,6 +165,11 @@ pub(crate) fn send_back(
         requested_level
     };
     let properties = retry_properties(&record, delay_level);
+
+    if let Some(quota) = principal.quota() {
+        let bytes = record.body.len() + properties.len();
+        quota.charge_retry(bytes, broker.node.clock.monotonic());
+    }
 
     // A read-only broker group may be about to be removed. The removal waits until the group's
     // retries and dead letters are consumed, so each new copy would delay it. Therefore, offer the

@@ -14,6 +14,8 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_text};
+use crate::authorization::Principal;
+use crate::blocking::run_on;
 
 const POP: &str = "POP";
 const PULL: &str = "PULL";
@@ -25,6 +27,7 @@ const PULL: &str = "PULL";
 /// object, which tells the consumer to keep its current queues.
 pub(super) async fn query_assignment(
     broker: Arc<BrokerState>,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let query: QueryAssignmentRequestBody = body(&request)?;
@@ -36,9 +39,24 @@ pub(super) async fn query_assignment(
         )));
     }
 
+    // The remaining work grows with the number of queues and members.
+    let route = broker.routes.topic_route(&query.topic).await;
+    let user = principal.user_name();
+    run_on(&broker.pools.table_scans, &broker, user, move |broker| {
+        assignment_response(broker, &query, route.as_deref())
+    })
+    .await
+}
+
+/// Builds the response to QUERY_ASSIGNMENT. `route` is the topic's route from the name servers.
+fn assignment_response(
+    broker: &BrokerState,
+    query: &QueryAssignmentRequestBody,
+    route: Option<&TopicRouteData>,
+) -> RequestHandlerResult {
     let config = broker.node.config();
-    let mode_setting = request_mode(&broker, &query.topic, &query.consumer_group);
-    let Some(queues) = readable_queues(&broker, &query.topic).await else {
+    let mode_setting = request_mode(broker, &query.topic, &query.consumer_group);
+    let Some(queues) = readable_queues(broker, &query.topic, route) else {
         return ok_text("{}".to_owned());
     };
 
@@ -47,7 +65,7 @@ pub(super) async fn query_assignment(
     let assigned_queues = if gets_all_queues {
         Some(queues.into_iter().collect())
     } else {
-        balanced_queues(&broker, &query, &mode_setting, &queues)
+        balanced_queues(broker, query, &mode_setting, &queues)
     };
     let Some(assigned_queues) = assigned_queues else {
         return ok_text("{}".to_owned());
@@ -120,9 +138,13 @@ pub(crate) fn request_mode(
 /// Returns all readable queues of a topic, in order. If the name servers provide no route, falls
 /// back to this broker's own queues. Returns `None` if there is no route and this broker does not
 /// have the topic.
-async fn readable_queues(broker: &BrokerState, topic: &str) -> Option<Vec<MessageQueue>> {
-    if let Some(route) = broker.routes.topic_route(topic).await {
-        return Some(readable_queues_of_route(&route, topic));
+fn readable_queues(
+    broker: &BrokerState,
+    topic: &str,
+    route: Option<&TopicRouteData>,
+) -> Option<Vec<MessageQueue>> {
+    if let Some(route) = route {
+        return Some(readable_queues_of_route(route, topic));
     }
     let local_topic = broker.metadata.topics.get(topic)?;
     let queue = |id| MessageQueue::new(topic, broker.node.name(), id);

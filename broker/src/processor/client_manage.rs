@@ -1,11 +1,13 @@
 //! HEART_BEAT, UNREGISTER_CLIENT, CHECK_CLIENT_CONFIG, and what happens when a connection is lost.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::{AclActionSet, AclResourceType};
-use broker_core::client::{ClientChannelInfo, ConnectionRegistrationItem};
+use broker_core::client::{ClientChannelInfo, ConnectionRegistrationItem, ConsumerGroup};
+use broker_core::metadata::subscription::is_system_group;
 use broker_core::metadata::topic::perm;
 use protocol::body::{CheckClientRequestBody, ConsumerData, HeartbeatData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
@@ -18,8 +20,14 @@ use crate::authorization::{
 };
 use crate::pull::subscription;
 
-/// The maximum length of a client id or of a producer group's name, in bytes.
-const MAX_NAME_BYTES: usize = 1_024;
+/// The maximum length, in bytes, of each name that a remoting or gRPC client registers: its client
+/// id, its producer groups and its access key.
+pub(crate) const MAX_NAME_BYTES: usize = 1_024;
+/// The maximum number of consumer groups for which one heartbeat creates the settings or the retry
+/// topic. The client joins any further new groups with its next heartbeats.
+const MAX_NEW_GROUPS_PER_HEARTBEAT: usize = 500;
+/// The members of a larger consumer group are notified from another thread.
+const MAX_INLINE_NOTIFICATIONS: usize = 16;
 
 /// HEART_BEAT (34).
 ///
@@ -94,20 +102,21 @@ pub(crate) fn register(
 ) -> Result<(), RequestError> {
     let memory_ledger = &broker.clients.registration_memory;
     let connection_id = info.connection_id;
+    let user = info.user.as_ref();
 
     // `memory_ledger` enforces the memory limit, and must admit each membership before the
     // membership is added. All memberships of a client must share one copy of the client id, which
     // the ledger keeps. So put that copy into `info`.
     let info = ClientChannelInfo {
         client_id: memory_ledger
-            .admit_client_id(connection_id, &info.client_id)
+            .admit_client_id(connection_id, user, &info.client_id)
             .ok_or_else(no_room)?,
         ..info.clone()
     };
 
     let mut outcome = Ok(());
-    for consumer in &heartbeat.consumer_data_set {
-        if !memory_ledger.admit_consumer(connection_id, consumer) {
+    for consumer in consumers_to_register(broker, heartbeat, &mut outcome) {
+        if !memory_ledger.admit_consumer(connection_id, user, consumer) {
             outcome = Err(no_room());
         } else if let Err(error) = register_consumer(broker, consumer, info.clone()) {
             outcome = Err(error);
@@ -118,6 +127,7 @@ pub(crate) fn register(
         let group = &producer.group_name;
         if memory_ledger.admit(
             connection_id,
+            user,
             ConnectionRegistrationItem::Producer(group.clone()),
         ) {
             broker.clients.producers.register(group, info.clone());
@@ -126,6 +136,47 @@ pub(crate) fn register(
         }
     }
     outcome
+}
+
+/// Selects the consumers of a heartbeat that are registered now, so that the heartbeat's work is
+/// bounded. If a group is listed twice, only its last entry takes effect. Sets `outcome` to an error
+/// if the heartbeat has more than [`MAX_NEW_GROUPS_PER_HEARTBEAT`] new groups.
+fn consumers_to_register<'a>(
+    broker: &BrokerState,
+    heartbeat: &'a HeartbeatData,
+    outcome: &mut Result<(), RequestError>,
+) -> Vec<&'a ConsumerData> {
+    let mut group_names = HashSet::new();
+    let mut consumers: Vec<_> = heartbeat.consumer_data_set.iter().rev().collect();
+    consumers.retain(|consumer| group_names.insert(&consumer.group_name));
+    consumers.reverse();
+
+    let mut new_group_count = 0;
+    consumers.retain(|consumer| {
+        let is_new_group = needs_creation(broker, &consumer.group_name);
+        new_group_count += usize::from(is_new_group);
+        !is_new_group || new_group_count <= MAX_NEW_GROUPS_PER_HEARTBEAT
+    });
+    if new_group_count > MAX_NEW_GROUPS_PER_HEARTBEAT {
+        let remark = format!(
+            "[OVERLOAD]one heartbeat creates at most {MAX_NEW_GROUPS_PER_HEARTBEAT} consumer groups"
+        );
+        *outcome = Err(RequestError::new(response_code::SYSTEM_BUSY, remark));
+    }
+    consumers
+}
+
+/// Whether [`register_consumer`] would create the settings or the retry topic of a consumer group.
+fn needs_creation(broker: &BrokerState, group: &str) -> bool {
+    if !broker.node.is_master() {
+        return false;
+    }
+    let Some(settings) = broker.metadata.groups.find(group) else {
+        return broker.node.config().auto_create_subscription_group || is_system_group(group);
+    };
+
+    let retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+    settings.retry_queue_nums > 0 && broker.metadata.topics.get(&retry_topic).is_none()
 }
 
 /// Returns the error for a client that cannot be registered for lack of room. Either the client
@@ -310,7 +361,10 @@ fn should_notify_members(broker: &BrokerState, group: &str) -> bool {
 /// Sends NOTIFY_CONSUMER_IDS_CHANGED (40) to every member of a consumer group, including a member
 /// that has just joined. As in 5.x, the members of a broadcasting group are not notified, because
 /// they do not divide the queues among themselves.
-pub(crate) fn notify_members(broker: &BrokerState, group: &str) {
+///
+/// A large group is notified from another thread. Until that thread begins, further calls for the
+/// group add no work.
+pub(crate) fn notify_members(broker: &Arc<BrokerState>, group: &str) {
     if !broker.node.config().notify_consumer_ids_changed_enable {
         return;
     }
@@ -323,6 +377,28 @@ pub(crate) fn notify_members(broker: &BrokerState, group: &str) {
         return;
     };
 
+    if members.member_count() <= MAX_INLINE_NOTIFICATIONS {
+        return send_notifications(broker, group, &members);
+    }
+    if !members.begin_notification() {
+        return;
+    }
+
+    let state = Arc::clone(broker);
+    let group_name = group.to_owned();
+    let queued_members = Arc::clone(&members);
+    let is_accepted = broker.pools.table_scans.run(move || {
+        queued_members.end_notification();
+        send_notifications(&state, &group_name, &queued_members);
+    });
+
+    // Without the notification, the members notice the change at their next periodic rebalance.
+    if !is_accepted {
+        members.end_notification();
+    }
+}
+
+fn send_notifications(broker: &BrokerState, group: &str, members: &ConsumerGroup) {
     let notice = RemotingCommand::request(request_code::NOTIFY_CONSUMER_IDS_CHANGED)
         .with_ext("consumerGroup", group);
     for member in members.members() {

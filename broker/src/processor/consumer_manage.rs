@@ -118,7 +118,7 @@ pub(crate) async fn query_consumer_offset(
     } else {
         ReaderStatus::Unknown
     };
-    run_blocking(&broker, move |broker| {
+    run_blocking(&broker, &principal.clone(), move |broker| {
         consumer_offset_response(broker, &principal, &request, reader)
     })
     .await
@@ -591,10 +591,9 @@ pub(crate) fn search_offset_by_timestamp(
     offset_response(offset)
 }
 
-/// GET_MAX_OFFSET (30).
+/// GET_MAX_OFFSET (30). May read from disk.
 pub(crate) fn get_max_offset(
     broker: &Arc<BrokerState>,
-    _connection: &Arc<Connection>,
     principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
@@ -607,7 +606,7 @@ pub(crate) fn get_max_offset(
     offset_response(max)
 }
 
-/// GET_MIN_OFFSET (31).
+/// GET_MIN_OFFSET (31). May read from disk.
 pub(crate) fn get_min_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
@@ -656,6 +655,7 @@ fn still_leads(broker: &BrokerState, term: u64, epoch: u64) -> bool {
 /// master finds the locks there.
 pub(crate) async fn lock_batch_mq(
     broker: Arc<BrokerState>,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let lock_request: LockBatchRequestBody = body(&request)?;
@@ -671,6 +671,7 @@ pub(crate) async fn lock_batch_mq(
     }
 
     let locked_queues = broker.clients.locks.try_lock_batch(
+        principal.user_name(),
         &lock_request.consumer_group,
         &lock_request.mq_set,
         &lock_request.client_id,
@@ -687,7 +688,7 @@ pub(crate) async fn lock_batch_mq(
     // yet, write the pending changes, and respond only when they are durable. `grant_count` is the
     // number of all grants so far.
     if let Some(grant_count) = broker.clients.locks.unconfirmed_grants() {
-        run_blocking(&broker, move |broker| {
+        run_blocking(&broker, &principal, move |broker| {
             broker
                 .state_log
                 .flush()

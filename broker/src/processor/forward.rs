@@ -249,11 +249,13 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
         if !has_flag(pull_sys_flag::SUSPEND) {
             return false;
         }
-        match broker.store.cached_end_offset(&pull.topic, pull.queue_id) {
-            Some(end_offset) => pull.queue_offset >= end_offset,
-            // The end of the queue is unknown, so assume that the pull would wait.
-            None => true,
-        }
+
+        // The end of a cold queue is unknown, so assume that the pull would wait.
+        let store = &broker.store;
+        store.is_queue_cold(&pull.topic, pull.queue_id)
+            || store
+                .cached_end_offset(&pull.topic, pull.queue_id)
+                .is_none_or(|end_offset| pull.queue_offset >= end_offset)
     };
     // A slave knows a consumer's subscription only from the pull itself or from a heartbeat.
     let lacks_subscription = || {

@@ -115,7 +115,7 @@ pub(crate) fn page(
 
     let client_version: Option<DataVersion> = request
         .ext("dataVersion")
-        .and_then(|text| json::from_request(text.as_bytes()).ok());
+        .and_then(|text| json::from_slice_within(text.as_bytes(), json::MAX_HEADER_MEMORY).ok());
     let start = if client_version.as_ref() == Some(version) {
         requested_start.min(row_count)
     } else {

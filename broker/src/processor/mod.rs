@@ -22,6 +22,7 @@ mod maintenance;
 mod namespace;
 mod pop;
 mod query_message;
+mod queue_load;
 mod recall;
 mod relay;
 mod reply;
@@ -45,13 +46,18 @@ use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use broker_core::quota::ConnectionQuotaPermits;
+use broker_core::shared_limit::SharePermit;
 use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
-use memory::{LARGE_BYTES, MemoryBudget, MemoryReservation};
+use memory::{
+    DECODING_RETRY_DELAY, DecodeReservation, LARGE_BYTES, MemoryBudget, MemoryReservation,
+    SMALL_BYTES,
+};
 use protocol::command::RequestCorrelationFields;
-use protocol::{RemotingCommand, request_code as code, response_code};
+use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
+use runtime::blocking::forbid_blocking;
 
 use self::forward::Interception;
 use self::handler::{RequestError, RequestHandlerResult};
@@ -61,8 +67,10 @@ use self::routes::{RequestCodeHandler, RequestDispatchEntry};
 use self::send_back::RefusalPolicy;
 use self::throttled_sends::ThrottledSends;
 use crate::authorization::{Authorizer, Principal};
+use crate::connection_shares::ConnectionClaim;
 use crate::context::BrokerContext;
 use crate::forward::{ClientForwarder, FLAG_FORWARDED, check_target};
+use crate::pop::send_back::{has_retry_quota, wait_for_retry_quota};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -115,6 +123,7 @@ pub struct RemotingConnectionState {
     needs_commit_log_write: bool,
     /// The sender of the last request, if access control is on.
     principal: Option<Principal>,
+    connection_claim: ConnectionClaim,
     /// The error for a request whose sign-in has failed. The response to such a request is delayed,
     /// and the error is kept here during the delay.
     delayed_refusal: Option<Box<RequestError>>,
@@ -123,6 +132,7 @@ pub struct RemotingConnectionState {
     skips_namespace: bool,
     quota_permits: ConnectionQuotaPermits,
     throttled_sends: ThrottledSends,
+    queue_load: Option<Arc<queue_load::QueueLoad>>,
     forwarder: ClientForwarder,
 }
 
@@ -173,7 +183,12 @@ impl RequestDispatcher {
         }
         let principal =
             access::authenticate(authorizer, connection, &mut local.principal, request)?;
-        connection.set_identified();
+
+        let shares = &self.broker_context.connection_shares;
+        if !shares.protect(connection, &principal, &mut local.connection_claim) {
+            connection.close();
+            return Err(busy());
+        }
         Ok(principal)
     }
 
@@ -210,6 +225,7 @@ impl RequestDispatcher {
         request: &RemotingRequestView<'_>,
     ) -> Result<RemotingCommand, RequestError> {
         let command = request.to_command();
+        command.check_list_fields()?;
         if let Some(authorizer) = &self.authorizer {
             let groups = &self.broker_context.state.metadata.groups;
             let needs = routes::needs(command.code);
@@ -242,6 +258,17 @@ impl RequestDispatcher {
             Ok(principal) => principal,
             Err(error) => return self.refuse(connection, local, &request, error, out),
         };
+
+        // Each of the following steps may decode the body, so reserve the memory for that first.
+        let _decoding_memory;
+        if may_have_json_body(&request) {
+            let memory = &self.broker_context.state.node.memory;
+            let decoding_bytes = json::decoding_bytes(request.body);
+            match memory.try_reserve_for_decoding(decoding_bytes) {
+                Some(reservation) => _decoding_memory = reservation,
+                None => return connection.defer_request(DECODING_RETRY_DELAY),
+            }
+        }
 
         // If the request has a namespace, make a copy in which the topic and group names are
         // qualified with that namespace. From here on, `request` refers to the copy. The copy and
@@ -314,7 +341,10 @@ impl RequestDispatcher {
                     .and_then(|pull| {
                         quotas::serve_pull(broker, connection_and_permits, principal, pull, out)
                     });
-                if let Err(error) = result {
+                if let Err(error) = result
+                    && let Err(error) =
+                        queue_load::defer_if_cold(broker, connection, principal, local, error)
+                {
                     error.write(request, out);
                 }
             }
@@ -437,6 +467,18 @@ fn is_send(request_code: i32) -> bool {
     )
 }
 
+/// Whether a request has a body that is not a message.
+#[inline]
+fn may_have_json_body(request: &RemotingRequestView<'_>) -> bool {
+    let request_code = request.header.code;
+    !request.body.is_empty()
+        && !is_send(request_code)
+        && !matches!(
+            request_code,
+            code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2
+        )
+}
+
 /// Serves a decoded request with the handler for the request's code. Depending on its kind, the
 /// handler runs on the connection's task, on a thread that may block, or on a new task.
 ///
@@ -464,6 +506,7 @@ fn dispatch(
     let ack_level = metadata_ack_level(broker, route);
 
     let strip_namespace = namespace::response_translator(request);
+    let sender = (connection, principal);
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
             let response = strip_namespace(serve(broker, &command));
@@ -477,14 +520,14 @@ fn dispatch(
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
-            serve_blocking(broker, connection, route, request, command, out, move |r| {
+            serve_blocking(context, sender, route, request, command, out, move |r| {
                 strip_namespace(serve(&state, r))
             });
         }
         RequestCodeHandler::BlockingWithPrincipal(serve) => {
             let state = Arc::clone(broker);
             let principal = principal.clone();
-            serve_blocking(broker, connection, route, request, command, out, move |r| {
+            serve_blocking(context, sender, route, request, command, out, move |r| {
                 strip_namespace(serve(&state, &principal, r))
             });
         }
@@ -494,18 +537,18 @@ fn dispatch(
             let state = Arc::clone(broker);
             let principal = principal.clone();
             let connection_id = connection.id();
-            serve_blocking(broker, connection, route, request, command, out, move |r| {
+            serve_blocking(context, sender, route, request, command, out, move |r| {
                 strip_namespace(serve(&state, connection_id, &principal, r))
             });
         }
         RequestCodeHandler::BlockingWithContext(serve) => {
-            let context = Arc::clone(context);
-            serve_blocking(broker, connection, route, request, command, out, move |r| {
-                strip_namespace(serve(&context, r))
+            let owned_context = Arc::clone(context);
+            serve_blocking(context, sender, route, request, command, out, move |r| {
+                strip_namespace(serve(&owned_context, r))
             });
         }
         RequestCodeHandler::OnOwnTask(serve_async) => {
-            let Some(reservation) = reserve_memory(&broker.node.memory, route, request, &command)
+            let Some(reservation) = reserve_memory(context, principal, route, request, &command)
             else {
                 return busy().write(request, out);
             };
@@ -526,7 +569,8 @@ fn dispatch(
 
             runtime::task::spawn(async move {
                 let _reservation = reservation;
-                let result = strip_namespace(serve_async(state, principal, command).await);
+                let serving = forbid_blocking(serve_async(state, principal, command));
+                let result = strip_namespace(serving.await);
                 client_connection.send(&reply_to(&reply_key, result));
             });
         }
@@ -608,34 +652,77 @@ fn respond_after_metadata(
 
 /// Serves a request on a thread that may block. Responds with a "busy" error if there is no memory
 /// for the request, or if the thread pool rejects the request.
+///
+/// A send-back first waits for its user's quota, and is never refused because of that quota.
 fn serve_blocking(
-    broker: &Arc<BrokerState>,
-    connection: &Arc<Connection>,
+    context: &BrokerContext,
+    (connection, principal): (&Arc<Connection>, &Principal),
     route: &'static RequestDispatchEntry,
     request: &RemotingRequestView<'_>,
     command: RemotingCommand,
     out: &mut BytesMut,
     serve: impl FnOnce(&RemotingCommand) -> RequestHandlerResult + Send + 'static,
 ) {
-    let Some(reservation) = reserve_memory(&broker.node.memory, route, request, &command) else {
+    let broker = &context.state;
+    let waits_for_quota =
+        command.code == code::CONSUMER_SEND_MSG_BACK && has_retry_quota(principal);
+    let Some(reservation) = reserve_memory(context, principal, route, request, &command) else {
+        // The memory may be held by earlier send-backs that wait for the quota. A real send-back
+        // is small, whereas a large request might never fit.
+        let is_small = request.body.is_empty() && request.frame_len <= SMALL_BYTES;
+        if waits_for_quota && is_small {
+            return connection.defer_request(BACKPRESSURE_PAUSE);
+        }
         return busy().write(request, out);
     };
 
     let client_connection = Arc::clone(connection);
     let memory = broker.node.memory.clone();
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
-    let is_accepted = broker.pools.admin_requests.run(move || {
+    let job = move || {
         let _reservation = reservation;
         let response = within_budget(&memory, route, serve(&command));
         let reply = reply_to(&command, response);
         if refusal_policy.sends(&reply) {
             client_connection.send(&reply);
         }
-    });
+    };
 
-    if !is_accepted {
-        busy().write(request, out);
+    if !waits_for_quota {
+        let pool = if route.is_table_scan {
+            &broker.pools.table_scans
+        } else {
+            &broker.pools.admin_requests
+        };
+        if !pool.run_for(principal.user_name(), job) {
+            busy().write(request, out);
+        }
+        return;
     }
+
+    let broker = Arc::clone(broker);
+    let connection = Arc::clone(connection);
+    let principal = principal.clone();
+    let reply_key = request.reply_key();
+    runtime::task::spawn(async move {
+        // A consumer whose connection has closed keeps the message, so no copy is needed.
+        let turn = wait_for_retry_quota(&broker, &principal, || connection.is_open()).await;
+        if !connection.is_open() {
+            return;
+        }
+
+        let pool = &broker.pools.admin_requests;
+        let is_accepted = pool.run_for(principal.user_name(), move || {
+            let _turn = turn;
+            job();
+        });
+        if !is_accepted {
+            let refusal = reply_to(&reply_key, Err(busy()));
+            if refusal_policy.sends(&refusal) {
+                connection.send(&refusal);
+            }
+        }
+    });
 }
 
 /// Reserves memory for a request that is not served on its connection's task. Returns `None` if
@@ -643,22 +730,70 @@ fn serve_blocking(
 ///
 /// Such a request may wait for a long time, so it may fill the request pool only up to half of its
 /// limit. If there is no room in that half, the request may fill the overflow pool up to half of
-/// its limit. Requests of administrators and other brokers may use all of the overflow pool.
+/// its limit. Requests of administrators and other brokers may use all of the overflow pool. An
+/// ordinary user gets only a share of the memory.
 fn reserve_memory(
-    memory: &MemoryBudget,
+    context: &BrokerContext,
+    principal: &Principal,
     route: &RequestDispatchEntry,
     request: &RemotingRequestView<'_>,
     command: &RemotingCommand,
-) -> Option<MemoryReservation> {
+) -> Option<(
+    MemoryReservation,
+    DecodeReservation,
+    Option<[SharePermit; 2]>,
+)> {
     let ext_field_bytes = EXT_FIELD_BYTES * command.ext_fields.len();
     let weight = (request.frame_len + ext_field_bytes).max(MIN_REQUEST_WEIGHT);
-    memory.requests.try_reserve_spare(weight).or_else(|| {
+
+    // The handler decodes the body, and may keep the decoded form while it waits.
+    let decoded_bytes = if may_have_json_body(request) {
+        json::decoding_bytes(request.body)
+    } else {
+        0
+    };
+    let shares = match principal.user_name() {
+        Some(user) if !principal.is_administrator() => {
+            Some(take_shares(context, user, weight, decoded_bytes)?)
+        }
+        _ => None,
+    };
+
+    let memory = &context.state.node.memory;
+    let frame_memory = memory.requests.try_reserve_spare(weight).or_else(|| {
         if route.may_use_reserve() {
             memory.request_overflow.try_reserve(weight)
         } else {
             memory.request_overflow.try_reserve_spare(weight)
         }
-    })
+    })?;
+
+    let decoded_memory = memory.try_reserve_decoded(decoded_bytes)?;
+    Some((frame_memory, decoded_memory, shares))
+}
+
+/// Charges a waiting request to its user's shares of the memory for frames and for decoded bodies.
+/// Returns `None` if the request exceeds one of these shares.
+fn take_shares(
+    context: &BrokerContext,
+    user: &Arc<str>,
+    frame_bytes: usize,
+    decoded_bytes: usize,
+) -> Option<[SharePermit; 2]> {
+    let user = Some(user);
+    let frame_share = context.waiting_request_bytes.try_take(user, frame_bytes)?;
+
+    // Small bodies are not counted. A user's only body may be larger than the share, because
+    // otherwise that request could never be served.
+    let decoded_limit = &context.waiting_decoded_bytes;
+    let decoded_share = if decoded_bytes <= SMALL_BYTES {
+        decoded_limit.empty_permit(user)
+    } else if decoded_limit.held_by(user) == 0 {
+        decoded_limit.charge(user, decoded_bytes)
+    } else {
+        decoded_limit.try_take(user, decoded_bytes)?
+    };
+    Some([frame_share, decoded_share])
 }
 
 /// Replaces a large response with a "busy" error if there is no memory for it. Only read-only

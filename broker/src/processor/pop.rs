@@ -37,8 +37,9 @@ use tokio::time::Instant;
 
 use super::deferred::{self, DeferredResponseContext};
 use super::handler::{RequestError, RequestHandlerResult};
-use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState};
+use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState, queue_load};
 use crate::authorization::{Authorized, Principal};
+use crate::cold_queues::require_loaded;
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases::{self, InvisibleTimeChange, PoppedMessageId};
 use crate::pop::pop_request::{
@@ -130,6 +131,7 @@ pub(super) fn pop(
         }
         PopAttemptOutcome::NoMessages
         | PopAttemptOutcome::TryAgain
+        | PopAttemptOutcome::NeedsQueues
         | PopAttemptOutcome::NeedsDisk(_)
         | PopAttemptOutcome::NeedsMemory(_) => {
             let broker = Arc::clone(broker);
@@ -164,7 +166,8 @@ async fn wait_and_respond(
     reply_context: &DeferredResponseContext,
     deadline: Instant,
 ) {
-    let result = pop::pop(broker, &pop_request, deadline, || connection.is_open()).await;
+    let popping = pop::pop(broker, &pop_request, deadline, || connection.is_open());
+    let result = runtime::blocking::forbid_blocking(popping).await;
 
     let send = |response: RemotingCommand| {
         connection.send(&response.reply_to(&reply_context.correlation));
@@ -559,7 +562,12 @@ pub(super) fn change_leases(
     let lease_request = match read_lease_request(broker, principal, request) {
         Ok(lease_request) => lease_request,
         Err(error) => {
-            return super::respond_inline(&lease_refusal(code, error).reply_to(request), out);
+            if let Err(error) =
+                queue_load::defer_if_cold(broker, connection, principal, local, error)
+            {
+                super::respond_inline(&lease_refusal(code, error).reply_to(request), out);
+            }
+            return;
         }
     };
 
@@ -836,6 +844,7 @@ fn check_queue_offset(
         ));
     }
 
+    require_loaded(broker, &topic, queue_id)?;
     let (min, max) = broker.store.offset_range(stored_topic, queue_id)?;
     if !(min..=max - min_distance_to_end).contains(&offset) {
         return Err(RequestError::new(

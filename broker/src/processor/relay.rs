@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
+use memory::{DecodeReservation, MemoryBudget};
 use protocol::body::GetConsumerStatusBody;
 use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::message::MessageId;
@@ -21,6 +22,8 @@ use remoting::{Connection, InvokeError};
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
 use super::reset_offset::VERSION_WITH_RESET;
 use crate::authorization::{Authorizer, Principal};
+use crate::blocking::run_on;
+use crate::request_error::busy;
 
 /// The first client version that can answer relayed requests (V3_1_8_SNAPSHOT).
 const VERSION_WITH_RELAYS: i32 = 62;
@@ -169,31 +172,32 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
 /// member is asked. Members that do not respond are omitted from the result.
 pub(crate) async fn get_consumer_status(
     broker: Arc<BrokerState>,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let topic = request.text("topic")?;
     let group = request.text("group")?;
-    let selected_client_id = request.text_or_blank("clientAddr");
-    let members = broker
-        .clients
-        .consumers
-        .group(group)
-        .map(|consumer_group| consumer_group.members())
-        .unwrap_or_default();
-    if members.is_empty() {
+    let Some(consumer_group) = broker.clients.consumers.group(group) else {
         return Err(RequestError::system_error(format!(
             "No Any Consumer online in the consumer group: [{group}]"
         )));
-    }
+    };
 
-    // Ask the selected members concurrently.
-    let is_selected =
-        |client_id: &str| selected_client_id.is_empty() || client_id == selected_client_id;
+    let selected_client_id = request.text_or_blank("clientAddr").to_owned();
+    let select_members = move |_: &Arc<BrokerState>| {
+        let mut members = consumer_group.members();
+        members.retain(|member| {
+            selected_client_id.is_empty() || *member.client_id == selected_client_id
+        });
+        Ok(members)
+    };
+    let user = principal.user_name();
+    let members = run_on(&broker.pools.table_scans, &broker, user, select_members).await?;
+
+    // Ask the selected members concurrently. In a large group, let other tasks run in between.
     let mut calls = Vec::new();
-    for member in members
-        .into_iter()
-        .filter(|member| is_selected(&member.client_id))
-    {
+    for member in members {
+        tokio::task::coop::consume_budget().await;
         if member.version < VERSION_WITH_RESET {
             return Err(RequestError::system_error(format!(
                 "the client does not support this feature. version={}",
@@ -208,15 +212,18 @@ pub(crate) async fn get_consumer_status(
             RemotingCommand::request(request_code::GET_CONSUMER_STATUS_FROM_CLIENT)
                 .with_ext("topic", topic)
                 .with_ext("group", group);
-        calls.push((
-            member.client_id,
-            runtime::task::spawn(async move { query_status(&connection, status_request).await }),
-        ));
+        let memory = broker.node.memory.clone();
+        let query = async move { query_status(&memory, &connection, status_request).await };
+        calls.push((member.client_id, runtime::task::spawn(query)));
     }
 
     let mut status = GetConsumerStatusBody::default();
+    let mut reservations = Vec::new();
     for (client_id, call) in calls {
-        if let Ok(Some(response)) = call.await {
+        if let Ok(result) = call.await
+            && let Some((response, reservation)) = result?
+        {
+            reservations.push(reservation);
             status
                 .consumer_table
                 .insert(client_id.to_string(), response.message_queue_table);
@@ -230,19 +237,25 @@ pub(crate) async fn get_consumer_status(
     Ok(RemotingCommand::response(response_code::SUCCESS).with_body(body))
 }
 
-/// Asks one consumer for its offsets. Returns `None` if it sends no valid response in time.
+/// Asks one consumer for its offsets, and returns them with the memory that is reserved for them.
+/// Returns `None` if the consumer sends no valid response in time. Fails if there is no memory.
 async fn query_status(
+    memory: &MemoryBudget,
     connection: &Connection,
     request: RemotingCommand,
-) -> Option<GetConsumerStatusBody> {
-    let response = connection.invoke(request, STATUS_TIMEOUT).await.ok()?;
-    if !response.is_success() || response.body.is_empty() {
-        return None;
-    }
+) -> Result<Option<(GetConsumerStatusBody, DecodeReservation)>, RequestError> {
+    let response = match connection.invoke(request, STATUS_TIMEOUT).await {
+        Ok(response) if response.is_success() && !response.body.is_empty() => response,
+        _ => return Ok(None),
+    };
 
-    // The response comes from a client, so it has the same memory limit as a request.
+    // The response comes from a client, so it has the same memory limits as a request.
+    let decoding_bytes = json::decoding_bytes(&response.body);
+    let reservation = memory
+        .try_reserve_decoded(decoding_bytes)
+        .ok_or_else(busy)?;
     let status = json::from_request(&response.body).inspect_err(|error| {
         tracing::warn!(%error, peer = %connection.peer(), "cannot parse a consumer's response to request 221");
     });
-    status.ok()
+    Ok(status.ok().map(|status| (status, reservation)))
 }

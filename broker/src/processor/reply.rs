@@ -345,6 +345,9 @@ fn store_reply(
     // precede the append.
     let ack_epoch = broker.pending_send_acks.epoch();
     let authorized = principal.authorize(send_request).ok()?;
+
+    // `put` refuses a cold queue. If a queue cannot be loaded, it therefore reports an error below.
+    let _ = broker.store.load_queues([&reply_header.topic]);
     let put_result = appender.put(&mut PutMessageBuffers::default(), &authorized);
     let AppendedMessage {
         appended,

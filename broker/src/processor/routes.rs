@@ -34,7 +34,8 @@ pub(super) type RequestHandlerFuture = Pin<Box<dyn Future<Output = RequestHandle
 /// Where and how a request is served.
 #[derive(Clone, Copy)]
 pub(super) enum RequestCodeHandler {
-    /// Directly on the connection's task. The function must not block.
+    /// Directly on the connection's task. The function must not block, and its work must not grow
+    /// with the number of topics, groups or clients.
     Inline(fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult),
     /// Like `Inline`, for requests about the connection itself.
     InlineWithConnection(
@@ -82,6 +83,9 @@ pub(super) struct RequestDispatchEntry {
     /// consumer asks for the route of its retry topic right after the heartbeat that creates the
     /// topic.
     pub(super) waits_for_durable_metadata: bool,
+    /// Whether a blocking handler only walks a table in memory. It then has threads of its own,
+    /// which a slow disk cannot hold up.
+    pub(super) is_table_scan: bool,
     /// Who may send the request, if access control is on.
     permission: RequiredPermission,
 }
@@ -94,6 +98,7 @@ impl RequestDispatchEntry {
             master_only: false,
             forward: None,
             waits_for_durable_metadata: false,
+            is_table_scan: false,
             permission: RequiredPermission::SUPER_USER,
         }
     }
@@ -122,6 +127,16 @@ impl RequestDispatchEntry {
         serve: fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult,
     ) -> Self {
         Self::new(code, RequestCodeHandler::Blocking(serve))
+    }
+
+    const fn scanning(
+        code: i32,
+        serve: fn(&Arc<BrokerState>, &RemotingCommand) -> RequestHandlerResult,
+    ) -> Self {
+        Self {
+            is_table_scan: true,
+            ..Self::blocking(code, serve)
+        }
     }
 
     const fn blocking_with_principal(
@@ -243,7 +258,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         client_manage::check_client_config,
     )
     .needs(RequiredPermission::ACCOUNT),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_CONSUMER_LIST_BY_GROUP,
         consumer_manage::get_consumer_list_by_group,
     )
@@ -266,13 +281,13 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::inline_with_connection(
+    RequestDispatchEntry::blocking_with_principal(
         code::GET_MAX_OFFSET,
         consumer_manage::get_max_offset,
     )
     .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::inline(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
+    RequestDispatchEntry::blocking(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
         .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::blocking(
@@ -281,8 +296,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::on_own_task(code::LOCK_BATCH_MQ, |b, _, r| {
-        Box::pin(consumer_manage::lock_batch_mq(b, r))
+    RequestDispatchEntry::on_own_task(code::LOCK_BATCH_MQ, |b, from, r| {
+        Box::pin(consumer_manage::lock_batch_mq(b, from, r))
     })
     .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
@@ -324,7 +339,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::topic(A::CREATE).admin_only()),
-    RequestDispatchEntry::inline(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
+    RequestDispatchEntry::scanning(code::GET_ALL_TOPIC_CONFIG, topics::get_all_topic_config)
         .needs(RequiredPermission::topic(A::LIST).on_all()),
     RequestDispatchEntry::inline(code::GET_TOPIC_CONFIG, topics::get_topic_config)
         .needs(RequiredPermission::topic(A::GET)),
@@ -359,7 +374,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .in_body(access::of_groups)
             .admin_only(),
     ),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
         groups::get_all_subscription_group,
     ),
@@ -384,17 +399,17 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .in_body(access::of_deleted_groups)
             .admin_only(),
     ),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_CONSUMER_CONNECTION_LIST,
         connections::get_consumer_connection_list,
     )
     .needs(RequiredPermission::group(A::GET)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_PRODUCER_CONNECTION_LIST,
         connections::get_producer_connection_list,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_ALL_PRODUCER_INFO,
         connections::get_all_producer_info,
     )
@@ -409,12 +424,12 @@ const ROUTES: &[RequestDispatchEntry] = &[
         consumption::get_broker_consume_stats,
     )
     .needs(RequiredPermission::cluster(A::GET)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::QUERY_TOPIC_CONSUME_BY_WHO,
         consumption::query_topic_consume_by_who,
     )
     .needs(RequiredPermission::topic(A::GET)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::QUERY_TOPICS_BY_CONSUMER,
         consumption::query_topics_by_consumer,
     )
@@ -462,8 +477,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
     })
     .forward(ForwardPolicy::Always)
     .needs(RequiredPermission::topic(A::PUB)),
-    RequestDispatchEntry::on_own_task(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, _, r| {
-        Box::pin(relay::get_consumer_status(b, r))
+    RequestDispatchEntry::on_own_task(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, |b, p, r| {
+        Box::pin(relay::get_consumer_status(b, p, r))
     })
     .needs(RequiredPermission::both(A::GET)),
     RequestDispatchEntry::on_own_task(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
@@ -479,7 +494,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         runtime_info::get_broker_runtime_info,
     )
     .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
-    RequestDispatchEntry::inline(code::GET_ORDER_QUEUES, topics::get_order_queues)
+    RequestDispatchEntry::scanning(code::GET_ORDER_QUEUES, topics::get_order_queues)
         .on_master()
         .needs(RequiredPermission::BROKER),
     // This request does nothing. Its response only tells the sender that the broker has read all
@@ -550,7 +565,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         cold_data::remove_group_config,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::inline(code::GET_COLD_DATA_FLOW_CTR_INFO, cold_data::get_info)
+    RequestDispatchEntry::scanning(code::GET_COLD_DATA_FLOW_CTR_INFO, cold_data::get_info)
         .needs(RequiredPermission::cluster(A::GET)),
     RequestDispatchEntry::inline(code::SET_COMMITLOG_READ_MODE, cold_data::set_read_mode)
         .needs(RequiredPermission::cluster(A::UPDATE)),
@@ -568,7 +583,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         dledger::remove_member,
     )
     .needs(RequiredPermission::cluster(A::UPDATE).admin_only()),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_ALL_CONSUMER_OFFSET,
         slave_sync::get_all_consumer_offset,
     ),
@@ -588,7 +603,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         slave_sync::notify_min_broker_id_change,
     )
     .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::scanning(
         code::GET_ALL_MESSAGE_REQUEST_MODE,
         slave_sync::get_all_message_request_mode,
     ),
@@ -636,8 +651,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::cluster(A::GET).admin_only()),
     RequestDispatchEntry::blocking(metadata_sync::ALL_USERS, users::all_for_slaves)
         .needs(RequiredPermission::BROKER),
-    RequestDispatchEntry::on_own_task(code::QUERY_ASSIGNMENT, |b, _, r| {
-        Box::pin(assignment::query_assignment(b, r))
+    RequestDispatchEntry::on_own_task(code::QUERY_ASSIGNMENT, |b, p, r| {
+        Box::pin(assignment::query_assignment(b, p, r))
     })
     .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_assignment)),

@@ -19,7 +19,7 @@ use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
 use super::handler::RequestError;
-use super::{RemotingConnectionState, pop};
+use super::{RemotingConnectionState, pop, queue_load};
 use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
 use crate::context::BrokerContext;
@@ -36,8 +36,9 @@ const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 /// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
 /// response later.
 ///
-/// A send that exceeds a quota, or arrives during a master election, is deferred and tried again
-/// later. For any other refusal, the error response is written to `out` immediately.
+/// A send that exceeds a quota, needs a cold queue, or arrives during a master election, is
+/// deferred and tried again later. For any other refusal, the error response is written to `out`
+/// immediately.
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -104,7 +105,14 @@ pub(super) fn send(
                 .throttled_sends
                 .defer(broker, connection, request, delay);
         }
-        Err(SendNotAppendedReason::Refused(refusal)) => {
+        Err(SendNotAppendedReason::Refused(error)) => {
+            let Err(refusal) =
+                queue_load::defer_if_cold(broker, connection, principal, local, error)
+            else {
+                // A cold queue is found only after the quotas have admitted the send.
+                return local.throttled_sends.keep_charge();
+            };
+
             // During a master election, hold the send and try it again, instead of refusing it.
             if refusal.is_not_master
                 && let Some(delay) = election_hold_delay(broker, local)

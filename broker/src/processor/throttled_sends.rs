@@ -53,6 +53,8 @@ struct SendAttempt {
     is_queued: bool,
     /// Whether the send has been charged to its quota, so that a retry is not charged again.
     is_charged: bool,
+    /// Whether the send was deferred after its quota check, and so stays charged for its retry.
+    keeps_charge: bool,
     /// How long the send has waited in its queue.
     waited_ms: u16,
 }
@@ -167,6 +169,18 @@ impl ThrottledSends {
         }
     }
 
+    /// Notes that the current send was deferred after it had been charged to its quota, so that its
+    /// retry is not charged again.
+    pub(super) fn keep_charge(&mut self) {
+        self.current_send.is_charged = true;
+        self.current_send.keeps_charge = true;
+    }
+
+    /// Whether the send that is being served comes from its topic's queue.
+    pub(super) fn is_serving_queued_send(&self) -> bool {
+        self.current_send.is_queued
+    }
+
     /// Whether no send is waiting, so that a request can be served without
     /// [`Self::queue_or_serve`].
     #[inline]
@@ -202,10 +216,11 @@ impl ThrottledSends {
             // first attempt counted the send against its quota, but found no room to queue it.
             // `defer` has then paused the connection and set `is_charged`, so that the second
             // attempt does not count the send again. Clear the flag afterwards, because the next
-            // send must be counted.
+            // send must be counted. The flag stays only if this send is served once more.
             let was_charged = throttled_sends.current_send.is_charged;
+            throttled_sends.current_send.keeps_charge = false;
             dispatcher.serve(connection, local, request, out);
-            if was_charged {
+            if was_charged && !local.throttled_sends.current_send.keeps_charge {
                 local.throttled_sends.current_send.is_charged = false;
             }
             return;
@@ -434,6 +449,7 @@ fn serve_queued_send(
     local.throttled_sends.current_send = SendAttempt {
         is_queued: true,
         is_charged: send.is_charged,
+        keeps_charge: false,
         waited_ms: u16::try_from(wait_time.as_millis()).unwrap_or(u16::MAX),
     };
 

@@ -87,10 +87,9 @@ fn end_on_blocking_thread(
 ) -> bool {
     let state = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    broker
-        .pools
-        .admin_requests
-        .run(move || match end_from_disk(&state, &end_request) {
+    let user = end_request.principal().user_name().cloned();
+    broker.pools.admin_requests.run_for(user.as_ref(), move || {
+        match end_from_disk(&state, &end_request) {
             Ok(_) if response_context.correlation.oneway => {}
             Ok(target) => {
                 let pending = response_context.pending(SendAckPayload::Done, target);
@@ -100,7 +99,8 @@ fn end_on_blocking_thread(
                 connection
                     .send(&RemotingCommand::from(error).reply_to(&response_context.correlation));
             }
-        })
+        }
+    })
 }
 
 fn decode(request: &RemotingRequestView<'_>) -> Result<EndTransactionRequest, RequestError> {

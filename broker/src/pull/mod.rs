@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::cold_reads::ColdReadLimits;
-use broker_core::longpolling::{SuspendedPull, ValidatedPullRequest};
+use broker_core::longpolling::{SuspendedPull, ValidatedPullRequest, WokenPulls};
 use broker_core::metadata::subscription::is_system_group;
 use broker_core::node::role::ReplicaRole;
 use bytes::{Bytes, BytesMut};
@@ -197,9 +197,11 @@ pub(crate) fn serve(
 
             let timeout = job.suspend_timeout.unwrap_or_default();
             let deadline = Instant::now() + timeout;
-            if let Some(job) = broker.suspended_polls.hold(connection, job, deadline) {
-                // The pull was not suspended, because a message arrived meanwhile or the connection
-                // is closed. Try once more, without waiting.
+            let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
+            let polls = &broker.suspended_polls;
+            if let Some(job) = polls.hold(connection, job, deadline, max_pulls) {
+                // The pull was not suspended, because a message arrived meanwhile, the connection
+                // is closed, or too many pulls are waiting. Try once more, without waiting.
                 if let PullAttemptOutcome::MustBlock(job) =
                     try_from_memory(broker, connection, job, out, false)
                 {
@@ -215,24 +217,29 @@ pub(crate) fn serve(
 pub(crate) fn wake(broker: &Arc<BrokerState>, topic: &str, queue_id: i32) {
     if let Some(queue) = broker.store.find_queue(topic, queue_id) {
         let pulls = broker.suspended_polls.take_pulls_of_queue(&queue);
-        if !pulls.is_empty() {
-            resume_on_blocking_pool(broker, pulls);
-        }
+        resume_on_blocking_pool(broker, pulls);
     }
 }
 
 /// Retries suspended pulls on a thread that may block, because retrying many pulls on the current
 /// thread would delay the caller.
-pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
+pub(crate) fn resume_on_blocking_pool(broker: &Arc<BrokerState>, pulls: WokenPulls) {
+    let Some(drain) = broker.suspended_polls.woken_pulls.push(pulls) else {
+        return;
+    };
     let state = Arc::clone(broker);
     let runtime = broker.pools.admin_requests.runtime();
-    runtime.spawn_blocking(move || resume(&state, pulls));
+    runtime.spawn_blocking(move || resume(&state, drain));
 }
 
 /// Retries suspended pulls, because a message has arrived or their timeout has expired.
-pub(crate) fn resume(broker: &Arc<BrokerState>, pulls: Vec<SuspendedPull>) {
+pub(crate) fn resume(broker: &Arc<BrokerState>, pulls: impl IntoIterator<Item = SuspendedPull>) {
     let mut out = RESPONSE.take();
     for pull in pulls {
+        if !pull.connection.is_open() {
+            continue;
+        }
+
         out.clear();
         match try_from_memory(broker, &pull.connection, pull.request, &mut out, false) {
             PullAttemptOutcome::Answered | PullAttemptOutcome::Wait(_) => {
@@ -283,9 +290,12 @@ fn throttle(
 ) {
     let members = broker.clients.consumers.group(&job.group);
     let is_push = members.is_some_and(|members| !members.is_pull());
-    let acquired_permit = Arc::clone(&broker.cold_reads.waiting_pull_permits).try_acquire_owned();
+    let acquired_permit = broker
+        .cold_reads
+        .waiting_pull_permits
+        .try_take(job.user.as_ref(), 1);
     let permit = match acquired_permit {
-        Ok(permit) if !is_push => permit,
+        Some(permit) if !is_push => permit,
         _ => {
             let busy = RemotingCommand::error(
                 response_code::SYSTEM_BUSY,
@@ -326,14 +336,17 @@ fn wait_for_room(
     mut job: ValidatedPullRequest,
     bytes: usize,
 ) {
-    let waiting_permit = Arc::clone(&broker.pools.waiting_pull_permits).try_acquire_owned();
+    let waiting_permit = broker
+        .pools
+        .waiting_pull_permits
+        .try_take(job.user.as_ref(), 1);
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
     let runtime = broker.pools.admin_requests.runtime().clone();
 
     runtime.spawn(async move {
         let acquire_room = async {
-            let _permit = waiting_permit.ok()?; // No permit: too many pulls are waiting.
+            let _permit = waiting_permit?; // No permit: too many pulls are waiting.
             let turn = connection.response_turn().await?;
             let memory = broker.node.memory.responses.reserve(bytes).await;
             Some(ResponseRoom {
@@ -412,7 +425,8 @@ fn read_from_disk(
 
     let state = Arc::clone(broker);
     let client_connection = Arc::clone(connection);
-    let is_accepted = broker.pools.cold_reads.run(move || {
+    let user = job.user.clone();
+    let is_accepted = broker.pools.cold_reads.run_for(user.as_ref(), move || {
         read_blocking(&state, &client_connection, job, has_waited, room);
     });
     if !is_accepted {

@@ -22,6 +22,7 @@ use store::ConsumeQueue;
 use super::forks::Consumer;
 use crate::append::static_topics::physical_queue;
 use crate::authorization::{AccessControlledRequest, AclResources, Principal, consume_resources};
+use crate::cold_queues::require_loaded;
 use crate::request_error::{RequestError, forbidden, no_memory_for_poll};
 
 /// Bits of a pull's `sysFlag`.
@@ -166,6 +167,7 @@ pub(crate) fn check(
         filter,
         suspend_timeout,
         suggested_broker_ids,
+        user: principal.user_name().cloned(),
         user_quota: None,
         group_quota: broker.metadata.groups.quota(&group_config),
         quota_permits: None,
@@ -277,13 +279,14 @@ fn readable_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, Reques
     Ok(topic)
 }
 
-/// Returns the topic's consume queue with the physical id `queue_id`.
+/// Returns the topic's consume queue with the physical id `queue_id`. Fails if it is cold.
 #[inline]
 fn open_queue(
     broker: &BrokerState,
     topic: &Topic,
     queue_id: i32,
 ) -> Result<Arc<ConsumeQueue>, RequestError> {
+    require_loaded(broker, topic, queue_id)?;
     match topic.queue(&broker.store, queue_id) {
         Some(Ok(queue)) => Ok(Arc::clone(queue)),
         Some(Err(error)) => Err(RequestError::new(
@@ -328,8 +331,7 @@ fn fork_ahead(
     )
 }
 
-/// Returns how long the pull may wait for new messages. Returns `None` if the pull must be answered
-/// at once: either it does not ask to wait, or `maxLongPolls` pulls are already waiting.
+/// Returns how long the pull may wait for new messages, or `None` if it does not ask to wait.
 #[inline]
 fn suspend_timeout(
     broker: &BrokerState,
@@ -351,10 +353,6 @@ fn suspend_timeout(
         Duration::from_millis(u64::try_from(requested_ms).unwrap_or(0)).min(max_timeout)
     });
 
-    let max_long_polls = usize::try_from(config.max_long_polls).unwrap_or(0);
-    if broker.suspended_polls.len() >= max_long_polls {
-        return None;
-    }
     timeout.filter(|timeout| !timeout.is_zero())
 }
 
@@ -551,10 +549,12 @@ fn registered_tag_filter(
     let text = &subscription.sub_string;
     if text == SUBSCRIBE_ALL
         || text.len() > MAX_TAG_EXPRESSION_BYTES
-        || subscription.code_set.is_empty()
+        || !(1..=MAX_TAG_EXPRESSION_BYTES).contains(&subscription.code_set.len())
     {
         return parse_tags(broker, text);
     }
+
+    // The set yields the hashes in ascending order, which the filter requires.
     let hashes = subscription.code_set.iter().map(|c| i64::from(*c));
     Ok(SubscriptionFilter::Tags(hashes.collect()))
 }

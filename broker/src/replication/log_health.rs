@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use broker_core::node::settings::BrokerSettings;
-use broker_raft::member::stall_timeout;
 use store::MessageStore;
 use tokio::time::Instant;
 
@@ -14,11 +13,8 @@ const FLUSH_STALL: Duration = Duration::from_secs(30);
 /// State of the log at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitLogHealthSample {
-    /// False while the disk is full.
+    /// False while the disk is full, reports errors, or hangs (see [`crate::watchdog`]).
     pub(crate) writable: bool,
-    /// Whether the log has capacity for another append. This is false, for example, while too many
-    /// bytes are waiting to be written.
-    pub(crate) is_below_append_limits: bool,
     pub(crate) written_offset: u64,
     pub(crate) flushed_offset: u64,
 }
@@ -27,20 +23,16 @@ impl CommitLogHealthSample {
     pub(crate) fn of(store: &MessageStore) -> Self {
         Self {
             writable: store.writable().is_ok(),
-            is_below_append_limits: store.has_capacity(1),
             written_offset: store.written_offset(),
             flushed_offset: store.flushed_offset(),
         }
     }
 }
 
-/// Tracks whether the log accepts appends, and for how long it has been stalled.
+/// Tracks whether the log accepts appends, and for how long its flush has been stuck.
 pub(crate) struct CommitLogHealthMonitor {
     /// The longest time until written data is flushed.
     max_flush_delay: Duration,
-    /// A log that has been at its append limits for this long counts as stalled.
-    stall_timeout: Duration,
-    at_limit_since: Option<Instant>,
     flushed_offset: u64,
     /// The last time at which the flushed offset advanced, or at which there was nothing to flush.
     flushed_at: Instant,
@@ -51,35 +43,21 @@ impl CommitLogHealthMonitor {
         let thorough = settings.raw_config.flush_commit_log_thorough_interval;
         Self {
             max_flush_delay: Duration::from_millis(u64::try_from(thorough).unwrap_or(0)),
-            stall_timeout: stall_timeout(settings.election_timeout.duration()),
-            at_limit_since: None,
             flushed_offset: 0,
             flushed_at: now,
         }
     }
 
-    /// Whether the log accepts appends. Returns false in three cases:
-    ///
-    /// - The disk is full.
-    /// - The log has been at one of its append limits for `stall_timeout`. Shorter periods are
-    ///   normal when the disk is slower than the producers.
-    /// - A background flush hangs, so the log will soon accept nothing.
+    /// Whether the log accepts appends. Also returns false if a background flush hangs, because the
+    /// log will then soon accept nothing.
     pub(crate) fn accepts_appends(&mut self, log: CommitLogHealthSample, now: Instant) -> bool {
-        self.at_limit_since = if log.is_below_append_limits {
-            None
-        } else {
-            self.at_limit_since.or(Some(now))
-        };
         if log.flushed_offset >= log.written_offset || log.flushed_offset != self.flushed_offset {
             self.flushed_offset = log.flushed_offset;
             self.flushed_at = now;
         }
 
-        let is_stalled = self
-            .at_limit_since
-            .is_some_and(|since| now - since >= self.stall_timeout);
         let is_flush_stuck = now - self.flushed_at >= self.max_flush_delay + FLUSH_STALL;
-        log.writable && !is_stalled && !is_flush_stuck
+        log.writable && !is_flush_stuck
     }
 }
 
@@ -89,7 +67,6 @@ mod tests {
 
     const DUE: Duration = Duration::from_secs(10);
     const SECOND: Duration = Duration::from_secs(1);
-    const STALL: Duration = Duration::from_secs(3);
 
     fn monitor(now: Instant) -> CommitLogHealthMonitor {
         let config = config::broker::BrokerConfig {
@@ -102,14 +79,13 @@ mod tests {
     fn log(written_offset: u64, flushed_offset: u64) -> CommitLogHealthSample {
         CommitLogHealthSample {
             writable: true,
-            is_below_append_limits: true,
             written_offset,
             flushed_offset,
         }
     }
 
     #[test]
-    fn full_disk_is_unhealthy_at_once_and_append_limit_after_stall_timeout() {
+    fn an_unwritable_log_is_unhealthy_at_once() {
         let now = Instant::now();
         let mut room = monitor(now);
         let full = CommitLogHealthSample {
@@ -118,19 +94,6 @@ mod tests {
         };
         assert!(!room.accepts_appends(full, now));
         assert!(room.accepts_appends(log(9, 9), now));
-
-        let bounded = CommitLogHealthSample {
-            is_below_append_limits: false,
-            ..log(9, 9)
-        };
-        assert!(room.accepts_appends(bounded, now));
-        assert!(room.accepts_appends(bounded, now + STALL - SECOND));
-        assert!(room.accepts_appends(log(9, 9), now + STALL - SECOND));
-        assert!(
-            room.accepts_appends(bounded, now + STALL),
-            "it took something since"
-        );
-        assert!(!room.accepts_appends(bounded, now + 2 * STALL));
     }
 
     #[test]

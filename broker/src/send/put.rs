@@ -31,7 +31,9 @@ use protocol::message::{
 use protocol::response_code;
 use protocol::send::SendHeader;
 use smallvec::{SmallVec, smallvec};
-use store::{AppendPriority, AppendResult, PutError, PutMessage, TIMER_TOPIC, TagsCode};
+use store::{
+    AppendPriority, AppendResult, ConsumeQueue, PutError, PutMessage, TIMER_TOPIC, TagsCode,
+};
 
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
 use crate::append::delivery_time::{
@@ -48,6 +50,7 @@ use crate::authorization::{
     AccessControlledRequest, AclResources, Authorized, names_of, publish_resource,
     required_permissions,
 };
+use crate::cold_queues::require_loaded;
 use crate::forward::is_serving_master;
 use crate::request_error::RequestError;
 
@@ -411,8 +414,7 @@ impl<'a> MessageAppender<'a> {
 
         let unique_key = text_at(scanned.unique_key)?;
         let message = PutMessage {
-            queue: queue_of(self.broker, stored_topic, stored_queue_id)
-                .map_err(|e| self.map_put_error(&e))?,
+            queue: self.loaded_queue(stored_topic, stored_queue_id)?,
             flag: header.flag,
             // Clear the transaction bits, as upstream does. The store would not add a half message
             // with these bits to any consume queue.
@@ -722,7 +724,7 @@ impl<'a> MessageAppender<'a> {
         }
 
         // The buffer is complete, so the messages can now borrow their properties from it.
-        let queue = queue_of(self.broker, &topic, queue_id).map_err(|e| self.map_put_error(&e))?;
+        let queue = self.loaded_queue(&topic, queue_id)?;
         let all_properties = plain_text(buffer)?;
         let mut messages: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(entries.len());
         for entry in &entries {
@@ -862,6 +864,20 @@ impl<'a> MessageAppender<'a> {
             self.push_unique_key(&mut properties);
         }
         Ok(properties)
+    }
+
+    /// Returns the queue in which a message is stored. Fails instead of blocking if it is cold.
+    #[inline]
+    fn loaded_queue<'t>(
+        &self,
+        topic: &'t Topic,
+        queue_id: i32,
+    ) -> Result<&'t Arc<ConsumeQueue>, RequestError> {
+        if let Some(queue) = topic.cached_queue(queue_id) {
+            return Ok(queue);
+        }
+        require_loaded(self.broker, topic, queue_id)?;
+        queue_of(self.broker, topic, queue_id).map_err(|e| self.map_put_error(&e))
     }
 
     fn append(&self, messages: &[PutMessage<'_>]) -> Result<AppendResult, RequestError> {

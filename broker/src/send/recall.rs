@@ -58,7 +58,11 @@ pub(crate) async fn recall(
     request: Authorized<RecallRequest>,
 ) -> Result<String, RequestError> {
     let Some(address) = owning_master(broker, &request).await else {
-        return run_blocking(broker, move |broker| recall_here(broker, &request)).await;
+        let principal = request.principal().clone();
+        return run_blocking(broker, &principal, move |broker| {
+            recall_here(broker, &request)
+        })
+        .await;
     };
 
     let header = RecallMessageRequestHeader::from(&*request);

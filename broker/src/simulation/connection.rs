@@ -13,6 +13,7 @@ use protocol::{RemotingCommand, RemotingHeaderCache};
 use remoting::server::{RemotingRequestView, RemotingService};
 use remoting::{Connection, InvokeError};
 use runtime::sync::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::processor::{RemotingConnectionState, RequestDispatcher};
@@ -55,10 +56,24 @@ impl SimulatedConnection {
     }
 
     /// Returns the future of the response. The request is served when this future is first polled.
-    pub(super) fn request(&self, request: RemotingCommand) -> ResponseFuture {
+    pub(super) fn request(&self, mut request: RemotingCommand) -> ResponseFuture {
         let ends = Arc::clone(&self.0);
         Box::pin(async move {
-            let opaque = ends.lock().serve(request);
+            let opaque = ends.lock().take_opaque();
+            request.opaque = opaque;
+
+            // A request that needs a cold queue is served again once the queue is loaded.
+            let mut resume_signal = ends.lock().serve(&request);
+            if resume_signal.is_some() {
+                let ends = Arc::clone(&ends);
+                runtime::task::spawn(async move {
+                    while let Some(signal) = resume_signal {
+                        let _ = signal.await;
+                        resume_signal = ends.lock().serve(&request);
+                    }
+                });
+            }
+
             let response = std::future::poll_fn(|cx| {
                 let mut ends = ends.lock();
                 ends.connection.wake_when_sent(cx.waker());
@@ -87,10 +102,13 @@ impl SimulatedConnection {
 }
 
 impl ConnectionEnds {
-    /// Dispatches the request and returns its `opaque` id.
-    fn serve(&mut self, mut request: RemotingCommand) -> i32 {
+    fn take_opaque(&mut self) -> i32 {
         self.next_opaque += 1;
-        request.opaque = self.next_opaque;
+        self.next_opaque
+    }
+
+    /// Dispatches the request. If the broker defers it until a signal, returns that signal.
+    fn serve(&mut self, request: &RemotingCommand) -> Option<oneshot::Receiver<()>> {
         let frame = request.to_frame();
         let mut strict = Vec::new();
         let (serialize_type, header, body) = split_frame(&frame[4..]).unwrap();
@@ -112,7 +130,9 @@ impl ConnectionEnds {
         self.dispatcher.request(connection, local, view, &mut out);
         self.dispatcher.batch_end(connection, local, &mut out);
         connection.send_encoded(&out);
-        request.opaque
+        connection
+            .take_deferral()
+            .and(connection.take_resume_signal())
     }
 
     fn receive(&mut self) {

@@ -371,6 +371,7 @@ fn a_disconnected_pop_passes_its_wakeup_to_the_next_waiter() {
         queue_id: None,
         filter: SubscriptionFilter::All,
         connection_id: 0,
+        user: None,
     });
     master.connection.close();
     suspended_polls.wake_pop(TOPICS[0], POP_GROUP);

@@ -72,8 +72,8 @@ pub(crate) fn end_in_memory(
     }
 }
 
-/// Like [`end_in_memory`], but for a half message that is on disk or unknown to the table of half
-/// messages. This function blocks, and it writes the log itself.
+/// Like [`end_in_memory`], but for a half message that is on disk, is unknown to the table of half
+/// messages, or belongs to a cold queue. This function blocks, and it writes the log itself.
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
@@ -111,6 +111,17 @@ fn end(
         request.phy_offset,
     )
     .map_err(|error| RequestError::system_error(error.to_string()))?;
+
+    // A commit appends the message to its real queue, which may have to be loaded first.
+    let is_real_queue_cold = || {
+        appender.topics.get(half.real_topic).is_some_and(|topic| {
+            let queue_id = topic.existing_queue_id(half.queue_id);
+            topic.is_queue_cold(&appender.broker.store, queue_id)
+        })
+    };
+    if !may_block && request.decision == TransactionDecision::Commit && is_real_queue_cold() {
+        return Ok(None);
+    }
 
     let ended = appender.end_transaction(&half, request.decision, may_block)?;
     Ok(ended.map(|ended| DurabilityRequirement {

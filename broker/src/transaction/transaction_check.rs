@@ -9,8 +9,8 @@
 
 mod escape;
 mod rocksdb;
+mod waiting;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use protocol::{RemotingCommand, request_code};
 use remoting::Connection;
 use store::{AppendResult, PutError, ReadError};
 
+use self::waiting::{WaitReason, WaitingHalfMessages};
 use super::half_queue::{HalfMessageMoveReason, discard, is_of_deleted_topic, move_half_messages};
 use super::op_queue::{first_op_after, positions};
 use crate::append::half_message::{
@@ -51,17 +52,17 @@ const BATCH_BYTES: usize = 1 << 20;
 /// If this many half messages follow an open half message, the open one is copied to the end of the
 /// queue. The committed offsets can then move past its old position.
 const MAX_FOLLOWING_MESSAGES: i64 = 200_000;
-/// The maximum number of half messages whose check immunity time is cached. Any further half
-/// messages are read from the log in every round.
-const MAX_CACHED_IMMUNITIES: usize = 1 << 20;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long the thread pauses for each check request that it has sent. A Java producer answers
 /// check requests one after the other, and drops them if more than 2,000 are waiting
 /// (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
-/// A producer whose connection has this many unsent bytes is too busy to be asked. Another producer
-/// of its group is asked instead, or the check waits for the next round.
+/// A producer is too busy to be asked while its unsent bytes take one part in this many of the
+/// memory for responses. Another producer of its group is asked instead, or the check waits for the
+/// next round. A producer that reads nothing thus leaves memory for the checks of other producers.
+const RESPONSE_MEMORY_SHARES: usize = 8;
+/// The upper limit of that share, for brokers with a large memory budget.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
 
 /// How long to wait until copies of half messages are on disk.
@@ -101,19 +102,9 @@ pub(crate) struct TransactionCheckService {
     state: Arc<BrokerState>,
 }
 
-/// The time before which a half message must not be checked. `until_ms` is in milliseconds since
-/// 1970.
-#[derive(Clone, Copy)]
-struct TransactionCheckImmunity {
-    until_ms: i64,
-    half_message_phy_offset: u64,
-}
-
-type CheckImmunityByHalfOffset = HashMap<i64, TransactionCheckImmunity>;
-
 /// The state that the check thread keeps between two calls of [`TransactionCheckService::step`].
 struct CheckWorkerState {
-    immune_half_messages: CheckImmunityByHalfOffset,
+    waiting: WaitingHalfMessages,
     /// When producers were last asked, on the monotonic clock.
     last_check_at: Duration,
     /// On an acting master: whether the last step failed to send a half message to another master.
@@ -156,7 +147,7 @@ impl TransactionCheckService {
 
     pub(crate) fn service(self, destination: DueMessageDestination) -> impl Service {
         let state = CheckWorkerState {
-            immune_half_messages: CheckImmunityByHalfOffset::new(),
+            waiting: WaitingHalfMessages::default(),
             last_check_at: self.state.node.clock.monotonic(),
             is_remote_escape_failing: false,
         };
@@ -189,7 +180,7 @@ impl TransactionCheckService {
         }
 
         if !table.is_loaded() {
-            worker.immune_half_messages.clear();
+            worker.waiting = WaitingHalfMessages::default();
             // The table is loaded from the half queue and the op queue. So first wait until these
             // queues have all records that came from the previous master.
             let store = &self.state.store;
@@ -213,7 +204,7 @@ impl TransactionCheckService {
         let interval = Duration::from_millis(interval_ms.unsigned_abs());
         if clock.monotonic() >= worker.last_check_at + interval {
             worker.last_check_at = clock.monotonic();
-            if let Err(error) = self.check_round(&mut worker.immune_half_messages) {
+            if let Err(error) = self.check_round(&mut worker.waiting) {
                 tracing::warn!(%error, "the check of open transactions failed; it is retried in the next round");
             }
         }
@@ -493,13 +484,11 @@ impl TransactionCheckService {
     /// - It copies the message *forward* to the end of the log, without a check.
     /// - It lets the message wait.
     ///
-    /// The round ends early at a message that is too new. A message whose producers are all busy
-    /// waits for the next round, so that it does not hold up the checks of other producer groups.
-    ///
-    /// A producer can give a message an *immunity* time, during which the message must wait.
-    /// `immunities` caches when each immunity ends, so that a waiting message need not be read from
-    /// the log in every round.
-    fn check_round(&self, immunities: &mut CheckImmunityByHalfOffset) -> Result<(), PutError> {
+    /// The round ends early at a message that is too new. A message waits during its *immunity*
+    /// time, which its producer has requested. It also waits while all its producers are busy, so
+    /// that it does not hold up the checks of other producer groups. `waiting` remembers these
+    /// messages, so that they need not be read from the log in every round.
+    fn check_round(&self, waiting: &mut WaitingHalfMessages) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
         let params = TransactionCheckParams {
@@ -512,77 +501,63 @@ impl TransactionCheckService {
         // The round stops at the current end of the half queue, so it does not visit its own
         // copies.
         let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
-        let mut next_offset = 0;
         let mut batch = MoveBatch::default();
-        'round: loop {
-            let offsets =
-                self.state
-                    .half_messages
-                    .open_offsets(next_offset, half_queue_end, BATCH_MESSAGES);
-            let Some(last) = offsets.last() else { break };
-            next_offset = last + 1;
+        waiting.begin_round();
+        for offset in self.open_offsets_before(half_queue_end) {
+            if self.is_stopped() {
+                return Ok(());
+            }
 
-            for offset in offsets {
-                if self.is_stopped() {
-                    return Ok(());
-                }
+            let may_stay = |phy_offset| !self.must_move_forward(offset, phy_offset, half_queue_end);
+            if waiting.renew(offset, params.now_ms).is_some_and(may_stay) {
+                continue;
+            }
 
-                if let Some(immunity) = immunities.get(&offset)
-                    && self.can_skip_as_immune(offset, immunity, params.now_ms, half_queue_end)
-                {
+            let Some(bytes) = self.read_open_half_message(offset, half_queue_end) else {
+                continue;
+            };
+            let Some(half) = HalfMessage::parse(&bytes) else {
+                continue;
+            };
+            if self.finish_if_topic_deleted(&half, half_queue_end)? {
+                continue;
+            }
+
+            // Unless the message waits, it is *moved*: a copy is appended that replaces the
+            // original. Executing `batch` appends the copies, and then sends the check requests.
+            let wait_reason = match half.examine(&params) {
+                TransactionCheckAction::EndRound => break,
+                TransactionCheckAction::GiveUp => {
+                    self.add_move(&mut batch, bytes, HalfMessageMoveReason::GiveUp)?;
                     continue;
                 }
-                immunities.remove(&offset);
-
-                let Some(bytes) = self.read_open_half_message(offset, half_queue_end) else {
-                    continue;
-                };
-                let Some(half) = HalfMessage::parse(&bytes) else {
-                    continue;
-                };
-                if self.finish_if_topic_deleted(&half, half_queue_end)? {
+                TransactionCheckAction::Check(number) if !self.is_group_busy(&half, number) => {
+                    self.add_move(&mut batch, bytes, HalfMessageMoveReason::Check(number))?;
                     continue;
                 }
+                TransactionCheckAction::Check(_) => {
+                    waiting.mark_busy(half.producer_group, half.real_topic)
+                }
+                TransactionCheckAction::Wait(until_ms) => WaitReason::Immune { until_ms },
+            };
 
-                // Unless the message waits, it is *moved*: a copy is appended that replaces the
-                // original. `reason` says why. `batch` collects the moves. Executing `batch`
-                // appends the copies, and then sends the check requests.
-                let phy_offset = u64::try_from(half.record.physical_offset).unwrap_or(0);
-                let reason = match half.examine(&params) {
-                    TransactionCheckAction::EndRound => break 'round,
-                    TransactionCheckAction::GiveUp => HalfMessageMoveReason::GiveUp,
-                    TransactionCheckAction::Check(check_number) => {
-                        let availability = self.choose_producer(&half, check_number);
-                        if !matches!(availability, ProducerAvailability::Busy) {
-                            HalfMessageMoveReason::Check(check_number)
-                        } else if self.must_move_forward(offset, phy_offset, half_queue_end) {
-                            HalfMessageMoveReason::Forward
-                        } else {
-                            continue;
-                        }
-                    }
-                    TransactionCheckAction::Wait(_)
-                        if self.must_move_forward(offset, phy_offset, half_queue_end) =>
-                    {
-                        HalfMessageMoveReason::Forward
-                    }
-                    TransactionCheckAction::Wait(until_ms) => {
-                        if immunities.len() < MAX_CACHED_IMMUNITIES {
-                            immunities.insert(
-                                offset,
-                                TransactionCheckImmunity {
-                                    until_ms,
-                                    half_message_phy_offset: phy_offset,
-                                },
-                            );
-                        }
-                        continue;
-                    }
-                };
-                self.add_move(&mut batch, bytes, reason)?;
+            let phy_offset = half.record.physical_offset.unsigned_abs();
+            if may_stay(phy_offset) {
+                waiting.insert(offset, phy_offset, wait_reason);
+            } else {
+                self.add_move(&mut batch, bytes, HalfMessageMoveReason::Forward)?;
             }
         }
         self.execute_batch(&batch)
+    }
+
+    /// The offsets of the open half messages before `end`, in ascending order. They are fetched in
+    /// batches, so that the table is never locked for long.
+    fn open_offsets_before(&self, end: i64) -> impl Iterator<Item = i64> {
+        let table = &self.state.half_messages;
+        let batch_from = move |offset| table.open_offsets(offset, end, BATCH_MESSAGES);
+        let next_batch = move |batch: &Vec<i64>| Some(batch_from(batch.last()? + 1));
+        std::iter::successors(Some(batch_from(0)), next_batch).flatten()
     }
 
     /// Reads the record at an offset of the half queue; `None` if it is no longer in the log.
@@ -594,20 +569,6 @@ impl TransactionCheckService {
         Ok(bytes.filter(|bytes| {
             MessageRecordView::parse(bytes).is_ok_and(|record| record.queue_offset == offset)
         }))
-    }
-
-    /// Whether a round of checks can skip the half message at `offset` without reading it. This is
-    /// the case if the message's check immunity time has not passed, and the message need not be
-    /// moved to the end of the half queue.
-    fn can_skip_as_immune(
-        &self,
-        offset: i64,
-        immunity: &TransactionCheckImmunity,
-        now_ms: i64,
-        half_queue_end: i64,
-    ) -> bool {
-        now_ms < immunity.until_ms
-            && !self.must_move_forward(offset, immunity.half_message_phy_offset, half_queue_end)
     }
 
     /// Whether a half message must be copied to the end of the half queue although no check is due.
@@ -756,7 +717,7 @@ impl TransactionCheckService {
     /// lowered.
     ///
     /// If the transaction is being abandoned, the message is simply dropped. Otherwise the message
-    /// stays open at its old position, and its producer is asked in every round.
+    /// stays open at its old position, and its producer is asked whenever a check is due.
     fn handle_oversized_message(
         &self,
         half: &HalfMessage<'_>,
@@ -769,6 +730,10 @@ impl TransactionCheckService {
         }
 
         self.state.half_messages.reopen(half.offset);
+        let HalfMessageMoveReason::Check(check_number) = reason else {
+            return;
+        };
+
         let record = &half.record;
         let position = HalfMessagePosition {
             queue_offset: record.queue_offset,
@@ -776,8 +741,7 @@ impl TransactionCheckService {
             store_timestamp: record.store_timestamp,
             store_host: record.store_host,
         };
-        let check_times = half.check_times().saturating_add(1);
-        self.send_check_request(half, check_times, &position, record.properties);
+        self.send_check_request(half, check_number, &position, record.properties);
     }
 
     /// Sends CHECK_TRANSACTION_STATE (39) for `half` to one producer of its producer group.
@@ -798,7 +762,12 @@ impl TransactionCheckService {
         if self.state.half_messages.is_finished(half.offset) {
             return false;
         }
-        let ProducerAvailability::Ready(producer) = self.choose_producer(half, check_number) else {
+
+        // The check has already been counted. So ask the producer even if the earlier requests of
+        // the same batch have made it busy.
+        let (ProducerAvailability::Ready(producer) | ProducerAvailability::Busy(producer)) =
+            self.choose_producer(half, check_number)
+        else {
             tracing::debug!(
                 group = half.producer_group,
                 "no producer is there to be asked for an open transaction"
@@ -857,6 +826,12 @@ impl TransactionCheckService {
         )
     }
 
+    /// Whether `half` has producers that could be asked, but all of them are busy.
+    fn is_group_busy(&self, half: &HalfMessage<'_>, check_number: i32) -> bool {
+        let availability = self.choose_producer(half, check_number);
+        matches!(availability, ProducerAvailability::Busy(_))
+    }
+
     /// Chooses the producer to ask in check number `check_number` of `half`, or says why no
     /// producer can be asked.
     ///
@@ -887,25 +862,29 @@ impl TransactionCheckService {
                     )
                 });
 
-        // Take the first producer that has a gRPC session, or an open connection with few unsent
-        // bytes. If there is none, the result is `Busy` if some open connection has too many unsent
-        // bytes, and `Absent` otherwise.
+        let memory_share = self.state.node.memory.responses.limit() / RESPONSE_MEMORY_SHARES;
+        let max_unsent_bytes = memory_share.clamp(1, MAX_UNSENT_BYTES);
+        let message_bytes = half.record.body.len() + half.record.properties.len();
+
+        // Take the first connected producer that has room for the check request.
         let mut availability = ProducerAvailability::Absent;
-        for connection_id in connection_ids {
-            if let Some(session) = clients.connections.session(connection_id) {
-                return ProducerAvailability::Ready(ProducerChannel::Grpc(session));
-            }
-            match clients
-                .connections
-                .get(connection_id)
-                .filter(|connection| connection.is_open())
+        for id in connection_ids {
+            let (producer, has_room) = if let Some(session) = clients.connections.session(id) {
+                let has_room = session.has_room_for_check(message_bytes, max_unsent_bytes);
+                (ProducerChannel::Grpc(session), has_room)
+            } else if let Some(connection) = clients.connections.get(id)
+                && connection.is_open()
             {
-                Some(connection) if connection.unsent_bytes() < MAX_UNSENT_BYTES => {
-                    return ProducerAvailability::Ready(ProducerChannel::Remoting(connection));
-                }
-                Some(_) => availability = ProducerAvailability::Busy,
-                None => {}
+                let has_room = connection.unsent_bytes() < max_unsent_bytes;
+                (ProducerChannel::Remoting(connection), has_room)
+            } else {
+                continue;
+            };
+
+            if has_room {
+                return ProducerAvailability::Ready(producer);
             }
+            availability = ProducerAvailability::Busy(producer);
         }
         availability
     }
@@ -934,8 +913,8 @@ enum ProducerChannel {
 /// The result of searching a producer group for a producer that can be asked about a transaction.
 enum ProducerAvailability {
     Ready(ProducerChannel),
-    /// All connected producers of the group have too many unsent bytes.
-    Busy,
+    /// No connected producer of the group has room for a check request. Contains one of them.
+    Busy(ProducerChannel),
     /// No authorized producer of the group is connected.
     Absent,
 }

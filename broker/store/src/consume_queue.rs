@@ -28,7 +28,7 @@ use crate::commit_log::record::{PeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
 use crate::consume_queue::queue_table::{CheckpointedRange, CheckpointedRanges};
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
+use crate::fs::disk::{Disk, open_read_only, read_full_at, write_all_at, zero_from};
 
 mod files;
 mod light_files;
@@ -62,17 +62,27 @@ const PAGE: usize = 4096;
 /// faster than syncing each of them (0.37 s for 10,000 files).
 const SYNCFS_THRESHOLD: usize = 64;
 
-enum LazyConsumeQueue {
-    /// The queue's directory exists, but its files have not been read yet. If the files turn out to
-    /// contain no units, the queue's next offset is
-    /// [`end_if_empty`](LazyConsumeQueue::Listed::end_if_empty).
-    Listed {
-        end_if_empty: i64,
-    },
-    Loaded(Arc<ConsumeQueue>),
+/// A queue whose directory exists, but whose files may not have been read yet.
+#[derive(Default)]
+struct LazyConsumeQueue {
+    /// Set once the queue's files have been read. Reading this field never waits for the disk.
+    loaded: OnceLock<Arc<ConsumeQueue>>,
+    /// The queue's next offset if its files turn out to contain no units. A thread holds this lock
+    /// while it reads the files.
+    end_if_empty: Mutex<i64>,
 }
 
-type ConsumeQueueTable = HashMap<Box<str>, BTreeMap<i32, Arc<RwLock<LazyConsumeQueue>>>>;
+impl LazyConsumeQueue {
+    /// Returns the queue if it is loaded. If another thread is loading it, waits for that thread.
+    fn wait_if_loading(&self) -> Option<&Arc<ConsumeQueue>> {
+        self.loaded.get().or_else(|| {
+            let _load_guard = self.end_if_empty.lock();
+            self.loaded.get()
+        })
+    }
+}
+
+type ConsumeQueueTable = HashMap<Box<str>, BTreeMap<i32, Arc<LazyConsumeQueue>>>;
 
 /// Called when a queue's files have been read for the first time, before anything is appended.
 pub type ConsumeQueueLoadListener = Box<dyn Fn(&ConsumeQueue) + Send + Sync>;
@@ -142,10 +152,7 @@ impl ConsumeQueueStore {
                 if file_size_samples.count < SIZE_SAMPLES {
                     file_size_samples.add_files_in(&dir)?;
                 }
-                queues.insert(
-                    queue_id,
-                    Arc::new(RwLock::new(LazyConsumeQueue::Listed { end_if_empty: 0 })),
-                );
+                queues.insert(queue_id, Arc::default());
             }
             topics.insert(topic.into(), queues);
         }
@@ -218,10 +225,7 @@ impl ConsumeQueueStore {
         let with_files = topics
             .values()
             .flat_map(BTreeMap::values)
-            .filter(|slot| match &*slot.read() {
-                LazyConsumeQueue::Listed { .. } => true,
-                LazyConsumeQueue::Loaded(queue) => queue.has_files(),
-            })
+            .filter(|slot| slot.loaded.get().is_none_or(|queue| queue.has_files()))
             .count();
         with_files + usize::from(self.light_queue_index.has_files())
     }
@@ -264,25 +268,27 @@ impl ConsumeQueueStore {
             return Some(info.map_or(0, |info| info.next_append_offset));
         }
 
-        let slot = self.slot(topic, queue_id);
-        match slot.as_ref().map(|slot| slot.read()).as_deref() {
+        match self.slot(topic, queue_id) {
             None => Some(0),
-            Some(LazyConsumeQueue::Loaded(queue)) => Some(queue.end_offset()),
-            Some(LazyConsumeQueue::Listed { .. }) => None,
+            Some(slot) => slot.wait_if_loading().map(|queue| queue.end_offset()),
         }
+    }
+
+    /// Whether the queue has files that have not been read yet. Never waits for the disk.
+    pub(crate) fn is_cold(&self, topic: &str, queue_id: i32) -> bool {
+        let slot = self.slot(topic, queue_id);
+        slot.is_some_and(|slot| slot.loaded.get().is_none()) && !self.light_queue_index.owns(topic)
     }
 
     /// Returns the unit at `offset`, if the queue is loaded and the unit is in memory.
     pub(crate) fn unit_in_memory(&self, topic: &str, queue_id: i32, offset: i64) -> Option<CqUnit> {
         let slot = self.slot(topic, queue_id)?;
         let mut units = Vec::with_capacity(1);
-        if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
-            queue.units_in_memory(offset, 1, &mut units);
-        }
+        slot.loaded.get()?.units_in_memory(offset, 1, &mut units);
         units.pop()
     }
 
-    fn slot(&self, topic: &str, queue_id: i32) -> Option<Arc<RwLock<LazyConsumeQueue>>> {
+    fn slot(&self, topic: &str, queue_id: i32) -> Option<Arc<LazyConsumeQueue>> {
         self.queues_by_topic
             .read()
             .get(topic)?
@@ -293,14 +299,13 @@ impl ConsumeQueueStore {
     /// Sets the next offset that a queue will use if its files turn out to contain no units.
     /// Returns false and does nothing if the queue is loaded already or does not exist.
     pub(crate) fn set_end_if_empty(&self, topic: &str, queue_id: i32, end: i64) -> bool {
-        let slot = self.slot(topic, queue_id);
-        match slot.as_ref().map(|slot| slot.write()).as_deref_mut() {
-            Some(LazyConsumeQueue::Listed { end_if_empty }) => {
-                *end_if_empty = end;
-                true
-            }
-            _ => false,
-        }
+        let Some(slot) = self.slot(topic, queue_id) else {
+            return false;
+        };
+
+        let mut end_if_empty = slot.end_if_empty.lock();
+        *end_if_empty = end;
+        slot.loaded.get().is_none()
     }
 
     pub(crate) fn find(
@@ -369,9 +374,10 @@ impl ConsumeQueueStore {
             queues
                 .entry(queue_id)
                 .or_insert_with(|| {
-                    Arc::new(RwLock::new(LazyConsumeQueue::Loaded(Arc::new(
-                        self.new_queue(topic, queue_id),
-                    ))))
+                    Arc::new(LazyConsumeQueue {
+                        loaded: Arc::new(self.new_queue(topic, queue_id)).into(),
+                        ..LazyConsumeQueue::default()
+                    })
                 })
                 .clone()
         };
@@ -673,7 +679,7 @@ impl ConsumeQueueStore {
     pub(crate) fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
         if let Some(queues) = self.queues_by_topic.read().get(topic) {
             for slot in queues.values() {
-                if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
+                if let Some(queue) = slot.wait_if_loading() {
                     queue.mark(QUEUE_BEING_DELETED, is_blocked);
                 }
             }
@@ -756,7 +762,7 @@ impl ConsumeQueueStore {
             .lock()
             .retain(|(name, _), _| name != topic);
         for slot in queues.values() {
-            if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
+            if let Some(queue) = slot.wait_if_loading() {
                 let mut inner = queue.inner.lock();
                 queue.deleted.store(true, Ordering::Release);
                 self.discard_units(&mut flush_state, queue, &mut inner, queue.max_offset());

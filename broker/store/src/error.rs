@@ -2,6 +2,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rustix::io::Errno;
+
 /// Why a store could not be opened, or why an operation on its files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -83,6 +85,22 @@ impl StoreError {
     pub(crate) fn is_descriptor_shortage(&self) -> bool {
         runtime::descriptors::is_shortage(self)
     }
+
+    /// Whether the device failed (`EIO`) while a file was opened, read or written. The operation
+    /// can be repeated, because its data is still in memory. If the device has also lost data that
+    /// was written earlier, the next sync reports that.
+    pub(crate) fn is_device_error(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => Errno::from_io_error(source) == Some(Errno::IO),
+            Self::Read(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the failed operation can be repeated, and succeeds once the cause has gone away.
+    pub(crate) fn is_retryable(&self) -> bool {
+        self.is_disk_full() || self.is_descriptor_shortage() || self.is_device_error()
+    }
 }
 
 /// Returns an error and its causes as one line.
@@ -144,6 +162,18 @@ impl ReadErrorLogger {
     }
 
     #[cold]
+    pub(crate) fn of_dispatch(&self, error: &StoreError) {
+        if let Some(failures) = self.sample() {
+            let error = error_chain(error);
+            tracing::error!(
+                failures,
+                error,
+                "replicated records cannot be added to their queues yet"
+            );
+        }
+    }
+
+    #[cold]
     pub(crate) fn of_disk_usage(&self, path: &Path, error: &io::Error) {
         if let Some(failures) = self.sample() {
             tracing::error!(path = %path.display(), failures, %error, "the disk usage cannot be read, so its limits do not apply");
@@ -195,13 +225,34 @@ pub enum NotWritableReason {
     /// from this by itself.
     #[error("the broker has too many open files; raise its limit (ulimit -n)")]
     OutOfDescriptors,
-    /// A write or fdatasync failed. The broker must be restarted, so that the store recovers from
-    /// disk.
+    /// The disk reports an I/O error for an operation other than a sync. The store repeats the
+    /// operation, and recovers by itself once it succeeds.
+    #[error("the disk reports errors: {0}")]
+    DeviceError(String),
+    /// The log makes no progress. The store recovers from this by itself.
+    #[error(transparent)]
+    Stalled(LogStall),
+    /// A sync failed, or the store's files are inconsistent. The broker must be restarted, so that
+    /// the store recovers from disk.
     #[error("the store failed, restart the broker: {0}")]
     Poisoned(String),
     /// [`crate::MessageStore::shutdown`] has been called.
     #[error("the store is shut down")]
     Shutdown,
+}
+
+/// The step at which the log has stopped making progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LogStall {
+    /// Appended records are not being written.
+    #[error("the disk hangs: a write to the log does not complete")]
+    Write,
+    /// Written records are not being synced, and producers wait for that.
+    #[error("the disk hangs: a sync of the log does not complete")]
+    Sync,
+    /// So much data waits for the disk that every append is rejected.
+    #[error("the disk hangs or is too slow: too much data is waiting for it")]
+    Backlog,
 }
 
 /// Why an append was rejected.

@@ -171,13 +171,12 @@ impl IndexFile {
         path: PathBuf,
         layout: IndexFileCapacity,
         header: IndexHeader,
+        disk: &dyn Disk,
     ) -> Result<Self, StoreError> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path)
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        let file = disk
+            .open(&path, &options)
             .and_then(|f| f.set_len(layout.len()).map(|()| f))
             .map_err(|e| StoreError::io("create", &path, e))?;
         Ok(Self::new(path, file, layout, header))
@@ -861,7 +860,8 @@ impl IndexService {
         let previous = files.sealed.last();
         let path = self.new_path(previous);
         let previous_header = previous.map(|file| file.header).unwrap_or_default();
-        let new_file = IndexFile::create(path, self.layout, previous_header.successor())?;
+        let new_file =
+            IndexFile::create(path, self.layout, previous_header.successor(), &*self.disk)?;
         let active = vacancy.insert(new_file);
 
         // Write the header at once, in case this process is killed and Apache's broker opens the

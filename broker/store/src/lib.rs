@@ -56,7 +56,7 @@ pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, light
 pub use config::{FlushDiskType, RaftLogOpenState, StoreConfig};
 pub use consume_queue::light::LightQueueOffsetSummary;
 pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
-pub use error::{NotWritableReason, PutError, ReadError, StoreError, error_chain};
+pub use error::{LogStall, NotWritableReason, PutError, ReadError, StoreError, error_chain};
 pub use fs::disk::{Disk, DiskUsage, RealDisk};
 pub use fs::platform::memory_bytes;
 pub use fs::private_dir::ensure_private_dir;
@@ -73,11 +73,13 @@ pub use put::{
 pub use recovery::checkpoint::{boot_id, is_same_boot};
 pub use store::background::StoreBackgroundTaskKind;
 pub use store::compaction::{CompactionScan, NewestKeyRecord};
+pub use store::filter_budget::{COPIED_BYTES_PER_STEP, FilterCost, StepBudget};
 pub use store::get::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
     PropertyFilter,
 };
 pub use store::light_queues::PendingLightQueueRemoval;
+pub use store::stall::LogProgress;
 pub use store::{
     BoundaryType, CommitLogWatermarks, ConfirmMode, LastShutdown, LogDeletionGuard,
     MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats, WatermarkListener,

@@ -106,10 +106,12 @@ pub(crate) mod cold_read;
 pub(crate) mod compaction;
 pub(crate) mod dynamic_config;
 pub(crate) mod encoder;
+pub(crate) mod filter_budget;
 pub(crate) mod get;
 pub(crate) mod light_queues;
 mod query;
 mod retention;
+pub(crate) mod stall;
 
 mod append;
 mod open;
@@ -131,6 +133,7 @@ use runtime::sync::{Condvar, Mutex, ReentrantMutex, RwLock};
 use runtime::thread::JoinHandle;
 use smallvec::SmallVec;
 
+use self::filter_budget::FilterThrottle;
 use self::open::RecoveredStoreComponents;
 use crate::clock::{Clock, ClockStepDetector, Stopwatch};
 use crate::commit_log::frame::{
@@ -148,7 +151,7 @@ use crate::consume_queue::{
     QUEUE_BEING_DELETED, queue_table,
 };
 use crate::error::{
-    NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
+    LogStall, NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
 };
 use crate::fs::disk::{Disk, RealDisk};
 use crate::index::IndexService;
@@ -195,6 +198,9 @@ const MAX_CLOCK_STEP_BACK_MS: i64 = 60_000;
 /// The maximum number of write rounds in one call of `drive`. Any remaining work is handed to a
 /// background thread of the store.
 const MAX_ROUNDS: usize = 16;
+/// One call of `drive` begins no further write round after this time, so that a slow disk does not
+/// keep the caller from its own work.
+const MAX_DRIVE_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of slices in one call of `pwritev`.
 const MAX_SLICES: usize = 64;
 
@@ -446,13 +452,19 @@ pub struct MessageStore {
     has_fatal_error: AtomicBool,
     /// Why writes are paused. Meaningful only while [`Self::are_writes_paused`] is set.
     pub(crate) pause_reason: Mutex<NotWritableReason>,
-    /// Set if the disk usage exceeds its limit, or if a write failed for lack of disk space or file
-    /// descriptors. If a failed write caused the pause, only a successful write ends the pause.
+    /// Set if the disk usage exceeds its limit, or if a write failed and will be repeated. If a
+    /// failed write caused the pause, only a successful write ends the pause.
     pub(crate) are_writes_paused: AtomicBool,
+    /// Set if the disk was full or reported an error in the last round of the dispatch thread.
+    pub(crate) is_background_write_failing: AtomicBool,
+    /// See [`MessageStore::set_stall`].
+    stall: Mutex<Option<LogStall>>,
+    /// Whether [`stall`](field@Self::stall) is set. Appends check this flag without taking a lock.
+    is_stalled: AtomicBool,
     descriptor_shortage_logger: ReadErrorLogger,
     disk_usage_error_logger: ReadErrorLogger,
-    /// Set if a write to the log was postponed for lack of disk space or file descriptors. The
-    /// cleanup thread retries the write when it next wakes.
+    /// Set if a write to the log has failed and was postponed. The cleanup thread retries the write
+    /// when it next wakes.
     pub(crate) is_write_postponed: AtomicBool,
     /// Only segments that end before this position may be deleted. In a Raft log, the position is
     /// the end of an entry that can no longer be truncated. In any other log, the value is
@@ -469,6 +481,7 @@ pub struct MessageStore {
     lost_tail: crate::recovery::lost_tail::LostTailMarker,
     since_last_flush: Mutex<Stopwatch>,
     pub(crate) cold_read_buffers: ColdReadBufferPool,
+    pub(crate) filter_throttle: FilterThrottle,
     pub(crate) counters: StoreCounters,
     pub(crate) usable_ram_bytes: u64,
     boot_timestamp: i64,
@@ -649,6 +662,9 @@ impl MessageStore {
             has_fatal_error: AtomicBool::new(false),
             pause_reason: Mutex::new(NotWritableReason::DiskFull(String::new())),
             are_writes_paused: AtomicBool::new(false),
+            is_background_write_failing: AtomicBool::new(false),
+            stall: Mutex::new(None),
+            is_stalled: AtomicBool::new(false),
             descriptor_shortage_logger: ReadErrorLogger::default(),
             disk_usage_error_logger: ReadErrorLogger::default(),
             is_write_postponed: AtomicBool::new(false),
@@ -665,6 +681,7 @@ impl MessageStore {
             lost_tail,
             since_last_flush: Mutex::new(Stopwatch::start()),
             cold_read_buffers: ColdReadBufferPool::default(),
+            filter_throttle: FilterThrottle::default(),
             counters: StoreCounters::default(),
             usable_ram_bytes,
             boot_timestamp,
@@ -796,7 +813,23 @@ impl MessageStore {
                 "{topic} would be a new light queue, and there are {limit} already (maxLmqConsumeQueueNum)"
             )));
         }
+
+        self.debug_assert_may_load(topic, queue_id);
         self.queues.get(topic, queue_id)
+    }
+
+    /// Whether the queue is *cold*: it has files that have not been read since the start. Any other
+    /// method that names a cold queue may block. A queue never becomes cold again.
+    pub fn is_queue_cold(&self, topic: &str, queue_id: i32) -> bool {
+        self.queues.is_cold(topic, queue_id)
+    }
+
+    /// In debug builds, checks that the task of a connection does not use a cold queue.
+    #[inline]
+    fn debug_assert_may_load(&self, topic: &str, queue_id: i32) {
+        if cfg!(debug_assertions) && self.is_queue_cold(topic, queue_id) {
+            runtime::blocking::debug_assert_may_block();
+        }
     }
 
     /// Like [`MessageStore::try_find_queue`], but returns `None` if the queue cannot be loaded. Use
@@ -817,6 +850,7 @@ impl MessageStore {
         topic: &str,
         queue_id: i32,
     ) -> Result<Option<Arc<ConsumeQueue>>, ReadError> {
+        self.debug_assert_may_load(topic, queue_id);
         match self.queues.find(topic, queue_id) {
             Ok(queue) => Ok(queue),
             Err(error) => self
@@ -866,8 +900,10 @@ impl MessageStore {
     }
 
     /// The offset that the queue's next record will get, or 0 if the queue does not exist. Returns
-    /// `None` if the queue's files would have to be read to find that offset.
+    /// `None` if the queue's files would have to be read to find that offset. If another thread is
+    /// reading them, waits for that thread.
     pub fn cached_end_offset(&self, topic: &str, queue_id: i32) -> Option<i64> {
+        self.debug_assert_may_load(topic, queue_id);
         self.queues.cached_end_offset(topic, queue_id)
     }
 
@@ -1053,6 +1089,20 @@ impl MessageStore {
         self.are_writes_paused.store(true, Ordering::Release);
     }
 
+    /// Refuses writes because of `error`, which is a full disk or a device error. Logs the error,
+    /// unless writes are already paused.
+    fn pause_writes_after(&self, error: &StoreError) {
+        let reason = if error.is_disk_full() {
+            NotWritableReason::DiskFull(error_chain(error))
+        } else {
+            NotWritableReason::DeviceError(error_chain(error))
+        };
+        if !self.are_writes_paused.load(Ordering::Acquire) {
+            tracing::error!(%reason, "writes are refused until the disk accepts them again");
+        }
+        self.pause_writes(reason);
+    }
+
     /// Returns why the store has failed, or `None` if it has not. A failed store accepts no writes
     /// until the broker is restarted.
     pub fn poisoned(&self) -> Option<String> {
@@ -1063,7 +1113,8 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If the store is shut down or has failed, or lacks disk space or file descriptors.
+    /// If the store is shut down or has failed, if it lacks disk space or file descriptors, or if
+    /// its disk hangs or reports errors.
     pub fn writable(&self) -> Result<(), NotWritableReason> {
         if self.closed.load(Ordering::Acquire) {
             return Err(NotWritableReason::Shutdown);
@@ -1072,6 +1123,9 @@ impl MessageStore {
             return Err(NotWritableReason::Poisoned(
                 self.poisoned().unwrap_or_default(),
             ));
+        }
+        if let Some(stall) = self.stall() {
+            return Err(NotWritableReason::Stalled(stall));
         }
         if self.are_writes_paused.load(Ordering::Acquire) {
             return Err(self.pause_reason.lock().clone());

@@ -200,7 +200,7 @@ async fn a_leader_that_cannot_sync_its_disk_steps_down() {
 
 #[apply(simulated_test!)]
 async fn a_leader_that_cannot_write_its_disk_steps_down() {
-    check_disk_failure(true, write(DiskFault::Fails(EIO))).await;
+    check_temporary_disk_outage(true, write(DiskFault::Fails(EIO))).await;
 }
 
 #[apply(simulated_test!)]
@@ -210,7 +210,7 @@ async fn a_follower_that_cannot_sync_its_disk_does_not_block_the_group() {
 
 #[apply(simulated_test!)]
 async fn a_follower_that_cannot_write_its_disk_does_not_block_the_group() {
-    check_disk_failure(false, write(DiskFault::Fails(EIO))).await;
+    check_temporary_disk_outage(false, write(DiskFault::Fails(EIO))).await;
 }
 
 #[apply(simulated_test!)]

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 
 use broker::processor::{SERVED_DIRECTLY, served};
-use harness::{TestBroker, send_request, small_config, start_broker};
+use harness::{TestBroker, eventually, send_request, small_config, start_broker};
+use protocol::command::MAX_LIST_ENTRIES;
 use protocol::{RemotingCommand, request_code as code, response_code};
 
 use crate::support::TestClient;
@@ -531,6 +532,82 @@ async fn every_json_body_is_decoded_within_the_memory_limit() {
         assert_eq!(padded, call(code, fields, "{".to_owned()).await, "{name}");
     }
     assert!(refused_count > 10, "{refused_count}");
+}
+
+/// Every served request has a row in [`request`], so a new request with a JSON body is covered.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_large_json_body_waits_until_there_is_memory_to_decode_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(small_config(directory.path())).await;
+    let client = TestClient::of(&broker);
+    let pool = &broker.state.node.memory.decoding;
+    let padding = "{},".repeat(1_000);
+
+    for code in served().chain(SERVED_DIRECTLY) {
+        let (fields, body) = request(code).unwrap();
+        let Some(members) = body.strip_prefix('{') else {
+            continue;
+        };
+        let padded_body = format!(r#"{{"padding":[{padding}],{members}"#);
+        let request = harness::request(code, fields).with_body(padded_body);
+
+        let others = pool.charge(pool.limit());
+        let earlier_waits = pool.waits();
+        tokio::join!(client.call(harness::always_answered(request)), async {
+            // A second wait shows that the request was kept and tried again.
+            eventually(code::name(code), async || pool.waits() > earlier_waits + 1).await;
+            drop(others);
+        });
+    }
+    eventually("all is freed", async || pool.used() == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_in_header_fields_have_a_length_limit() {
+    let rig = TestBroker::start().await;
+    for (code, field, entry) in [
+        (code::GET_CONSUME_STATS, "topicList", "T;"),
+        (code::QUERY_CORRECTION_OFFSET, "filterGroups", "G,"),
+        (code::UPDATE_AND_CREATE_TOPIC, "attributes", "+k=v,"),
+        (code::UPDATE_AND_CREATE_TOPIC, "attributes", "a:1:1;"),
+        (code::UPDATE_AND_CREATE_ACL_CONFIG, "topicPerms", "T=PUB,"),
+        (code::UPDATE_AND_CREATE_ACL_CONFIG, "groupPerms", "G=SUB,"),
+        (
+            code::UPDATE_AND_CREATE_ACL_CONFIG,
+            "whiteRemoteAddress",
+            "*,",
+        ),
+        (
+            code::UPDATE_GLOBAL_WHITE_ADDRS_CONFIG,
+            "globalWhiteAddrs",
+            "*,",
+        ),
+    ] {
+        for count in [MAX_LIST_ENTRIES, MAX_LIST_ENTRIES + 1] {
+            let list = entry.repeat(count);
+            let response = rig.admin.call(code, &[(field, &list)]).await;
+            let remark = response.remark.unwrap_or_default();
+            let is_refused = remark.contains("may list at most");
+            assert_eq!(is_refused, count > MAX_LIST_ENTRIES, "{field}: {remark}");
+        }
+    }
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ranges_of_a_checksum_request_are_limited_while_they_are_decoded() {
+    const HA_CHECKSUMS: i32 = 21_002;
+    let rig = TestBroker::start().await;
+    let ask = async |count: usize| {
+        let body = serde_json::json!({"ranges": vec![[0, 0]; count]});
+        let response = rig.admin.with_body(HA_CHECKSUMS, body.to_string()).await;
+        response.remark.unwrap_or_default()
+    };
+
+    assert_eq!(ask(64).await, "");
+    assert_eq!(ask(65).await, "more than 64 ranges");
+    assert!(ask(200).await.contains("the JSON is too large"));
+    rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

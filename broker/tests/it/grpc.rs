@@ -29,6 +29,7 @@ use tonic_prost::ProstCodec;
 
 use crate::accounts;
 
+mod busy_producers;
 mod forwarding;
 mod listeners;
 mod lite;
@@ -160,7 +161,7 @@ impl GrpcTestClient {
 
     /// Opens the stream for commands, sends the client's settings, and waits for the broker's
     /// response.
-    async fn start(
+    pub(crate) async fn start(
         &self,
         settings: Settings,
     ) -> (

@@ -8,7 +8,10 @@ use std::path::Path;
 use broker::BrokerConfig;
 use config::broker::BrokerRole;
 use harness::{TIMEOUT, eventually, name_server, small_config, start_broker};
-use protocol::body::{TopicConfig, TopicConfigSerializeWrapper, TopicRouteData};
+use protocol::body::{
+    CreateTopicListRequestBody, SubscriptionGroupConfig, SubscriptionGroupList, TopicConfig,
+    TopicConfigSerializeWrapper, TopicRouteData,
+};
 use protocol::{RemotingCommand, json, request_code};
 
 use crate::ha::support::{level, points_at};
@@ -344,4 +347,31 @@ async fn figures_of_a_hundred_thousand_topics() {
         resident[1][0] - resident[0][0],
         resident[1][1] - resident[0][1]
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_admin_client_splits_lists_that_are_too_long_for_one_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(small_config(directory.path())).await;
+    let address = broker.state.node.listen_address().to_string();
+    let admin = harness::admin_client("");
+
+    // All entries but the last have the same name, which keeps the broker's work small.
+    let names = || std::iter::repeat_n("first", 15_000).chain(["last"]);
+    let topics = CreateTopicListRequestBody {
+        topic_config_list: names().map(|name| TopicConfig::new(name, 1, 6)).collect(),
+    };
+    let groups = SubscriptionGroupList {
+        group_config_list: names().map(SubscriptionGroupConfig::new).collect(),
+    };
+    for body in [json::to_string(&topics), json::to_string(&groups)] {
+        assert!(json::parse_request(body.as_bytes()).is_err());
+    }
+
+    admin.create_topics(&address, &topics).await.unwrap();
+    let created = admin.create_subscription_groups(&address, &groups).await;
+    created.unwrap();
+    assert!(broker.state.metadata.topics.get("last").is_some());
+    assert!(broker.state.metadata.groups.find("last").is_some());
+    broker.shutdown().await;
 }

@@ -585,3 +585,34 @@ async fn beyond_the_limit_of_offsets_a_group_keeps_its_lite_topics_and_gets_no_o
     assert_eq!(bodies(&client.pop().await), ["b0", "b1"]);
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_wakes_a_pop_among_thousands_of_subscribers() {
+    let (rig, _) = start(&[]).await;
+    let client = LiteClient::new(&rig, "G", "waiting");
+    client.sync("PARTIAL_ADD", &["a"]).await;
+    assert!(client.gets_nothing().await);
+
+    let rules = broker_core::lite::LiteSubscriptionRules {
+        client_quota: 1,
+        broker_quota: usize::MAX,
+        ..Default::default()
+    };
+    let names = ["a".to_owned()].into();
+    let subscriptions = &rig.broker.state.lite_subscriptions;
+    for number in 0..3_000 {
+        let key = LiteClientKey {
+            parent_topic: "chat",
+            group: "G",
+            client_id: &number.to_string(),
+        };
+        let action = lite::LiteSubscriptionAction::PartialAdd;
+        subscriptions
+            .change(key, action, &names, rules, |_| true, 0)
+            .unwrap();
+    }
+
+    let messages = client.pop_after(&rig, produce(&rig, &["a1"])).await;
+    assert_eq!(bodies(&messages), ["a1"]);
+    rig.stop().await;
+}

@@ -7,7 +7,10 @@ mod acting_master;
 mod addresses;
 mod admin;
 mod bookkeeping;
+mod cold_queues;
 mod compacted;
+mod counting_allocator;
+mod every_request;
 mod fields;
 #[path = "../common/filling_disk.rs"]
 mod filling_disk;
@@ -30,13 +33,16 @@ mod pops;
 mod quotas;
 mod released_stores;
 mod replies;
+mod request_costs;
 mod send_back;
+mod shares;
 mod state_log;
 mod static_topics;
 mod support;
 mod taken_over;
 mod tenants;
 mod users;
+mod waiting_polls;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: counting_allocator::CountingAllocator = counting_allocator::CountingAllocator;

@@ -12,7 +12,7 @@ use store::ConfirmMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::admin::support::producer;
+use crate::admin::support::{consumer, producer};
 use crate::pops::{pop, pop_request};
 use crate::support::metric;
 
@@ -352,6 +352,40 @@ async fn a_waiting_request_is_charged_for_its_decoded_fields() {
     })
     .await;
     assert!(state.node.memory.requests.used() > FIELDS * size_of::<(String, String)>());
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_body_that_is_kept_during_a_wait_needs_memory_for_its_decoded_form() {
+    let rig = rig().await;
+    let pool = &rig.broker.state.node.memory.decoded_requests;
+    let padded_body = format!(r#"{{"padding":[{}]}}"#, "{},".repeat(1_000));
+
+    let member = rig.client();
+    let status = RemotingCommand::response(0).with_body(padded_body.clone());
+    member.answers(move |request| {
+        let is_status_query = request.code == code::GET_CONSUMER_STATUS_FROM_CLIENT;
+        is_status_query.then(|| status.clone())
+    });
+    member.heartbeat(&consumer("c", "G", &["T"])).await;
+
+    // The first runs on a task of its own, and the second on a thread. For the third, the large
+    // body is a consumer's response.
+    let status_fields = [("topic", "T"), ("group", "G")];
+    for request in [
+        request(code::LOCK_BATCH_MQ, &[]).with_body(padded_body.clone()),
+        request(code::DELETE_TOPIC_IN_BROKER_LIST, &[]).with_body(padded_body),
+        request(code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS, &status_fields),
+    ] {
+        let others = pool.charge(pool.limit());
+        let refused = rig.admin.send(request.clone()).await;
+        assert_eq!(refused.code, response_code::SYSTEM_BUSY, "{}", request.code);
+
+        drop(others);
+        let served = rig.admin.send(request).await;
+        assert_ne!(served.code, response_code::SYSTEM_BUSY);
+        eventually("all is freed", async || pool.used() == 0).await;
+    }
     rig.stop().await;
 }
 

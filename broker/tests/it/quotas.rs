@@ -31,6 +31,8 @@ use crate::pops::pop_request;
 use crate::support::{TestClient, metric};
 use crate::users::{acl, admin, secured, user};
 
+mod retries;
+
 const PASSWORD: &str = "secret-1";
 const LONG_POLL_MS: u64 = 60_000;
 

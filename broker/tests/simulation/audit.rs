@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use protocol::header::PullMessageResponseHeader;
 
 use crate::client::{Clients, consumer_group, message_id};
-use crate::cluster::CLIENT_IP;
+use crate::cluster::CLIENT_NETWORK;
 use crate::ledger::{
     COMPACTED_TOPIC, Ledger, MessageId, ORDERED_TOPIC, QUEUES, Queue, ResourceKind, SendOutcome,
     TOPIC, message_group,
@@ -145,10 +145,7 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
                     "a queue has a gap"
                 );
                 assert!(
-                    message
-                        .born_host
-                        .to_string()
-                        .starts_with(&CLIENT_IP.to_string())
+                    message.born_host.to_string().starts_with(CLIENT_NETWORK)
                         || clients.topology.escapes(),
                     "a message has another sender: {}",
                     message.born_host
@@ -282,7 +279,7 @@ fn check_sends(ledger: &mut Ledger, contents: &[ReplicaContent]) -> Result<()> {
                     before.is_none_or(may_have_escaped),
                     "a message is stored twice: {id}"
                 );
-                if topic == ORDERED_TOPIC {
+                if topic == ORDERED_TOPIC && !ledger.has_moved_message_groups {
                     let owner = owners.entry(message_group(id)).or_insert((group, queue_id));
                     assert_eq!(*owner, (group, queue_id), "a message group has moved: {id}");
                 }

@@ -112,7 +112,7 @@ impl Clients {
         }
     }
 
-    fn outcome(
+    pub(crate) fn outcome(
         &self,
         id: MessageId,
         response: &Result<RemotingCommand, InvokeError>,
@@ -149,7 +149,7 @@ impl Clients {
         }
     }
 
-    fn message(
+    pub(crate) fn message(
         id: MessageId,
         (topic, queue_id): Queue,
         properties: &str,

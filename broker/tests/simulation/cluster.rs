@@ -27,6 +27,8 @@ use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 pub(crate) const TICK_MS: u64 = 10;
 pub(crate) const SYNC_LATENCY_MS: u64 = 2;
 pub(crate) const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
+/// The addresses of all machines of clients begin with this text.
+pub(crate) const CLIENT_NETWORK: &str = "10.9.0.";
 
 #[derive(Default)]
 pub(crate) struct SkewedClock(AtomicI64);
@@ -249,6 +251,18 @@ impl Cluster {
         Some(status.map_err(|failure| failure.to_string()))
     }
 
+    /// Runs `work` as a task of a running broker's process, and returns its result.
+    pub(crate) fn with_broker<T: Send + 'static>(
+        &mut self,
+        id: ServerId,
+        work: impl FnOnce(&Broker) -> T + Send + 'static,
+    ) -> T {
+        let server = self.running(id).unwrap();
+        let broker = Arc::clone(server.broker.get().unwrap());
+        let task = server.process.spawn(async move { work(&broker) });
+        self.block_on(task).unwrap()
+    }
+
     /// Starts the server unless it is already running.
     pub(crate) fn start(&mut self, id: ServerId) {
         if self.running(id).is_some() {
@@ -384,6 +398,28 @@ impl Cluster {
         let ip = Ipv4Addr::new(10, 3, 0, self.hosts.len() as u8).into();
         self.hosts.insert(ip, Host::new(&mut self.sim, ip));
         ip
+    }
+
+    /// Adds a machine for clients, and returns its address and a process on it.
+    pub(crate) fn add_client_host(&mut self) -> (IpAddr, Process) {
+        let ip = format!("{CLIENT_NETWORK}{}", self.hosts.len())
+            .parse()
+            .unwrap();
+        let host = Host::new(&mut self.sim, ip);
+        let process = host.start_process();
+        self.hosts.insert(ip, host);
+        (ip, process)
+    }
+
+    /// Lets the brokers write next to nothing to this machine, as if its socket buffers were full.
+    /// A simulated socket limits the number of unread writes but not their size, so it would take
+    /// thousands of responses to really fill it. [`Self::repair_links`] ends this state.
+    pub(crate) fn fill_socket_buffers(&mut self, client: IpAddr) {
+        for id in self.topology.brokers() {
+            let fault = (self.servers[&id].ip, client, LinkFault::Bandwidth(1));
+            self.link_faults.insert(fault);
+        }
+        self.update_links();
     }
 
     /// Fills the server's disk to `percent` with unrelated files. On a full disk, a file can be

@@ -1,5 +1,6 @@
 //! The requests of 5.x clients.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,6 +12,7 @@ use grpc::message::{
     SendMessageResponse, Status, SystemProperties, message_type, resolution,
 };
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body, Incoming};
 use hyper_util::rt::TokioIo;
 use runtime::net::TcpStream;
 use tokio::time::timeout;
@@ -34,39 +36,56 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for TaskExe
     }
 }
 
-fn is_ok(status: &Option<Status>) -> bool {
+pub(crate) fn is_ok(status: &Option<Status>) -> bool {
     status
         .as_ref()
         .is_some_and(|status| status.code == grpc::code::OK)
 }
 
-/// Makes a gRPC call, and returns the protobuf messages of the response.
-async fn call<R: prost::Message + Default>(
+/// Encodes a protobuf message as a frame of a gRPC stream.
+pub(crate) fn frame(message: &impl prost::Message) -> Bytes {
+    let body = message.encode_to_vec();
+    [&[0][..], &(body.len() as u32).to_be_bytes(), &body]
+        .concat()
+        .into()
+}
+
+/// Begins a gRPC call on a new connection, and returns the body of the response.
+pub(crate) async fn open_call(
     target: &Target,
     method: &str,
-    request: impl prost::Message,
-) -> Result<Vec<R>> {
+    client_id: &str,
+    body: impl Body<Data = Bytes, Error = Infallible> + Send + Unpin + 'static,
+) -> Result<Incoming> {
     let mut address: std::net::SocketAddr = target.address.parse()?;
     address.set_port(GRPC_PORT);
-    let body = request.encode_to_vec();
-    let frame = [&[0][..], &(body.len() as u32).to_be_bytes(), &body].concat();
     let uri = format!("http://{address}/apache.rocketmq.v2.MessagingService/{method}");
     let authorization = format!(
         "MQv2-HMAC-SHA1 Credential={USER}, SignedHeaders=x-mq-date-time, Signature={GRPC_SIGNATURE}"
     );
     let request = hyper::Request::post(uri)
         .header("content-type", "application/grpc")
-        .header("x-mq-client-id", "client")
+        .header("x-mq-client-id", client_id)
         .header("x-mq-date-time", GRPC_DATE)
         .header("authorization", authorization)
-        .body(Full::new(Bytes::from(frame)))?;
+        .body(body)?;
 
+    let stream = TokioIo::new(TcpStream::connect(address).await?);
+    let handshake = hyper::client::conn::http2::handshake(TaskExecutor, stream);
+    let (mut sender, connection) = handshake.await?;
+    runtime::task::spawn(connection);
+    Ok(sender.send_request(request).await?.into_body())
+}
+
+/// Makes a gRPC call, and returns the protobuf messages of the response.
+pub(crate) async fn call<R: prost::Message + Default>(
+    target: &Target,
+    method: &str,
+    request: impl prost::Message,
+) -> Result<Vec<R>> {
+    let body = Full::new(frame(&request));
     let response = async {
-        let stream = TokioIo::new(TcpStream::connect(address).await?);
-        let handshake = hyper::client::conn::http2::handshake(TaskExecutor, stream);
-        let (mut sender, connection) = handshake.await?;
-        runtime::task::spawn(connection);
-        let response = sender.send_request(request).await?;
+        let response = open_call(target, method, "client", body).await?;
         anyhow::Ok(response.collect().await?.to_bytes())
     };
     let mut frames = timeout(REQUEST_TIMEOUT, response).await??;

@@ -13,6 +13,8 @@ mod applications;
 mod audit;
 mod client;
 mod cluster;
+mod demanding;
+mod disk_faults;
 mod faults;
 mod generator;
 mod grpc_client;
@@ -45,6 +47,11 @@ fn every_history_of_a_cluster_keeps_its_promises() {
 #[test]
 fn a_seed_of_a_cluster_replays_exactly() {
     harness::simulation::replay_seeds(selected_seeds(0..2), history::run);
+}
+
+#[test]
+fn every_history_with_demanding_clients_keeps_its_promises() {
+    run_seeds(selected_seeds(demanding::SEEDS), demanding::run);
 }
 
 #[test]

@@ -8,6 +8,8 @@ use config::key::RedactedString;
 use fastrand::Rng;
 use namesrv::NamesrvConfig;
 
+use crate::demanding::limits;
+
 pub(crate) const BROKER_PORT: u16 = 10911;
 pub(crate) const GRPC_PORT: u16 = 8081;
 pub(crate) const NAME_SERVER_PORT: u16 = 9876;
@@ -111,6 +113,8 @@ pub(crate) struct Topology {
     /// under the operator.
     pub(crate) has_ha_master_address: bool,
     pub(crate) authenticates: bool,
+    /// The seed from which each broker draws its [`limits`]. With `None`, all have the same limits.
+    pub(crate) limits_seed: Option<u64>,
     /// Whether each episode lets retention delete the log files that earlier episodes have written.
     pub(crate) expires_files: bool,
     /// Whether the simulation removes a member's spare files when it fills the member's disk. Spare
@@ -137,6 +141,7 @@ impl Topology {
             slave_acts: false,
             has_ha_master_address: false,
             authenticates: false,
+            limits_seed: None,
             expires_files: false,
             lacks_spare_files: false,
         }
@@ -172,6 +177,7 @@ impl Topology {
             slave_acts,
             has_ha_master_address: mode.has_fixed_slaves() && seed % 24 < 12,
             authenticates: rng.u8(..4) == 0,
+            limits_seed: None,
             expires_files: seed % 5 == 4,
             lacks_spare_files: seed % 7 < 4,
         }
@@ -280,6 +286,9 @@ impl Topology {
         }
         let text = properties.replace(' ', "\n");
         config.apply_file(root, text.as_bytes()).unwrap();
+        if let Some(seed) = self.limits_seed {
+            limits::draw(seed, id, &mut config);
+        }
         BrokerSettings::new(config).unwrap()
     }
 

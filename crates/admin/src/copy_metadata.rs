@@ -12,9 +12,6 @@ use super::{AdminClient, Result, attribute_patch};
 /// Prefixes of topics that brokers create themselves when they need them.
 const AUTO_CREATED_PREFIXES: [&str; 4] =
     ["%RETRY%", "%DLQ%", "rmq_sys_", "TRANS_CHECK_MAX_TIME_TOPIC"];
-/// The number of topics or groups that one request creates. A broker can create this many in much
-/// less time than the request timeout.
-const BATCH_SIZE: usize = 1_000;
 
 impl AdminClient {
     /// Returns the topics of a broker, except those that the broker created itself. Returns `None`
@@ -47,13 +44,10 @@ impl AdminClient {
             .iter()
             .filter_map(|name| Some(merge_topic_config(source.get(name)?, existing.get(name))));
 
-        for rows in configs.collect::<Vec<_>>().chunks(BATCH_SIZE) {
-            let list = CreateTopicListRequestBody {
-                topic_config_list: rows.to_vec(),
-            };
-            self.create_topics(to, &list).await?;
-        }
-        Ok(())
+        let list = CreateTopicListRequestBody {
+            topic_config_list: configs.collect(),
+        };
+        self.create_topics(to, &list).await
     }
 
     /// Copies the consumer groups named in `group_names`, with their settings, from one broker to
@@ -81,14 +75,10 @@ impl AdminClient {
             Some(group)
         });
 
-        for batch in configs.collect::<Vec<_>>().chunks(BATCH_SIZE) {
-            let list = SubscriptionGroupList {
-                group_config_list: batch.to_vec(),
-            };
-            self.create_subscription_groups(target_broker, &list)
-                .await?;
-        }
-        Ok(())
+        let list = SubscriptionGroupList {
+            group_config_list: configs.collect(),
+        };
+        self.create_subscription_groups(target_broker, &list).await
     }
 }
 

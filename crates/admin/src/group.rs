@@ -6,7 +6,7 @@ use protocol::body::*;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, PagedTableSpec, request};
+use crate::client::{AdminClient, BATCH_SIZE, PagedTableSpec, request};
 use crate::error::Result;
 
 const GROUPS: PagedTableSpec = PagedTableSpec {
@@ -52,16 +52,23 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// Creates or changes several consumer groups.
+    /// Creates or changes several consumer groups. A long list is sent in several requests. If one
+    /// of them fails, the changes of the earlier requests remain.
     pub async fn create_subscription_groups(
         &self,
         broker: &str,
         groups: &SubscriptionGroupList,
     ) -> Result<()> {
-        let request =
-            RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST)
-                .json_body(groups);
-        self.call_unit(broker, request).await
+        for batch in groups.group_config_list.chunks(BATCH_SIZE) {
+            let list = SubscriptionGroupList {
+                group_config_list: batch.to_vec(),
+            };
+            let request =
+                RemotingCommand::request(request_code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST)
+                    .json_body(&list);
+            self.call_unit(broker, request).await?;
+        }
+        Ok(())
     }
 
     /// Returns the config of one group, or `None` if the broker does not have the group. All groups

@@ -8,7 +8,7 @@ use protocol::constants::ORDER_TOPIC_CONFIG;
 use protocol::header::*;
 use protocol::{RemotingCommand, request_code, response_code};
 
-use crate::client::{AdminClient, PagedTableSpec, request};
+use crate::client::{AdminClient, BATCH_SIZE, PagedTableSpec, request};
 use crate::error::Result;
 
 const TOPICS: PagedTableSpec = PagedTableSpec {
@@ -209,15 +209,22 @@ impl AdminClient {
         .await
     }
 
-    /// Creates or changes several topics on one broker.
+    /// Creates or changes several topics on one broker. A long list is sent in several requests. If
+    /// one of them fails, the changes of the earlier requests remain.
     pub async fn create_topics(
         &self,
         broker: &str,
         topics: &CreateTopicListRequestBody,
     ) -> Result<()> {
-        let request =
-            RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC_LIST).json_body(topics);
-        self.call_unit(broker, request).await
+        for batch in topics.topic_config_list.chunks(BATCH_SIZE) {
+            let list = CreateTopicListRequestBody {
+                topic_config_list: batch.to_vec(),
+            };
+            let request = RemotingCommand::request(request_code::UPDATE_AND_CREATE_TOPIC_LIST)
+                .json_body(&list);
+            self.call_unit(broker, request).await?;
+        }
+        Ok(())
     }
 
     /// Deletes a topic on one broker. See also [`AdminClient::delete_topic`].

@@ -132,7 +132,7 @@ keys! {
     Dynamic "waitSecondsForService" wait_seconds_for_service: u64 = 45, unit: "seconds", "With `needWaitForService`, how long route requests are rejected after startup, in seconds. Default: 45.";
     Dynamic "deleteTopicWithBrokerRegistration" delete_topic_with_broker_registration: bool = false, "Removes a broker's topics from the routes if they are missing from its full registration. Default: false.";
     AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: u64 = 120, unit: "seconds", "How long a connection can be idle before the name server closes it, in seconds. Default: 120.";
-    AtStart "maxConnections" max_connections: u64 = 16_384, "The maximum number of open connections. Further connections are closed immediately. Default: 16384.";
+    AtStart "maxConnections" max_connections: u64 = 16_384, "The maximum number of open connections. Beyond it, only a few connections of brokers and tools are accepted. Default: 16384.";
     Dynamic "maxBrokers" max_brokers: u64 = 10_000, "The maximum number of registered brokers, and also of broker names. Further brokers are rejected. Default: 10000.";
     Dynamic "maxRoutes" max_routes: u64 = 5_000_000, "The maximum number of pairs of a topic and a broker group. Further pairs get no route. Default: 5000000.";
     AtStart "enableControllerInNamesrv" enable_controller_in_namesrv: bool = false, "Runs the controller in this name server. The name servers in `controllerDLegerPeers` then elect the masters of the brokers that set `enableControllerMode`. Default: false.";

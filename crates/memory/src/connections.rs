@@ -1,34 +1,109 @@
 //! Limits the number of connections of a port.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
 
 use runtime::descriptors::{self, ClientPermit};
+use runtime::sync::Mutex;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 /// A port with fewer connections than this may use the reserved file descriptors. This guarantees
 /// each port a few connections, even if the clients of other ports have used up all other
 /// descriptors.
 const GUARANTEED_CONNECTIONS: usize = 8;
+/// The connection to evict is chosen among this many of the oldest candidates.
+const EVICTION_WINDOW: usize = 16;
 
 /// The tasks that serve a port's connections.
 ///
 /// When a limit is reached, room for a new connection is made by closing an old one. The connection
-/// that is closed is the oldest one whose peer has not identified itself. So unidentified peers
+/// that is closed is one of the oldest whose peer has not identified itself. So unidentified peers
 /// cannot lock out other peers.
 pub struct ConnectionTaskSet {
     tasks: JoinSet<()>,
     max_connections: usize,
-    /// Whether each connection needs a [`ClientPermit`].
-    is_for_clients: bool,
-    /// The tasks whose peers were unidentified when last checked, oldest first. Since that check,
-    /// some of the tasks may have ended, and some of the peers may have identified themselves.
-    unidentified_peer_tasks: VecDeque<(AbortHandle, IsPeerIdentifiedFn)>,
+    /// Set if the connections are those of clients, each of which needs a [`ClientPermit`].
+    client_ports: Option<ClientPorts>,
+    eviction_queue: Arc<Mutex<EvictionQueue>>,
     /// Whether a task was aborted since the last [`Self::let_evicted_close`].
     has_replaced_task: bool,
 }
 
-type IsPeerIdentifiedFn = Box<dyn Fn() -> bool + Send>;
+/// The ports on which a process serves clients. They share the process's file descriptors. So if
+/// the descriptors run out, a new connection can evict a connection of any of these ports.
+#[derive(Clone, Debug, Default)]
+pub struct ClientPorts(Arc<Mutex<Vec<Weak<Mutex<EvictionQueue>>>>>);
+
+impl ClientPorts {
+    /// Evicts a connection of the port with the most candidates. Returns false if there is none.
+    fn evict(&self) -> bool {
+        let queues: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        let longest = queues.iter().max_by_key(|queue| {
+            let mut queue = queue.lock();
+            queue.refresh_window();
+            queue.0.len()
+        });
+        longest.is_some_and(|queue| queue.lock().evict())
+    }
+}
+
+/// The connections whose peers were unidentified when last checked, oldest first. Since that check,
+/// some of the connections may have ended, and some of the peers may have identified themselves.
+#[derive(Default)]
+struct EvictionQueue(VecDeque<EvictionCandidate>);
+
+struct EvictionCandidate {
+    task: AbortHandle,
+    peer: IpAddr,
+    is_identified: Box<dyn Fn() -> bool + Send>,
+}
+
+impl EvictionCandidate {
+    fn is_evictable(&self) -> bool {
+        !self.task.is_finished() && !(self.is_identified)()
+    }
+}
+
+impl EvictionQueue {
+    /// Removes outdated entries until the first [`EVICTION_WINDOW`] entries are all evictable.
+    /// Returns the number of entries in that window.
+    fn refresh_window(&mut self) -> usize {
+        let mut window_len = 0;
+        while window_len < EVICTION_WINDOW
+            && let Some(candidate) = self.0.get(window_len)
+        {
+            if candidate.is_evictable() {
+                window_len += 1;
+            } else {
+                self.0.remove(window_len);
+            }
+        }
+        window_len
+    }
+
+    /// Aborts the task of an unidentified peer. Returns false if there is none.
+    ///
+    /// The choice falls on the oldest connection of the address that has the most connections in
+    /// the window. A host that keeps opening connections thus evicts its own, and other hosts have
+    /// time to authenticate.
+    fn evict(&mut self) -> bool {
+        let window_len = self.refresh_window();
+        let connections_from = |peer: IpAddr| {
+            let window = self.0.range(..window_len);
+            window.filter(|candidate| candidate.peer == peer).count()
+        };
+        let index = (0..window_len).min_by_key(|i| Reverse(connections_from(self.0[*i].peer)));
+
+        let Some(candidate) = index.and_then(|index| self.0.remove(index)) else {
+            return false;
+        };
+        candidate.task.abort();
+        true
+    }
+}
 
 /// A slot that permits one connection. The connection's task must hold the slot as long as the
 /// socket is open.
@@ -59,24 +134,27 @@ impl fmt::Display for ConnectionLimit {
 }
 
 impl ConnectionTaskSet {
-    /// Creates an empty set for at most `limit` client connections. The effective limit is lower if
-    /// the process has too few file descriptors.
-    pub fn for_clients(limit: usize) -> Self {
-        Self {
-            tasks: JoinSet::new(),
-            max_connections: limit,
-            is_for_clients: true,
-            unidentified_peer_tasks: VecDeque::new(),
-            has_replaced_task: false,
-        }
+    /// Creates an empty set for at most `limit` client connections, and adds it to `ports`. The
+    /// effective limit is lower if the process has too few file descriptors.
+    pub fn for_clients(limit: usize, ports: &ClientPorts) -> Self {
+        let set = Self::new(limit, Some(ports.clone()));
+        ports.0.lock().push(Arc::downgrade(&set.eviction_queue));
+        set
     }
 
     /// Creates an empty set for at most `limit` connections from other servers. These connections
     /// use the reserved file descriptors, which clients cannot use up.
     pub fn for_servers(limit: usize) -> Self {
+        Self::new(descriptors::reserved_connections(limit), None)
+    }
+
+    fn new(max_connections: usize, client_ports: Option<ClientPorts>) -> Self {
         Self {
-            is_for_clients: false,
-            ..Self::for_clients(descriptors::reserved_connections(limit))
+            tasks: JoinSet::new(),
+            max_connections,
+            client_ports,
+            eviction_queue: Arc::default(),
+            has_replaced_task: false,
         }
     }
 
@@ -87,12 +165,15 @@ impl ConnectionTaskSet {
     /// Returns the limit that was reached, if no existing connection can be closed to make room.
     pub fn make_room(&mut self) -> Result<ConnectionSlot, ConnectionLimit> {
         let is_port_full = self.tasks.len() >= self.max_connections;
-        if is_port_full && !self.replace_unidentified() {
-            return Err(ConnectionLimit::Port);
+        if is_port_full {
+            if !self.eviction_queue.lock().evict() {
+                return Err(ConnectionLimit::Port);
+            }
+            self.has_replaced_task = true;
         }
-        if !self.is_for_clients {
+        let Some(client_ports) = &self.client_ports else {
             return Ok(ConnectionSlot { _permit: None });
-        }
+        };
 
         // If no permit is free, borrow one from the reserve in two cases:
         // - The port has only a few connections.
@@ -101,7 +182,9 @@ impl ConnectionTaskSet {
         let mut permit = ClientPermit::acquire();
         if permit.is_none() {
             let is_guaranteed = self.tasks.len() < GUARANTEED_CONNECTIONS;
-            if is_port_full || is_guaranteed || self.replace_unidentified() {
+            let has_evicted = is_port_full || (!is_guaranteed && client_ports.evict());
+            self.has_replaced_task |= has_evicted;
+            if is_guaranteed || has_evicted {
                 permit = ClientPermit::acquire_from_reserve();
             }
         }
@@ -111,31 +194,25 @@ impl ConnectionTaskSet {
         }
     }
 
-    /// Aborts the oldest task of an unidentified peer. Returns false if there is none.
-    fn replace_unidentified(&mut self) -> bool {
-        while let Some(entry) = self.unidentified_peer_tasks.pop_front() {
-            if is_replaceable(&entry) {
-                entry.0.abort();
-                self.has_replaced_task = true;
-                return true;
-            }
-        }
-        false
-    }
-
     /// Spawns the task of a new connection. The task must own the slot from [`Self::make_room`].
     pub fn spawn(
         &mut self,
+        peer: IpAddr,
         is_identified: impl Fn() -> bool + Send + 'static,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        // Prune the queue once most of its entries belong to tasks that have ended.
-        if self.unidentified_peer_tasks.len() > 2 * self.tasks.len() {
-            self.unidentified_peer_tasks.retain(is_replaceable);
-        }
         let task = runtime::task::spawn_in(&mut self.tasks, task);
-        self.unidentified_peer_tasks
-            .push_back((task, Box::new(is_identified)));
+
+        // Prune the queue once most of its entries belong to tasks that have ended.
+        let candidates = &mut self.eviction_queue.lock().0;
+        if candidates.len() > 2 * self.tasks.len() {
+            candidates.retain(EvictionCandidate::is_evictable);
+        }
+        candidates.push_back(EvictionCandidate {
+            task,
+            peer,
+            is_identified: Box::new(is_identified),
+        });
     }
 
     /// If a task was aborted to make room, gives that task a chance to close its socket. Call this
@@ -157,6 +234,55 @@ impl ConnectionTaskSet {
     }
 }
 
-fn is_replaceable((task, is_identified): &(AbortHandle, IsPeerIdentifiedFn)) -> bool {
-    !task.is_finished() && !is_identified()
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Opens a connection from `10.0.0.host` whose peer never identifies itself. The returned
+    /// sender is closed once the connection has been evicted.
+    async fn connect(set: &mut ConnectionTaskSet, host: u8) -> oneshot::Sender<()> {
+        let slot = set.make_room().unwrap();
+        if std::mem::take(&mut set.has_replaced_task) {
+            set.join_next().await;
+        }
+
+        let (sender, receiver) = oneshot::channel();
+        let task = async move {
+            let _slot = slot;
+            let _ = receiver.await;
+        };
+        set.spawn([10, 0, 0, host].into(), || false, task);
+        sender
+    }
+
+    #[tokio::test]
+    async fn a_host_that_keeps_connecting_evicts_only_its_own_connections() {
+        let mut set = ConnectionTaskSet::for_clients(4, &ClientPorts::default());
+        let other_host = connect(&mut set, 1).await;
+        let mut connections = Vec::new();
+        for _ in 0..10 {
+            connections.push(connect(&mut set, 2).await);
+        }
+
+        assert!(!other_host.is_closed());
+        let evicted = connections.iter().take_while(|sender| sender.is_closed());
+        assert_eq!(evicted.count(), 7);
+    }
+
+    #[tokio::test]
+    async fn a_shortage_of_descriptors_evicts_from_the_port_with_most_unidentified_peers() {
+        let ports = ClientPorts::default();
+        let mut crowded_port = ConnectionTaskSet::for_clients(4, &ports);
+        let mut quiet_port = ConnectionTaskSet::for_clients(4, &ports);
+        let oldest = connect(&mut quiet_port, 1).await;
+        let first = connect(&mut crowded_port, 1).await;
+        let second = connect(&mut crowded_port, 1).await;
+
+        assert!(ports.evict());
+        crowded_port.join_next().await;
+        let closed = [oldest, first, second].map(|sender| sender.is_closed());
+        assert_eq!(closed, [false, true, false]);
+    }
 }

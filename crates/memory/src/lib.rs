@@ -15,13 +15,15 @@
 pub mod allocator;
 pub mod cgroup;
 mod connections;
+mod decoding;
 mod polls;
 mod pool;
 mod shared;
 
 use std::time::Duration;
 
-pub use connections::{ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
+pub use connections::{ClientPorts, ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
+pub use decoding::{DECODING_RETRY_DELAY, DecodeReservation};
 pub use polls::{LongPollReservation, SharedLongPollReservation};
 pub use pool::{MemoryPool, MemoryReservation};
 pub use shared::SendBufferInterner;
@@ -65,6 +67,14 @@ pub struct MemoryBudget {
     /// The pool for the filters and other request data that long polls retain. This pool comes on
     /// top of the budget, and its size is 1/4 of the budget.
     pub long_polls: MemoryPool,
+    /// The pool for JSON bodies while a connection's task decodes and serves them. This pool comes
+    /// on top of the budget, and its size is 1/8 of the budget.
+    pub decoding: MemoryPool,
+    /// The pool for the decoded form of requests that may wait, such as gRPC calls. This pool comes
+    /// on top of the budget, and its size is 1/4 of the budget.
+    pub decoded_requests: MemoryPool,
+    /// The ports whose clients share this budget, and the file descriptors of the process.
+    pub client_ports: ClientPorts,
 }
 
 impl MemoryBudget {
@@ -77,6 +87,9 @@ impl MemoryBudget {
             pre_admission_requests: eighths(1),
             request_overflow: eighths(1),
             long_polls: eighths(2),
+            decoding: eighths(1),
+            decoded_requests: eighths(2),
+            client_ports: ClientPorts::default(),
         }
     }
 
@@ -94,13 +107,15 @@ impl MemoryBudget {
     }
 
     /// Returns each pool with the name that it has in the metrics.
-    pub fn pools(&self) -> [(&'static str, &MemoryPool); 5] {
+    pub fn pools(&self) -> [(&'static str, &MemoryPool); 7] {
         [
             ("requests", &self.requests),
             ("responses", &self.responses),
             ("unadmitted", &self.pre_admission_requests),
             ("reserve", &self.request_overflow),
             ("polls", &self.long_polls),
+            ("decoding", &self.decoding),
+            ("decoded", &self.decoded_requests),
         ]
     }
 
@@ -114,6 +129,8 @@ impl MemoryBudget {
             &self.responses,
             &self.pre_admission_requests,
             &self.request_overflow,
+            &self.decoding,
+            &self.decoded_requests,
         ];
         pools.iter().all(|pool| pool.used() <= pool.limit() / 8)
             && pools.map(MemoryPool::take_was_busy).contains(&true)
@@ -168,6 +185,8 @@ mod tests {
                 .iter()
                 .sum::<usize>()
                 - budget.long_polls.limit()
+                - budget.decoding.limit()
+                - budget.decoded_requests.limit()
         };
         assert_eq!(
             [32 << 20, 256 << 20, 4 << 30].map(total),

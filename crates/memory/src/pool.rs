@@ -74,6 +74,10 @@ impl MemoryPool {
         self.0.wait_count.load(Relaxed)
     }
 
+    pub(crate) fn count_wait(&self) {
+        self.0.wait_count.fetch_add(1, Relaxed);
+    }
+
     /// Number of calls of [`MemoryPool::count_eviction`].
     pub fn evictions(&self) -> u64 {
         self.0.eviction_count.load(Relaxed)
@@ -144,7 +148,7 @@ impl MemoryPool {
             return reservation;
         }
 
-        self.0.wait_count.fetch_add(1, Relaxed);
+        self.count_wait();
         self.0.waiter_count.fetch_add(1, SeqCst);
         let _waiter_guard = WaiterCountGuard(&self.0.waiter_count);
         let _turn = self.0.waiter_queue.lock().await;

@@ -7,10 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io::Read;
 use std::ops::{Deref, DerefMut};
 
-use serde::de::{DeserializeOwned, MapAccess, Visitor};
+use serde::de::{MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -214,6 +213,9 @@ impl MessageQueue {
     }
 }
 
+/// The limit on the estimated memory for decoding one key of a [`MessageQueueMap`], in bytes.
+const MAX_QUEUE_KEY_MEMORY: usize = 64 << 10;
+
 /// A map with message queues as keys. In JSON, each key is either an object or a string that
 /// contains the object's JSON text. See [`json::MessageQueueJsonKeyStyle`].
 #[derive(Clone, Debug, PartialEq)]
@@ -278,8 +280,8 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
                 let mut entries = BTreeMap::new();
                 while let Some(key) = map.next_key::<String>()? {
-                    let queue =
-                        json::from_request(key.as_bytes()).map_err(serde::de::Error::custom)?;
+                    let queue = json::from_slice_within(key.as_bytes(), MAX_QUEUE_KEY_MEMORY)
+                        .map_err(serde::de::Error::custom)?;
                     entries.insert(queue, map.next_value()?);
                 }
                 Ok(MessageQueueMap(entries))
@@ -584,144 +586,6 @@ pub struct RegisterBrokerBody {
     pub filter_server_list: Vec<String>,
     /// The broker's topics and their data version.
     pub topic_config_serialize_wrapper: TopicConfigSerializeWrapper,
-}
-
-/// The maximum size of a registration body after decompression, in bytes. It is enough for about
-/// 400,000 topics.
-const MAX_INFLATED_REGISTRATION: usize = 32 * 1024 * 1024;
-
-/// The first broker version whose registration body is a [`RegisterBrokerBody`]. Older brokers send
-/// only a `TopicConfigSerializeWrapper`.
-const VERSION_REGISTER_BODY: i32 = 37;
-
-/// The first broker version whose compressed registration body ends with the mappings of static
-/// topics.
-const VERSION_STATIC_MAPPINGS: i32 = 413;
-
-impl RegisterBrokerBody {
-    /// Decodes the body of a broker registration. Very old brokers always send only the topic
-    /// table, as JSON. Other brokers send JSON or, if `compressed` is true, a binary form that is
-    /// compressed with zlib. `version` is the sender's version from the request header.
-    ///
-    /// # Errors
-    ///
-    /// If the body cannot be inflated or parsed.
-    pub fn decode(body: &[u8], compressed: bool, version: i32) -> Result<Self, json::JsonError> {
-        if version < VERSION_REGISTER_BODY {
-            return Ok(Self {
-                filter_server_list: Vec::new(),
-                topic_config_serialize_wrapper: json::from_slice(body)?,
-            });
-        }
-        if !compressed {
-            return json::from_slice(body);
-        }
-
-        // Inflate one byte more than the limit, to detect a body that exceeds it.
-        let mut inflated = Vec::new();
-        flate2::read::ZlibDecoder::new(body)
-            .take(MAX_INFLATED_REGISTRATION as u64 + 1)
-            .read_to_end(&mut inflated)
-            .map_err(|error| {
-                json::JsonError::Body(format!("registration cannot be inflated: {error}"))
-            })?;
-        if inflated.len() > MAX_INFLATED_REGISTRATION {
-            return Err(json::JsonError::Body(format!(
-                "a registration may have {MAX_INFLATED_REGISTRATION} bytes after decompression: set enableSplitRegistration=true"
-            )));
-        }
-        Self::decode_binary(&inflated, version)
-    }
-
-    /// Decodes the body of a compressed registration after decompression. `version` is the version
-    /// of the broker that sent it.
-    ///
-    /// In this format, a number is a big-endian `i32`. A *part* is a number that gives a length,
-    /// followed by that many bytes. The body has these sections:
-    ///
-    /// 1. The data version, as one JSON part.
-    /// 2. The number of topics, and one text part for each topic.
-    /// 3. The filter servers, as one JSON part.
-    /// 4. From newer brokers only: the number of static topics, and one JSON part with the queue
-    ///    mapping of each static topic.
-    fn decode_binary(mut bytes: &[u8], version: i32) -> Result<Self, json::JsonError> {
-        fn read_int(bytes: &mut &[u8]) -> Option<usize> {
-            let (value, rest) = bytes.split_first_chunk()?;
-            *bytes = rest;
-            usize::try_from(i32::from_be_bytes(*value)).ok()
-        }
-
-        fn read_part<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-            let length = read_int(bytes)?;
-            let (part, rest) = bytes.split_at_checked(length)?;
-            *bytes = rest;
-            Some(part)
-        }
-
-        fn read_json<T: DeserializeOwned + Default>(
-            bytes: &mut &[u8],
-        ) -> Result<T, json::JsonError> {
-            match read_part(bytes).ok_or_else(truncated_error)? {
-                b"" => Ok(T::default()),
-                text => json::from_slice(text),
-            }
-        }
-
-        fn truncated_error() -> json::JsonError {
-            json::JsonError::Body("registration is cut short".to_owned())
-        }
-
-        let mut wrapper = TopicConfigSerializeWrapper {
-            data_version: read_json(&mut bytes)?,
-            ..Default::default()
-        };
-
-        for _ in 0..read_int(&mut bytes).ok_or_else(truncated_error)? {
-            let text = String::from_utf8_lossy(read_part(&mut bytes).ok_or_else(truncated_error)?)
-                .into_owned();
-            let topic = TopicConfig::from_registration(&text)
-                .ok_or_else(|| json::JsonError::Body(format!("unusable topic entry {text:?}")))?;
-            wrapper
-                .topic_config_table
-                .insert(topic.topic_name.clone(), topic);
-        }
-
-        let filter_server_list = read_json(&mut bytes)?;
-        if version >= VERSION_STATIC_MAPPINGS && !bytes.is_empty() {
-            let mut mappings = BTreeMap::new();
-            for _ in 0..read_int(&mut bytes).ok_or_else(truncated_error)? {
-                let mapping: TopicQueueMappingInfo = read_json(&mut bytes)?;
-                mappings.insert(mapping.topic.clone(), mapping);
-            }
-            wrapper.topic_queue_mapping_info_map = Some(mappings);
-        }
-
-        Ok(Self {
-            filter_server_list,
-            topic_config_serialize_wrapper: wrapper,
-        })
-    }
-}
-
-impl TopicConfig {
-    /// Parses the text form `name readQueues writeQueues perm filterType[ attributesJson]`.
-    fn from_registration(text: &str) -> Option<Self> {
-        let mut parts = text.splitn(6, ' ');
-        Some(Self {
-            topic_name: parts.next()?.to_owned(),
-            read_queue_nums: parts.next()?.parse().ok()?,
-            write_queue_nums: parts.next()?.parse().ok()?,
-            perm: parts.next()?.parse().ok()?,
-            topic_filter_type: TopicFilterType::from_name(parts.next()?),
-            attributes: match parts.next() {
-                // Routes do not need a topic's attributes. So ignore unreadable attributes instead
-                // of failing the registration (upstream `TopicConfig.decode`).
-                Some(attributes) => json::from_slice(attributes.as_bytes()).unwrap_or_default(),
-                None => BTreeMap::new(),
-            },
-            ..Self::default()
-        })
-    }
 }
 
 bodies! {

@@ -14,6 +14,23 @@ use super::frame::{
 };
 use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
+/// The maximum number of entries of a list in an ext field.
+pub const MAX_LIST_ENTRIES: usize = 10_000;
+
+/// The ext fields of requests that hold a list, each with the separator of its entries.
+const LIST_FIELDS: [(&str, char); 9] = [
+    ("topicList", ';'),
+    ("filterGroups", ','),
+    ("topicPerms", ','),
+    ("groupPerms", ','),
+    ("whiteRemoteAddress", ','),
+    ("globalWhiteAddrs", ','),
+    ("attributes", ','),
+    // The attribute `order.queues` is a list within the list of attributes.
+    ("attributes", ';'),
+    ("brokerControllerIdsToClean", ';'),
+];
+
 /// The parts of a request that its response must repeat.
 pub trait RequestCorrelationFields {
     /// The id that identifies the request within its connection. The response carries the same id.
@@ -245,6 +262,25 @@ impl RemotingCommand {
                 .iter()
                 .map(|(key, value)| (key.into(), value.into())),
         )
+    }
+
+    /// Checks the length of the lists in the ext fields. Call this before any of them is split,
+    /// because an entry takes many times its length in memory.
+    ///
+    /// # Errors
+    ///
+    /// If a list has more than [`MAX_LIST_ENTRIES`] entries.
+    pub fn check_list_fields(&self) -> Result<(), CustomHeaderError> {
+        for (field, separator) in LIST_FIELDS {
+            let list = self.ext(field).unwrap_or_default();
+            let mut entries = list.split_terminator(separator);
+            if entries.nth(MAX_LIST_ENTRIES).is_some() {
+                return Err(CustomHeaderError::Malformed(format!(
+                    "the custom field <{field}> may list at most {MAX_LIST_ENTRIES} entries"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Parses the body as JSON. The dialect that fastjson writes is accepted too.

@@ -70,7 +70,7 @@ fn decode_zstd(mut body: &[u8], limit: usize) -> Option<FrameDecoder> {
 }
 
 /// Reads at most `limit` bytes. The capacity of the result never exceeds `limit` either.
-fn read_up_to(mut decoder: impl Read, limit: usize) -> Option<Vec<u8>> {
+pub(crate) fn read_up_to(mut decoder: impl Read, limit: usize) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     while content.len() < limit {
         let room = content.len().max(FIRST_CAPACITY).min(limit - content.len());

@@ -95,7 +95,7 @@ fn parse_lenient_int(text: &[u8]) -> Option<i64> {
 ///
 /// The C++ client marks its batches with "1". Apache's broker reads that as false, and so delivers
 /// such a batch as a single message.
-pub(crate) fn parse_bool(text: &[u8]) -> bool {
+pub fn parse_bool(text: &[u8]) -> bool {
     text.eq_ignore_ascii_case(b"true") || text == b"1"
 }
 

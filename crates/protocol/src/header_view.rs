@@ -170,7 +170,8 @@ impl<'a> RemotingHeaderView<'a> {
             Err(error) if serialize_type == SerializeType::Json => error,
             result => return result,
         };
-        let parsed_header: SlowPathJsonHeader = json::from_request(header).map_err(|_| error)?;
+        let parsed_header: SlowPathJsonHeader =
+            json::from_slice_within(header, json::MAX_HEADER_MEMORY).map_err(|_| error)?;
         *strict_json = json::to_vec(&parsed_header, json::MessageQueueJsonKeyStyle::Escaped);
         Self::parse(serialize_type, strict_json)
     }

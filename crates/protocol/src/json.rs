@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Number, Value};
 
-use self::memory::MemoryAllowance;
+pub(crate) use self::memory::MemoryAllowance;
 use super::LanguageCode;
 
 mod memory;
@@ -25,9 +25,18 @@ mod typed;
 /// levels than this limit.
 const MAX_DEPTH: usize = 64;
 
-/// The memory, in bytes, that decoding one request may take. This is enough for a list of 10,000
-/// topics or subscriptions.
+/// The limit on the estimated memory for decoding one request, in bytes. This is enough for a list
+/// of 10,000 topics or subscriptions.
 pub const MAX_REQUEST_MEMORY: usize = 40 << 20;
+/// The memory, in bytes, that decoding one request really takes at most.
+pub const MAX_DECODING_BYTES: usize = memory::peak_of(MAX_REQUEST_MEMORY);
+/// The limit on the estimated memory for JSON in a header, in bytes. It is low because a header is
+/// decoded before its sender is authenticated, and is not charged to the memory budget.
+pub const MAX_HEADER_MEMORY: usize = 1 << 20;
+
+/// The length of the longest text that changes the cost of a document: `null` or `$ref`, with each
+/// character written as an escape sequence.
+const MAX_KEYWORD_BYTES: usize = 24;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -79,14 +88,74 @@ impl MessageQueueJsonKeyStyle {
     }
 }
 
-/// Parses the body or a header field of a request. `typed.rs` lists the accepted conversions.
+/// Parses the body of a request. `typed.rs` lists the accepted conversions.
 ///
 /// # Errors
 ///
 /// If the JSON is malformed, does not have the shape of `T`, or needs more than
 /// [`MAX_REQUEST_MEMORY`].
 pub fn from_request<T: DeserializeOwned>(text: &[u8]) -> Result<T, JsonError> {
-    Ok(typed::read(&parse_request(text)?)?)
+    from_slice_within(text, MAX_REQUEST_MEMORY)
+}
+
+/// Like [`from_request`], but with a limit of `max_bytes` on the estimated memory.
+///
+/// # Errors
+///
+/// If the JSON is malformed, does not have the shape of `T`, or needs more than `max_bytes`.
+pub fn from_slice_within<T: DeserializeOwned>(
+    text: &[u8],
+    max_bytes: usize,
+) -> Result<T, JsonError> {
+    from_slice_charged(text, &mut MemoryAllowance::new(max_bytes))
+}
+
+/// Like [`from_request`], for one of several documents that share `allowance`.
+pub(crate) fn from_slice_charged<T: DeserializeOwned>(
+    text: &[u8],
+    allowance: &mut MemoryAllowance,
+) -> Result<T, JsonError> {
+    let value = FastjsonParser::new(text, allowance).document()?;
+    Ok(typed::read(&value)?)
+}
+
+/// Like [`from_request`], for a document with a table that is too large for a tree of values.
+///
+/// The table is the first object whose key is `table_key`. It is left out of the result. Instead,
+/// each of its members is passed to `keep_row`, which returns the bytes of memory that it keeps.
+/// References within the table, and references to its rows, are not resolved.
+pub(crate) fn from_request_with_table<T: DeserializeOwned, Row: DeserializeOwned>(
+    text: &[u8],
+    table_key: &'static str,
+    mut keep_row: impl FnMut(String, Row) -> usize,
+) -> Result<T, JsonError> {
+    let mut allowance = MemoryAllowance::new(MAX_REQUEST_MEMORY);
+    let mut read_row = |name: String, row: &Value| Ok(keep_row(name, typed::read(row)?));
+
+    let mut parser = FastjsonParser::new(text, &mut allowance);
+    parser.streamed_table = Some(StreamedTable {
+        key: table_key,
+        read_row: &mut read_row,
+    });
+    Ok(typed::read(&parser.document()?)?)
+}
+
+/// Returns the memory, in bytes, that [`from_request`] takes at most for `text`. The result never
+/// exceeds [`MAX_DECODING_BYTES`]. This function itself needs almost no memory, so a server can
+/// call it to reserve memory before it decodes.
+pub fn decoding_bytes(text: &[u8]) -> usize {
+    let mut allowance = MemoryAllowance::new(MAX_REQUEST_MEMORY);
+    let mut parser = FastjsonParser::new(text, &mut allowance);
+    parser.is_dry_run = true;
+
+    // After an error, the allowance has the cost of everything that is decoded before that error.
+    let is_valid = parser.value(0).is_ok();
+    let estimated_bytes = if is_valid && parser.has_references {
+        allowance.max_bytes_with_references()
+    } else {
+        allowance.used_bytes()
+    };
+    memory::peak_of(estimated_bytes.min(MAX_REQUEST_MEMORY))
 }
 
 /// Like [`parse`], but for the body of a request.
@@ -127,30 +196,7 @@ pub fn parse(text: &[u8]) -> Result<Value, JsonError> {
 
 /// Parses `text`, and fails as soon as the decoded values would take more than `max_bytes`.
 fn parse_within(text: &[u8], max_bytes: usize) -> Result<Value, JsonError> {
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
-    let mut parser = FastjsonParser {
-        text,
-        position: 0,
-        allowance: MemoryAllowance::new(max_bytes),
-        has_references: false,
-        is_inside_object_key: false,
-    };
-
-    let mut value = parser.value(0)?;
-    parser.skip_whitespace();
-    if parser.position != text.len() {
-        return Err(parser.error("end of text"));
-    }
-
-    if parser.has_references {
-        // All targets are copied before any reference is replaced, so that every path refers to the
-        // document as it was written.
-        let mut allowance = parser.allowance.for_references();
-        let mut targets = Vec::new();
-        copy_targets(&value, &value, &mut allowance, &mut targets)?;
-        replace_references(&mut value, &mut targets.into_iter());
-    }
-    Ok(value)
+    FastjsonParser::new(text, &mut MemoryAllowance::new(max_bytes)).document()
 }
 
 /// Writes compact JSON. Integer keys are quoted. Message queues that are used as map keys are
@@ -301,17 +347,61 @@ fn lookup<'v>(root: &'v Value, path: &str) -> Option<&'v Value> {
     Some(value)
 }
 
+/// An object whose members are handed over one by one, instead of being added to the tree.
+struct StreamedTable<'a> {
+    key: &'static str,
+    /// Takes a member, and returns the bytes of memory that stay in use for it.
+    read_row: &'a mut dyn FnMut(String, &Value) -> Result<usize, JsonError>,
+}
+
 struct FastjsonParser<'a> {
     text: &'a [u8],
     position: usize,
     /// Each value is charged to this allowance before it is built.
-    allowance: MemoryAllowance,
+    allowance: &'a mut MemoryAllowance,
+    /// Whether values are only charged. Objects and arrays then stay empty, and long texts are
+    /// replaced by a placeholder.
+    is_dry_run: bool,
+    streamed_table: Option<StreamedTable<'a>>,
     has_references: bool,
     /// Whether the parser is inside an object that is used as a key.
     is_inside_object_key: bool,
 }
 
-impl FastjsonParser<'_> {
+impl<'a> FastjsonParser<'a> {
+    fn new(text: &'a [u8], allowance: &'a mut MemoryAllowance) -> Self {
+        Self {
+            text: text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text),
+            position: 0,
+            allowance,
+            is_dry_run: false,
+            streamed_table: None,
+            has_references: false,
+            is_inside_object_key: false,
+        }
+    }
+
+    /// Parses the whole text as one value, and resolves its references.
+    fn document(mut self) -> Result<Value, JsonError> {
+        let mut value = self.value(0)?;
+        self.skip_whitespace();
+        if self.position != self.text.len() {
+            return Err(self.error("end of text"));
+        }
+
+        if self.has_references {
+            // All targets are copied before any reference is replaced, so that every path refers to
+            // the document as it was written.
+            let mut allowance = self.allowance.for_references();
+            let mut targets = Vec::new();
+            copy_targets(&value, &value, &mut allowance, &mut targets)?;
+            let copied_bytes = allowance.used_bytes() - self.allowance.used_bytes();
+            self.allowance.charge(copied_bytes)?;
+            replace_references(&mut value, &mut targets.into_iter());
+        }
+        Ok(value)
+    }
+
     fn error(&self, expected: &'static str) -> JsonError {
         JsonError::Syntax {
             at: self.position,
@@ -398,26 +488,63 @@ impl FastjsonParser<'_> {
 
         let mut members = Map::new();
         while !self.consume_close(b'}') {
-            let key = match self.peek() {
-                Some(b'"' | b'\'') => self.string()?,
-                Some(b'{') => self.object_key(depth + 1)?,
-                _ => self.bare_key()?,
-            };
-
-            self.skip_whitespace();
-            if self.peek() != Some(b':') {
-                return Err(self.error("a colon"));
-            }
-            self.position += 1;
-
-            let value = self.value(depth + 1)?;
-            self.has_references |= key == "$ref";
-            if !value.is_null() {
-                members.insert(key, value);
+            let key = self.key_and_colon(depth + 1)?;
+            if let Some(table) = self.take_streamed_table(&key) {
+                self.stream_rows(depth + 1, table)?;
+            } else {
+                let value = self.value(depth + 1)?;
+                self.has_references |= key == "$ref";
+                if !value.is_null() && !self.is_dry_run {
+                    members.insert(key, value);
+                }
             }
             self.expect_separator(b'}', "a comma or the end of an object")?;
         }
         Ok(Value::Object(members))
+    }
+
+    /// Reads the key of a member, and advances to the member's value.
+    fn key_and_colon(&mut self, depth: usize) -> Result<String, JsonError> {
+        let key = match self.peek() {
+            Some(b'"' | b'\'') => self.string()?,
+            Some(b'{') => self.object_key(depth)?,
+            _ => self.bare_key()?,
+        };
+
+        self.skip_whitespace();
+        if self.peek() != Some(b':') {
+            return Err(self.error("a colon"));
+        }
+        self.position += 1;
+        self.skip_whitespace();
+        Ok(key)
+    }
+
+    /// Returns the streamed table if it is the next value. `key` is the key of that value.
+    fn take_streamed_table(&mut self, key: &str) -> Option<StreamedTable<'a>> {
+        let is_object = self.peek() == Some(b'{');
+        self.streamed_table
+            .take_if(|table| is_object && table.key == key)
+    }
+
+    /// Reads an object, and passes each of its members to `table`.
+    fn stream_rows(&mut self, depth: usize, table: StreamedTable<'_>) -> Result<(), JsonError> {
+        self.enter(depth)?;
+        while !self.consume_close(b'}') {
+            let used_before_row = self.allowance.used_bytes();
+            let name = self.key_and_colon(depth + 1)?;
+            let row = self.value(depth + 1)?;
+            let kept_bytes = if row.is_null() {
+                0
+            } else {
+                (table.read_row)(name, &row)?
+            };
+
+            self.allowance.release_to(used_before_row);
+            self.allowance.charge(kept_bytes)?;
+            self.expect_separator(b'}', "a comma or the end of an object")?;
+        }
+        Ok(())
     }
 
     /// Reads an object that is used as a key, and returns its JSON text. The object must not itself
@@ -441,7 +568,9 @@ impl FastjsonParser<'_> {
         while !self.consume_close(b']') {
             let item = self.value(depth + 1)?;
             self.allowance.charge(memory::of_slot(&item))?;
-            items.push(item);
+            if !self.is_dry_run {
+                items.push(item);
+            }
             self.expect_separator(b']', "a comma or the end of an array")?;
         }
         Ok(Value::Array(items))
@@ -460,8 +589,8 @@ impl FastjsonParser<'_> {
         }
 
         let key = &self.text[start..self.position];
-        self.allowance.charge(memory::of_text(key))?;
-        Ok(String::from_utf8_lossy(key).into_owned())
+        let has_escapes = false;
+        self.copy_text(key, has_escapes)
     }
 
     fn literal(&mut self) -> Result<Value, JsonError> {
@@ -508,9 +637,17 @@ impl FastjsonParser<'_> {
 
         let bytes = &self.text[start..self.position];
         self.position += 1;
-        self.allowance.charge(memory::of_text(bytes))?;
+        self.copy_text(bytes, escaped)
+    }
 
-        let raw = super::text::EscapedHeaderText::new(bytes, escaped);
+    /// Charges a key or string, and converts it to text.
+    fn copy_text(&mut self, bytes: &[u8], has_escapes: bool) -> Result<String, JsonError> {
+        self.allowance.charge(memory::of_text(bytes))?;
+        if self.is_dry_run && bytes.len() > MAX_KEYWORD_BYTES {
+            return Ok("-".to_owned());
+        }
+
+        let raw = super::text::EscapedHeaderText::new(bytes, has_escapes);
         Ok(raw.to_cow().into_owned())
     }
 }

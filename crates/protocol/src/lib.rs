@@ -31,6 +31,7 @@ pub mod namespace;
 pub mod placement;
 pub mod pull;
 pub mod quota;
+mod registration;
 pub mod request_code;
 pub mod response_code;
 pub mod static_topic;

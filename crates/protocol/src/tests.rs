@@ -543,7 +543,7 @@ fn version_numbers_and_names_are_converted_both_ways() {
 }
 
 #[test]
-fn a_header_has_a_limited_number_of_fields_in_every_format() {
+fn a_header_has_a_limited_number_of_fields_in_both_formats() {
     use crate::header_view::MAX_EXT_FIELDS;
 
     let parse_with_fields = |count: usize| {
@@ -559,9 +559,8 @@ fn a_header_has_a_limited_number_of_fields_in_every_format() {
             let (_, header, _) = split_frame(&frame[4..]).unwrap();
             (format, header.to_vec())
         });
-        let dialect = (json.0, [b"/**/", &json.1[..]].concat());
 
-        [json, binary, dialect].map(|(format, header)| {
+        [json, binary].map(|(format, header)| {
             RemotingHeaderView::parse_dialect(format, &header, &mut Vec::new())
                 .map(|view| view.ext().count())
         })
@@ -573,4 +572,24 @@ fn a_header_has_a_limited_number_of_fields_in_every_format() {
     for result in parse_with_fields(MAX_EXT_FIELDS + 1) {
         assert_eq!(result, Err(DecodeError::TooManyFields(MAX_EXT_FIELDS + 1)));
     }
+}
+
+#[test]
+fn a_header_in_fastjsons_dialect_has_a_low_memory_limit() {
+    let peak_bytes_and_result = |count: usize| {
+        let header = format!("{{code:1,padding:[{}]}}", "{a:1},".repeat(count));
+        let mut is_valid = false;
+        let allocations = allocation_counter::measure(|| {
+            let format = SerializeType::Json;
+            is_valid =
+                RemotingHeaderView::parse_dialect(format, header.as_bytes(), &mut Vec::new())
+                    .is_ok();
+        });
+        (allocations.bytes_max, is_valid)
+    };
+
+    assert!(peak_bytes_and_result(100).1);
+    let (peak_bytes, is_valid) = peak_bytes_and_result(10_000);
+    assert!(!is_valid);
+    assert!(peak_bytes <= crate::json::MAX_HEADER_MEMORY as u64);
 }

@@ -245,6 +245,8 @@ pub struct Connection {
     /// request is not deferred, the delay in microseconds after a call of
     /// [`Connection::defer_request`], or [`RESUMED`]. Only the connection's task uses this field.
     request_deferral_us: AtomicU64,
+    /// The signal from the last call of [`Connection::defer_request_until`].
+    resume_signal: Mutex<Option<oneshot::Receiver<()>>>,
     next_opaque: AtomicI32,
     pending_responses: Mutex<HashMap<i32, oneshot::Sender<RemotingCommand>>>,
     /// The credentials that sign the requests sent on this connection.
@@ -253,7 +255,16 @@ pub struct Connection {
     is_peer_identified: AtomicBool,
     namespace: OnceLock<Namespace>,
     /// See [`Connection::restrict_first_request`].
-    first_request_filter: OnceLock<fn(i32) -> bool>,
+    first_request_filter: OnceLock<FirstRequestFilter>,
+}
+
+/// The condition on which a connection may use a slot that is reserved for other servers.
+#[derive(Clone, Copy)]
+pub(crate) struct FirstRequestFilter {
+    /// Whether the connection may begin with a request that has this code.
+    pub(crate) is_admitted: fn(i32) -> bool,
+    /// The limit because of which the connection did not get an ordinary slot.
+    pub(crate) limit: ConnectionLimit,
 }
 
 /// The right to queue the next large response of a connection. Drop it once the response is queued.
@@ -295,6 +306,7 @@ impl Connection {
             outbox: Mutex::new(ConnectionOutbox::new(&config.memory.responses)),
             in_flight_request_bytes: AtomicUsize::new(0),
             request_deferral_us: AtomicU64::new(0),
+            resume_signal: Mutex::default(),
             next_opaque: AtomicI32::new(0),
             pending_responses: Mutex::default(),
             credentials,
@@ -314,8 +326,13 @@ impl Connection {
 
     /// Sets a filter for the first request of the connection. If `filter` rejects the code of that
     /// request, the connection is closed.
-    pub(crate) fn restrict_first_request(&self, filter: fn(i32) -> bool) {
+    pub(crate) fn restrict_first_request(&self, filter: FirstRequestFilter) {
         self.first_request_filter.get_or_init(|| filter);
+    }
+
+    /// Whether the connection occupies one of the few slots that are reserved for other servers.
+    pub fn uses_reserved_slot(&self) -> bool {
+        self.first_request_filter.get().is_some()
     }
 
     pub(crate) fn set_peer_certified(&self, certified: bool) {
@@ -334,8 +351,9 @@ impl Connection {
         self.is_peer_identified.store(true, Ordering::Relaxed);
     }
 
+    /// Whether the connection is safe from being closed to make room for a new connection.
     #[inline]
-    pub(crate) fn is_identified(&self) -> bool {
+    pub fn is_identified(&self) -> bool {
         self.is_peer_identified.load(Ordering::Relaxed)
     }
 
@@ -462,6 +480,19 @@ impl Connection {
         let delay_us = delay.as_micros().clamp(1, u128::from(RESUMED - 1));
         self.request_deferral_us
             .store(delay_us as u64, Ordering::Relaxed);
+        *self.resume_signal.lock() = None;
+    }
+
+    /// Like [`Connection::defer_request`], but the delay ends early when the sender of `signal`
+    /// sends or is dropped.
+    pub fn defer_request_until(&self, signal: oneshot::Receiver<()>, max_delay: Duration) {
+        self.defer_request(max_delay);
+        *self.resume_signal.lock() = Some(signal);
+    }
+
+    /// Takes the signal that [`Connection::defer_request_until`] has set.
+    pub fn take_resume_signal(&self) -> Option<oneshot::Receiver<()>> {
+        self.resume_signal.lock().take()
     }
 
     /// Whether the request that the service is handling was deferred earlier.
@@ -779,6 +810,8 @@ enum WakeEvent {
     /// The read buffer has grown to fit a long frame.
     Grown,
     Timer,
+    /// The signal for which a deferred request waits has arrived.
+    Resumed,
     Shutdown,
     Failed(std::io::Error),
     EndOfStream,
@@ -839,6 +872,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         are_first_bytes_checked: false,
         has_undispatched_frames: false,
         request_deferred_until: None,
+        resume_signal: None,
         service_timer: None,
         drain_deadline: None,
         registered_waker: None,
@@ -969,6 +1003,8 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     has_undispatched_frames: bool,
     /// When the deferred request is passed to the service again. See [`Connection::defer_request`].
     request_deferred_until: Option<Instant>,
+    /// The signal that ends the deferral early. See [`Connection::defer_request_until`].
+    resume_signal: Option<oneshot::Receiver<()>>,
     /// The last result of [`RemotingService::timer`].
     service_timer: Option<Instant>,
     /// During a shutdown, the time at which the task stops writing its remaining output. `None`
@@ -1035,7 +1071,10 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 }
                 // The next iteration collects the outbox, or reads into the grown buffer.
                 WakeEvent::Outbox | WakeEvent::Grown => {}
-                WakeEvent::Timer => {
+                event @ (WakeEvent::Timer | WakeEvent::Resumed) => {
+                    if matches!(event, WakeEvent::Resumed) {
+                        self.request_deferred_until = Some(Instant::now());
+                    }
                     if let Err(reason) = self.on_deadline(service_state) {
                         return reason;
                     }
@@ -1188,6 +1227,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
 
         self.request_deferred_until = None;
+        self.resume_signal = None;
         self.connection
             .request_deferral_us
             .store(RESUMED, Ordering::Relaxed);
@@ -1280,6 +1320,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
         if let Poll::Ready(event) = self.poll_timer_and_stop_signal(cx, timer, stop_signal) {
             return Poll::Ready(event);
+        }
+        if let Some(signal) = &mut self.resume_signal
+            && Pin::new(signal).poll(cx).is_ready()
+        {
+            self.resume_signal = None;
+            return Poll::Ready(WakeEvent::Resumed);
         }
 
         // Check the outbox last. A waker in the outbox tells other threads that this task is
@@ -1389,7 +1435,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         if self.input.bytes.first() == Some(&tls::HANDSHAKE) {
             return Err(ConnectionCloseReason::Tls);
         }
-        let Some(is_admitted) = self.connection.first_request_filter.get() else {
+        let Some(filter) = self.connection.first_request_filter.get() else {
             return Ok(true);
         };
 
@@ -1403,15 +1449,14 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let (format, header, _) = split_frame(frame).map_err(ConnectionCloseReason::Decode)?;
         let mut strict_json = Vec::new();
         let header = RemotingHeaderView::parse_dialect(format, header, &mut strict_json);
-        if header.is_ok_and(|header| is_admitted(header.code)) {
+        if header.is_ok_and(|header| (filter.is_admitted)(header.code)) {
             return Ok(true);
         }
 
-        // A connection has a first-request filter only if it was accepted after clients had used up
-        // their share of file descriptors. The real reason for this refusal is therefore the limit
-        // on open files, so log that limit.
+        // A connection has a first-request filter only if it was accepted after clients had reached
+        // a limit. That limit is the real reason for this refusal, so log it.
         let shared = &self.connection.shared;
-        shared.log_refusal(self.connection.peer, ConnectionLimit::OpenFiles);
+        shared.log_refusal(self.connection.peer, filter.limit);
         Err(ConnectionCloseReason::Closed)
     }
 
@@ -1447,7 +1492,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.end_batch(service_state);
             // If no authentication is required, a peer counts as identified as soon as it has sent
             // one complete frame.
-            if !self.config.requires_authentication {
+            if !self.config.requires_authentication
+                && self.service.may_keep_slot(self.connection, service_state)
+            {
                 self.connection.set_identified();
             }
             self.input.consume(consumed_bytes, self.request_pool());
@@ -1533,6 +1580,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // dispatched again after that delay.
         if let Some(delay) = self.connection.take_deferral() {
             self.request_deferred_until = Some(Instant::now() + delay);
+            self.resume_signal = self.connection.take_resume_signal();
             self.has_undispatched_frames = true;
             return Ok(FrameOutcome::Deferred);
         }

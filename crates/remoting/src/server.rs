@@ -11,8 +11,8 @@ use protocol::{RemotingCommand, response_code};
 use runtime::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::SharedConnectionState;
 pub use crate::connection::{Connection, RemotingRequestView, RemotingService, ServerConfig};
+use crate::connection::{FirstRequestFilter, SharedConnectionState};
 use crate::http;
 use crate::listen::canonical;
 use crate::tls::{MaybeTlsStream, RejectedTlsConnection};
@@ -39,10 +39,11 @@ pub async fn serve<S: RemotingService>(
     let config = Arc::new(config);
     let shared = Arc::new(SharedConnectionState::default());
 
-    // Clients may use only a share of the process's file descriptors. A few more connections are
-    // reserved for other servers, so that servers can still connect when clients have used up their
-    // share. `admit` chooses the set for each new connection.
-    let mut clients = ConnectionTaskSet::for_clients(config.max_connections);
+    // Clients are limited by `max_connections` and by their share of the process's file
+    // descriptors. A few more connections are reserved for other servers, so that servers can still
+    // connect when clients have reached a limit. `admit` chooses the set for each new connection.
+    let client_ports = &config.memory.client_ports;
+    let mut clients = ConnectionTaskSet::for_clients(config.max_connections, client_ports);
     let mut reserved_for_servers = ConnectionTaskSet::for_servers(MAX_RESERVED_CONNECTIONS);
 
     loop {
@@ -133,7 +134,7 @@ fn spawn_connection<S: RemotingService>(
             serve_tcp(stream, &connection, &config, &shared, &*service).await;
         }
     };
-    tasks.spawn(is_identified, config.event_loop.run(task));
+    tasks.spawn(peer.ip(), is_identified, config.event_loop.run(task));
 }
 
 /// The connection slot that was granted to a new connection, and the set of tasks to which that
@@ -144,14 +145,13 @@ struct Admission<'a> {
     /// The filter for the connection's first request. It is set only if the slot is reserved for
     /// other servers. The connection is then kept only if its first request shows that the peer is
     /// a server.
-    first_request_filter: Option<fn(i32) -> bool>,
+    first_request_filter: Option<FirstRequestFilter>,
 }
 
 /// Finds a slot for a new connection. If no slot is free, returns the limit that was reached.
 ///
-/// If clients have used up their share of file descriptors, the connection gets a slot that is
-/// reserved for other servers. The connection's first request must then show that the peer is a
-/// server.
+/// If clients have reached a limit, the connection gets a slot that is reserved for other servers.
+/// The connection's first request must then show that the peer is a server.
 fn admit<'a>(
     clients: &'a mut ConnectionTaskSet,
     reserved: &'a mut ConnectionTaskSet,
@@ -163,15 +163,15 @@ fn admit<'a>(
             slot,
             first_request_filter: None,
         }),
-        Err(ConnectionLimit::OpenFiles) if config.is_server_request.is_some() => {
-            let slot = reserved.make_room().or(Err(ConnectionLimit::OpenFiles))?;
+        Err(limit) => {
+            let is_admitted = config.is_server_request.ok_or(limit)?;
+            let slot = reserved.make_room().or(Err(limit))?;
             Ok(Admission {
                 tasks: reserved,
                 slot,
-                first_request_filter: config.is_server_request,
+                first_request_filter: Some(FirstRequestFilter { is_admitted, limit }),
             })
         }
-        Err(limit) => Err(limit),
     }
 }
 

@@ -24,8 +24,23 @@ impl Drop for ForbidBlockingGuard {
     }
 }
 
-/// Asserts that this thread may block. Call it before sleeping, syncing a file, or waiting for a
-/// sync.
+/// Wraps a future that serves requests, so that [`debug_assert_may_block`] fails while the future
+/// is polled. Without debug assertions, this returns the future unchanged.
+#[inline]
+pub fn forbid_blocking<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    #[cfg(debug_assertions)]
+    let future = {
+        let mut pinned = Box::pin(future);
+        std::future::poll_fn(move |cx| {
+            let _non_blocking = ForbidBlockingGuard::enter();
+            pinned.as_mut().poll(cx)
+        })
+    };
+    future
+}
+
+/// Asserts that this thread may block. Call it before sleeping, syncing a file, waiting for a sync,
+/// or loading a queue.
 #[inline]
 #[track_caller]
 pub fn debug_assert_may_block() {

@@ -135,6 +135,11 @@ pub fn reserved_connections(requested: usize) -> usize {
     requested.min(share.max(MIN_RESERVED_CONNECTIONS))
 }
 
+/// The number of descriptors that clients may use at present, on all ports together.
+pub fn client_limit() -> usize {
+    DescriptorBudget::current().clients(LONG_LIVED_FILES.load(Ordering::Relaxed))
+}
+
 /// A permit to keep one socket open for a client. Dropping the value returns the permit.
 #[derive(Debug)]
 pub struct ClientPermit(());

@@ -47,6 +47,8 @@ struct RunQueue {
     /// The number of drivers that were woken but have not started running yet.
     notified_driver_count: usize,
     running_driver_count: usize,
+    /// See [`EventLoop::unanswered_reliefs`].
+    unanswered_relief_count: u32,
     is_closed: bool,
 }
 
@@ -90,7 +92,17 @@ impl EventLoop {
     /// a system call. In that case, tokio polls neither sockets nor timers until another worker is
     /// woken.
     pub fn relieve(&self) {
-        wake_driver(self.0.run_queue.lock());
+        let mut queue = self.0.run_queue.lock();
+        if self.0.drivers_spawned.get().is_some() {
+            queue.unanswered_relief_count = queue.unanswered_relief_count.saturating_add(1);
+        }
+        wake_driver(queue);
+    }
+
+    /// The number of calls of [`Self::relieve`] since a driver was last ready for another task. The
+    /// number keeps rising while all drivers or all workers are stuck.
+    pub fn unanswered_reliefs(&self) -> u32 {
+        self.0.run_queue.lock().unanswered_relief_count
     }
 
     fn start(&self, task: impl Future<Output = ()> + Send + 'static) -> Task<()> {
@@ -206,6 +218,7 @@ impl Driver {
     /// Takes the next ready task. If there is none, registers this driver as idle.
     fn next_task(&self, scheduler: &Scheduler) -> Option<Runnable> {
         let mut queue = scheduler.run_queue.lock();
+        queue.unanswered_relief_count = 0;
         let task = queue.tasks.pop_front();
         if task.is_none() {
             queue.running_driver_count -= 1;

@@ -59,6 +59,9 @@ const FORWARDED_CHANGE_TIMEOUT: Duration = Duration::from_secs(13);
 /// The limit on the total size of the requests that are waiting for a response. The limit applies
 /// separately to each of three classes of requests: reads, Raft messages, and all other requests.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
+/// The limit on the estimated memory for decoding a body, in bytes. It is low because read requests
+/// need no account. It is enough for the names of 10,000 broker groups.
+const MAX_BODY_MEMORY: usize = 3 << 20;
 /// Each waiting request counts as at least this many bytes towards `MAX_WAITING_BYTES`.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
@@ -343,7 +346,7 @@ impl ControllerRequestProcessor {
         // The heartbeat is for this name server. It has come either directly from the broker, or
         // through a follower.
         let is_direct = forward_to.is_none();
-        let heartbeat: ReplicaHeartbeat = command.json().map_err(invalid)?;
+        let heartbeat: ReplicaHeartbeat = body(&command)?;
         let group = heartbeat.broker_name.clone();
 
         // The *elector*, which elects the groups' masters, must be told when a broker's connection
@@ -376,6 +379,7 @@ impl ControllerRequestProcessor {
         };
 
         let command = view.to_command();
+        command.check_list_fields().map_err(invalid)?;
         let this = Arc::clone(self);
         let work = async move {
             match this.administer(&command).await {
@@ -672,8 +676,9 @@ impl ControllerRequestProcessor {
         term: u64,
         command: &RemotingCommand,
     ) -> Result<RemotingCommand> {
-        let names: BTreeSet<String> = command.json().map_err(invalid)?;
+        // Decode the body after the wait, so that waiting requests keep only their frames.
         let groups = self.group_statuses(term).await?;
+        let names: BTreeSet<String> = body(command)?;
 
         let replicas_info_table = groups
             .iter()
@@ -860,6 +865,11 @@ fn reserve(limit: &Arc<Semaphore>, view: &RemotingRequestView<'_>) -> Result<Own
     let weight = u32::try_from(view.frame_len.max(MIN_REQUEST_WEIGHT)).unwrap_or(u32::MAX);
     let permit = Arc::clone(limit).try_acquire_many_owned(weight);
     permit.map_err(|_| ControllerRequestError::Busy)
+}
+
+/// Parses the body of a request as JSON, within [`MAX_BODY_MEMORY`].
+fn body<T: serde::de::DeserializeOwned>(command: &RemotingCommand) -> Result<T> {
+    protocol::json::from_slice_within(&command.body, MAX_BODY_MEMORY).map_err(invalid)
 }
 
 /// A promotion of a broker to master that the master elector has accepted.

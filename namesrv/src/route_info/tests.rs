@@ -108,6 +108,22 @@ fn perm(routes: &RouteInfoManager, topic: &str) -> i32 {
     route(routes, topic).unwrap().queue_datas[0].perm
 }
 
+impl RouteInfoManager {
+    /// Lists topics in slices of two.
+    fn topics(&self, selection: &TopicSelection) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        let mut after = None;
+        for slice_count in 1.. {
+            after = self.select_topics(selection, after.as_deref(), 2, &mut names);
+            assert!(names.len() <= 2 * slice_count);
+            if after.is_none() {
+                break;
+            }
+        }
+        names
+    }
+}
+
 #[test]
 fn a_master_registers_its_topics_and_a_slave_learns_its_master() {
     let mut routes = RouteInfoManager::default();
@@ -331,7 +347,12 @@ fn a_split_registration_deletes_missing_topics_within_each_parts_range() {
         .into_with(&mut routes, delete)
         .unwrap();
 
-    let known = |routes: &RouteInfoManager| routes.all_topics().into_iter().collect::<Vec<_>>();
+    let known = |routes: &RouteInfoManager| {
+        routes
+            .topics(&TopicSelection::All)
+            .into_iter()
+            .collect::<Vec<_>>()
+    };
     assert_eq!(known(&routes), ["B", "SELF_TEST_TOPIC", "X", "Y"]);
     part(Some("B"), None, &["SELF_TEST_TOPIC", "X", "Z"], 2)
         .into_with(&mut routes, delete)
@@ -589,20 +610,29 @@ fn topic_lists() {
     b.into(&mut routes).unwrap();
     let list = |topics: BTreeSet<String>| topics.into_iter().collect::<Vec<_>>().join(" ");
     assert_eq!(
-        list(routes.all_topics()),
+        list(routes.topics(&TopicSelection::All)),
         "SELF_TEST_TOPIC T both other sub unit"
     );
-    assert_eq!(list(routes.topics_of_cluster("d")), "SELF_TEST_TOPIC other");
-    assert_eq!(list(routes.topics_of_cluster("nobody")), "");
+    assert_eq!(
+        list(routes.topics(&TopicSelection::OfCluster("d".into()))),
+        "SELF_TEST_TOPIC other"
+    );
+    assert_eq!(
+        list(routes.topics(&TopicSelection::OfCluster("nobody".into()))),
+        ""
+    );
 
     let (system, addr) = routes.system_topics();
     assert_eq!(
         (list(system).as_str(), addr.as_deref()),
         ("a b c d", Some("1:1"))
     );
-    assert_eq!(list(routes.unit_topics()), "both unit");
-    assert_eq!(list(routes.unit_sub_topics()), "both sub");
-    assert_eq!(list(routes.unit_sub_un_unit_topics()), "sub");
+    assert_eq!(list(routes.topics(&TopicSelection::Unit)), "both unit");
+    assert_eq!(list(routes.topics(&TopicSelection::UnitSub)), "both sub");
+    assert_eq!(
+        list(routes.topics(&TopicSelection::UnitSubWithoutUnit)),
+        "sub"
+    );
 
     routes.delete_topic("SELF_TEST_TOPIC", Some("d"));
     assert_eq!(
@@ -784,7 +814,7 @@ fn limits_reject_new_brokers_and_routes_but_keep_known_ones() {
     let grown = grown.version(2).into_with(routes, limits).unwrap();
     assert_eq!(grown.omitted_routes, Some(TooManyRoutes(3)));
     assert_eq!(
-        Vec::from_iter(routes.all_topics()),
+        Vec::from_iter(routes.topics(&TopicSelection::All)),
         [SELF_TEST_TOPIC, "T", "U"]
     );
     let queues = routes

@@ -539,6 +539,10 @@ async fn a_member_that_is_behind_is_promoted_only_with_a_loss_and_stopped_ones_a
         Err(response::CONTROLLER_INVALID_REQUEST)
     );
     assert_eq!(
+        clean("c", &"2;".repeat(protocol::command::MAX_LIST_ENTRIES + 1)).await,
+        Err(response::CONTROLLER_INVALID_REQUEST)
+    );
+    assert_eq!(
         clean("c", "2").await,
         Err(response::CONTROLLER_INVALID_CLEAN_BROKER_METADATA)
     );

@@ -173,6 +173,32 @@ async fn a_route_appears_and_vanishes_with_its_broker() {
 }
 
 #[tokio::test]
+async fn clients_and_tools_cannot_keep_a_broker_from_registering() {
+    let names = TestNameServer::start(|config| config.max_connections = 1).await;
+    names.route("T").await;
+
+    // Each round has more tools than there are reserved connections.
+    let mut tools = Vec::new();
+    let mut connect_tools = async || {
+        for _ in 0..70 {
+            let tool = RemotingClient::default();
+            let cluster_info = RemotingCommand::request(request::GET_BROKER_CLUSTER_INFO);
+            let response = tool.invoke(&names.address, cluster_info, TIMEOUT).await;
+            assert!(response.unwrap().is_success());
+            tools.push(tool);
+        }
+    };
+    connect_tools().await;
+
+    let broker = RemotingClient::default();
+    let connection = broker.connection(&names.address).await.unwrap();
+    let register = || connection.invoke(registration("a", 0, "10.0.0.1:1", &["T"]), TIMEOUT);
+    assert!(register().await.unwrap().is_success());
+    connect_tools().await;
+    assert!(register().await.unwrap().is_success());
+}
+
+#[tokio::test]
 async fn registrations_with_a_wrong_checksum_or_a_single_topic_are_rejected() {
     let f = TestNameServer::start(|_| {}).await;
     let mut command = registration("b", 0, "1:1", &["T"]);

@@ -4,8 +4,13 @@
 use protocol::compression::decompress;
 
 const LIMIT: u64 = 64 * 1024;
+/// An LZ4 frame can ask for buffers of 16 MiB, however short it is.
+const MEMORY: fuzz::MemoryLimit = fuzz::MemoryLimit {
+    fixed_bytes: 20 << 20,
+    ..fuzz::MemoryLimit::DEFAULT
+};
 
-fuzz::fuzz_target!(|bytes: &[u8]| {
+fuzz::fuzz_target!(MEMORY, |bytes: &[u8]| {
     for sys_flag in [0x100, 0x200, 0x300] {
         let content = decompress(sys_flag, bytes, LIMIT).unwrap_or_default();
         assert!(content.len() as u64 <= LIMIT);

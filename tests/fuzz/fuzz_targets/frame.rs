@@ -6,7 +6,7 @@
 use fuzz::fuzz_target;
 use protocol::RemotingCommand;
 
-fuzz_target!(|bytes: &[u8]| {
+fuzz_target!(fuzz::MemoryLimit::FASTJSON, |bytes: &[u8]| {
     if let Ok(mut command) = RemotingCommand::decode(bytes) {
         // A binary header cannot distinguish an empty remark from a missing one.
         command.remark = command.remark.filter(|remark| !remark.is_empty());

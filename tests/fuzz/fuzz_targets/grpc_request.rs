@@ -1,3 +1,5 @@
 #![cfg_attr(fuzzing, no_main)]
 
-fuzz::fuzz_target!(|bytes: &[u8]| grpc::fuzz::request(bytes));
+fuzz::fuzz_target!(fuzz::MemoryLimit::STRUCTS, |bytes: &[u8]| {
+    grpc::fuzz::request(bytes)
+});

@@ -18,7 +18,10 @@ fuzz_target!(|bytes: &[u8]| {
             .map(|(key, value)| (key.to_cow(), value.to_cow()))
             .collect();
         for (key, value) in &fields {
-            assert_eq!(view.ext_get(key).as_ref(), Some(value));
+            // A key with invalid UTF-8 is changed when it is read, so it cannot be looked up.
+            if !key.contains(char::REPLACEMENT_CHARACTER) {
+                assert_eq!(view.ext_get(key).as_ref(), Some(value));
+            }
         }
         let mut properties = Vec::new();
         if let Ok(send) = SendHeader::parse(&view) {

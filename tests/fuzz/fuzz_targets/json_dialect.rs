@@ -8,7 +8,7 @@ use protocol::body::{
 };
 use protocol::json;
 
-fuzz_target!(|bytes: &[u8]| {
+fuzz_target!(fuzz::MemoryLimit::FASTJSON, |bytes: &[u8]| {
     if let Ok(value) = json::parse(bytes) {
         let text = value.to_string();
         assert!(text.len() < 64 * bytes.len() + (64 << 20));
@@ -19,5 +19,5 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = json::from_slice::<ResetOffsetBody>(bytes);
     let _ = json::from_slice::<ConsumerRunningInfo>(bytes);
     let _ = RegisterBrokerBody::decode(bytes, false, 409);
-    let _ = RegisterBrokerBody::decode(bytes, true, 479);
+    let _ = json::decoding_bytes(bytes);
 });

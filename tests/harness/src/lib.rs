@@ -9,6 +9,7 @@
 mod client;
 mod clock;
 mod cluster;
+mod disk_faults;
 mod environment;
 mod groups;
 mod in_flight;
@@ -27,6 +28,7 @@ pub use client::{
 };
 pub use clock::AdjustableClock;
 pub use cluster::{TestCluster, broker_config, name_server, name_server_config};
+pub use disk_faults::{DiskFault, DiskFaultInjector, DiskOperation};
 pub use environment::{env_number, is_simulated, run_in_child_process, seeded_rng};
 pub use groups::{
     GroupPermit, GroupTimeouts, LONG_ELECTION_TIMEOUT_MS, group_permit, group_permit_blocking,

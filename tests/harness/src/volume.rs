@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,8 @@ use fastrand::Rng;
 use parking_lot::Mutex;
 use store::{Disk, DiskUsage, RealDisk};
 
+use crate::disk_faults::{DiskFaultInjector, DiskOperation};
+
 /// The size of a sector. A disk writes a sector either completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 const DISK_BYTES: u64 = 100 << 20;
@@ -22,6 +24,7 @@ const DISK_BYTES: u64 = 100 << 20;
 /// until the file is synced.
 #[derive(Default)]
 pub struct SimulatedDisk {
+    pub faults: DiskFaultInjector,
     /// The files with unsynced writes, by inode number.
     unsynced: Mutex<HashMap<u64, UnsyncedFile>>,
     writes: AtomicU64,
@@ -41,7 +44,13 @@ struct UnsyncedFile {
 }
 
 impl Disk for SimulatedDisk {
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
+        self.faults.inject(DiskOperation::Open)?;
+        RealDisk.open(path, options)
+    }
+
     fn read_at(&self, file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.faults.inject(DiskOperation::ReadAt)?;
         if self.reads_fail.load(Ordering::Relaxed) {
             self.failed_reads.fetch_add(1, Ordering::Relaxed);
             return Err(io::Error::other("simulated read error"));
@@ -50,6 +59,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        self.faults.inject(DiskOperation::WriteAt)?;
         let mut before = vec![0; buffers.iter().map(|buffer| buffer.len()).sum()];
         // Bytes past the end of the file count as zeros.
         let _ = file.read_at(&mut before, position)?;
@@ -76,6 +86,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
+        self.faults.inject(DiskOperation::SyncData)?;
         let inode = file.metadata()?.ino();
         // A sync does not cover writes that happen while it runs.
         let writes = self.writes.load(Ordering::Relaxed);
@@ -93,14 +104,18 @@ impl Disk for SimulatedDisk {
         Ok(())
     }
 
-    fn drop_page_cache(&self, _: &File, _: u64, _: u64) {}
+    fn drop_page_cache(&self, _: &File, _: u64, _: u64) {
+        // The store does not learn whether this operation has failed.
+        let _ = self.faults.inject(DiskOperation::DropPageCache);
+    }
 
     fn sync_file_system(&self, _: &File) -> Option<io::Result<()>> {
-        self.unsynced.lock().clear();
-        Some(Ok(()))
+        let result = self.faults.inject(DiskOperation::SyncFileSystem);
+        Some(result.map(|()| self.unsynced.lock().clear()))
     }
 
     fn usage(&self, _: &Path) -> io::Result<DiskUsage> {
+        self.faults.inject(DiskOperation::Usage)?;
         let log = self
             .counted_log
             .get()

@@ -55,6 +55,9 @@ impl AddressWhitelist {
     }
 }
 
+/// The length of the longest address pattern: eight ranges such as `1000-ffff:`.
+const MAX_PATTERN_BYTES: usize = 80;
+
 /// Splits at the commas that are not between braces.
 fn split_outside_braces(text: &str) -> impl Iterator<Item = &str> {
     let mut is_in_braces = false;
@@ -68,8 +71,8 @@ fn split_outside_braces(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Expands `10.0.0.{1,2}` to `10.0.0.1` and `10.0.0.2`. Returns `None` if the braces are unclosed
-/// or there is more than one pair.
+/// Expands `10.0.0.{1,2}` to `10.0.0.1` and `10.0.0.2`. Returns `None` if the braces are unclosed,
+/// there is more than one pair, or the text around them is too long for an address.
 fn expand_braces(text: &str) -> Option<Vec<String>> {
     let Some((before, rest)) = text.split_once('{') else {
         return Some(vec![text.to_owned()]);
@@ -79,6 +82,11 @@ fn expand_braces(text: &str) -> Option<Vec<String>> {
     // A second pair of braces would have to expand to every combination of the two lists. Reject
     // it, because upstream does not support it either.
     if after.contains('{') {
+        return None;
+    }
+
+    // The text around the braces is copied for each choice.
+    if before.len() + after.len() > MAX_PATTERN_BYTES {
         return None;
     }
 
@@ -191,5 +199,12 @@ mod tests {
         ] {
             assert_eq!(AddressWhitelist::read(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn only_a_short_text_is_copied_for_each_choice_in_braces() {
+        let pattern = |len: usize| format!("{}{{1,2}}", "0".repeat(len));
+        assert!(expand_braces(&pattern(MAX_PATTERN_BYTES)).is_some());
+        assert_eq!(expand_braces(&pattern(MAX_PATTERN_BYTES + 1)), None);
     }
 }

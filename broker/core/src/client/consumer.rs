@@ -1,19 +1,22 @@
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use memory::{MemoryPool, MemoryReservation};
 use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
-use runtime::sync::RwLock;
+use runtime::sync::{Mutex, RwLock};
 use store::Clock;
 
 use super::{ClientChannelInfo, ledger};
+use crate::shared_limit::{SharePermit, SharedLimit};
 
 /// A timestamp in the year 2001, in milliseconds. A `subVersion` below this value is treated as a
 /// counter rather than as a timestamp.
 const MIN_TIMESTAMP_MS: i64 = 1_000_000_000_000;
 const NANOS_PER_MILLI: i64 = 1_000_000;
+/// The maximum number of changes to a group's subscriptions that one heartbeat logs one by one.
+const MAX_LOGGED_CHANGES: usize = 16;
 
 /// Interprets a `subVersion` as a timestamp in milliseconds, or returns `None` if it is a counter.
 /// The Go client uses nanoseconds, the other clients milliseconds.
@@ -26,17 +29,21 @@ fn timestamp_ms(sub_version: i64) -> Option<i64> {
 /// and `ConsumerGroupInfo`). An unknown message model is treated as clustering.
 #[derive(Debug)]
 pub struct ConsumerManager {
+    /// The groups that each connection has joined, so that no request has to search all groups. An
+    /// expired membership stays here until its connection is closed.
+    group_names_by_connection: Mutex<HashMap<u64, BTreeSet<Box<str>>>>,
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
     /// The memory budget for the subscriptions of all groups. It is separate from the
     /// per-connection accounting, because a subscription may outlive the connection that sent it.
-    subscription_memory: MemoryPool,
+    subscription_memory: SharedLimit,
 }
 
 impl Default for ConsumerManager {
     fn default() -> Self {
         Self {
+            group_names_by_connection: Mutex::default(),
             groups: RwLock::default(),
-            subscription_memory: MemoryPool::new(ledger::MAX_BYTES),
+            subscription_memory: SharedLimit::new(ledger::MAX_BYTES),
         }
     }
 }
@@ -44,6 +51,8 @@ impl Default for ConsumerManager {
 #[derive(Debug, Default)]
 pub struct ConsumerGroup {
     state: RwLock<ConsumerGroupState>,
+    /// See [`Self::begin_notification`].
+    is_notification_queued: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +77,7 @@ struct ConsumerGroupSubscription {
     sender_connection_id: u64,
     /// When the group first subscribed to the topic, on the monotonic clock.
     created_at: Duration,
-    memory: MemoryReservation,
+    memory: SharePermit,
 }
 
 #[derive(Debug)]
@@ -126,6 +135,12 @@ impl ConsumerManager {
         data: &ConsumerData,
         info: ClientChannelInfo,
     ) -> ConsumerRegistrationOutcome {
+        self.group_names_by_connection
+            .lock()
+            .entry(info.connection_id)
+            .or_default()
+            .insert(data.group_name.as_str().into());
+
         // Retry if the group is removed between the lookup and the registration.
         loop {
             let group = match self.group(&data.group_name) {
@@ -145,6 +160,29 @@ impl ConsumerManager {
 
     /// Removes a connection from a group. Returns whether the connection was a member of the group.
     pub fn unregister(&self, group: &str, connection: u64) -> bool {
+        if let Some(names) = self.group_names_by_connection.lock().get_mut(&connection) {
+            names.remove(group);
+        }
+        self.remove_member(group, connection)
+    }
+
+    /// Removes a connection from all groups. Returns the groups whose other members must be
+    /// notified.
+    pub fn connection_closed(&self, connection: u64) -> Vec<String> {
+        let group_names = self.group_names_by_connection.lock().remove(&connection);
+
+        let mut affected_groups = Vec::new();
+        for name in group_names.into_iter().flatten() {
+            if self.remove_member(&name, connection) {
+                tracing::info!(group = %name, connection, "a consumer left");
+                affected_groups.push(name.into());
+            }
+        }
+        affected_groups
+    }
+
+    /// Returns whether the connection was a member of the group.
+    fn remove_member(&self, group: &str, connection: u64) -> bool {
         let Some(entry) = self.group(group) else {
             return false;
         };
@@ -156,39 +194,6 @@ impl ConsumerManager {
             .is_some();
         self.drop_if_empty(group);
         was_member
-    }
-
-    /// Removes a connection from all groups. Returns the groups whose other members must be
-    /// notified.
-    pub fn connection_closed(&self, connection: u64) -> Vec<String> {
-        let groups: Vec<(Box<str>, Arc<ConsumerGroup>)> = self
-            .groups
-            .read()
-            .iter()
-            .map(|(name, group)| (name.clone(), Arc::clone(group)))
-            .collect();
-
-        let mut affected_groups = Vec::new();
-        for (name, group) in groups {
-            // Most groups do not contain the connection, so check under the read lock before taking
-            // the write lock.
-            if !group.contains_connection(connection) {
-                continue;
-            }
-
-            let was_member = group
-                .state
-                .write()
-                .members_by_connection_id
-                .remove(&connection)
-                .is_some();
-            if was_member {
-                tracing::info!(group = %name, connection, "a consumer left");
-                self.drop_if_empty(&name);
-                affected_groups.push(name.into());
-            }
-        }
-        affected_groups
     }
 
     /// Removes members whose last heartbeat was before `oldest`. Returns the groups to notify and
@@ -261,10 +266,15 @@ impl ConsumerManager {
             Some((client.clone(), data))
         };
 
-        let groups = self.groups.read();
-        groups
+        let group_names = self
+            .group_names_by_connection
+            .lock()
+            .get(&connection)
+            .cloned();
+        group_names
             .iter()
-            .filter_map(|(name, group)| duplicate_membership(name, group))
+            .flatten()
+            .filter_map(|name| duplicate_membership(name, &*self.group(name)?))
             .collect()
     }
 
@@ -299,7 +309,7 @@ impl ConsumerGroup {
         &self,
         data: &ConsumerData,
         client: &ClientChannelInfo,
-        memory: &MemoryPool,
+        memory: &SharedLimit,
     ) -> Option<ConsumerRegistrationOutcome> {
         let mut state = self.state.write();
         if state.is_removed {
@@ -359,6 +369,22 @@ impl ConsumerGroup {
             may_have_unsubscribed_topic,
             has_stored_all_subscriptions,
         })
+    }
+
+    /// The number of connections in the group.
+    pub fn member_count(&self) -> usize {
+        self.state.read().members_by_connection_id.len()
+    }
+
+    /// Notes that a notification of the members is queued. Returns false if one is queued already.
+    pub fn begin_notification(&self) -> bool {
+        !self.is_notification_queued.swap(true, Ordering::SeqCst)
+    }
+
+    /// Notes that the queued notification is about to be sent, so that a later change needs a new
+    /// one.
+    pub fn end_notification(&self) {
+        self.is_notification_queued.store(false, Ordering::SeqCst);
     }
 
     /// The topics that any member subscribes to. In contrast, [`Self::subscriptions`] has only the
@@ -531,19 +557,19 @@ impl ConsumerGroupState {
         members.any(ConsumerGroupMember::has_no_subscription)
     }
 
-    /// Returns the version of the subscription to `topic` that this client reported last. The
-    /// report may have come on the client's current connection or on an earlier one.
-    fn last_reported_version(&self, info: &ClientChannelInfo, topic: &str) -> Option<i64> {
+    /// Returns the connection on which this client last reported its subscriptions. That may be the
+    /// client's current connection or an earlier one.
+    fn last_reporting_connection(&self, info: &ClientChannelInfo) -> Option<u64> {
         let same_client = self.members_by_connection_id.values().filter(|member| {
             member.info.client_id == info.client_id
                 && member.info.connection_id <= info.connection_id
         });
-        let last = same_client.max_by_key(|member| member.info.connection_id)?;
-        last.sub_version_by_topic.get(topic).copied()
+        same_client.map(|member| member.info.connection_id).max()
     }
 
     /// Whether the subscription `data` replaces `current`, the group's current subscription. `info`
-    /// is the client that sent `data`.
+    /// is the client that sent `data`, and `last_connection` its
+    /// [last reporting connection](Self::last_reporting_connection).
     ///
     /// A subscription's version is a timestamp from the clock of the client that sent it. So a
     /// higher version does not always mean a newer subscription. Comparing the two versions decides
@@ -551,6 +577,7 @@ impl ConsumerGroupState {
     fn should_replace(
         &self,
         info: &ClientChannelInfo,
+        last_connection: Option<u64>,
         data: &SubscriptionData,
         current: &ConsumerGroupSubscription,
     ) -> bool {
@@ -562,10 +589,11 @@ impl ConsumerGroupState {
             return current.sender_connection_id == info.connection_id && *data != *current.data;
         }
 
-        match self.last_reported_version(info, &data.topic) {
+        let last_report = last_connection.and_then(|id| self.members_by_connection_id.get(&id));
+        match last_report.and_then(|member| member.sub_version_by_topic.get(&data.topic)) {
             // The client has changed its subscription. The change wins even with a lower version,
             // because the client's clock may have been set back.
-            Some(last_version) if last_version != version => true,
+            Some(last_version) if *last_version != version => true,
             // This is the client's first subscription to the topic. It wins if its version is
             // higher than the version of `current`.
             None if version > current.data.sub_version => true,
@@ -590,16 +618,23 @@ impl ConsumerGroupState {
         group: &str,
         client: &ClientChannelInfo,
         latest: &[SubscriptionData],
-        memory: &MemoryPool,
+        memory: &SharedLimit,
     ) -> (bool, bool) {
         let mut have_topics_changed = false;
         let mut has_stored_all = true;
+        let last_connection = self.last_reporting_connection(client);
+        let mut log = SubscriptionChangeLog {
+            group,
+            change_count: 0,
+        };
 
         for subscription in latest {
             let current = self.subscriptions.get(&subscription.topic);
             let is_new_topic = current.is_none();
             let keeps_current = match current {
-                Some(current) => !self.should_replace(client, subscription, current),
+                Some(current) => {
+                    !self.should_replace(client, last_connection, subscription, current)
+                }
                 None => false,
             };
             if keeps_current {
@@ -610,26 +645,22 @@ impl ConsumerGroupState {
                 continue;
             }
 
-            let is_stored = self.store_subscription(group, client, subscription, memory);
+            let is_stored = self.store_subscription(client, subscription, memory, &mut log);
             has_stored_all &= is_stored;
             have_topics_changed |= is_stored && is_new_topic;
         }
 
+        let latest_topics: HashSet<&String> = latest.iter().map(|data| &data.topic).collect();
         self.subscriptions.retain(|topic, _| {
-            let keep = latest
-                .iter()
-                .any(|subscription| subscription.topic == *topic);
+            let keep = latest_topics.contains(topic);
             if !keep {
-                tracing::warn!(
-                    group,
-                    topic,
-                    "a subscription is gone from the latest heartbeat"
-                );
+                log.removed(topic);
                 have_topics_changed = true;
             }
             keep
         });
 
+        log.finish();
         (have_topics_changed, has_stored_all)
     }
 
@@ -651,36 +682,34 @@ impl ConsumerGroupState {
     /// false, and changes nothing, if `memory` has no room for the subscription.
     fn store_subscription(
         &mut self,
-        group: &str,
         client: &ClientChannelInfo,
         data: &SubscriptionData,
-        memory: &MemoryPool,
+        memory: &SharedLimit,
+        log: &mut SubscriptionChangeLog<'_>,
     ) -> bool {
         // If the topic already has a subscription, the new subscription takes over the memory
-        // reservation of the old one. Grow that reservation first, so that the old subscription
+        // reservation of the old one. Resize that reservation first, so that the old subscription
         // stays if there is no room.
         let bytes = ledger::subscription_bytes(data);
         if let Some(current) = self.subscriptions.get_mut(&data.topic)
-            && !current.memory.try_grow_to(bytes)
+            && !current.memory.try_resize(bytes)
         {
             return false;
         }
 
         // Take the reservation and the creation time from the old subscription. The first
         // subscription to a topic needs a new reservation.
-        let (previous_data, created_at, mut reservation) =
+        let (previous_data, created_at, reservation) =
             if let Some(previous) = self.subscriptions.remove(&data.topic) {
                 (Some(previous.data), previous.created_at, previous.memory)
             } else {
-                let Some(reservation) = memory.try_reserve(bytes) else {
+                let Some(reservation) = memory.try_take(client.user.as_ref(), bytes) else {
                     return false;
                 };
                 (None, client.last_heartbeat_at, reservation)
             };
 
-        // Shrink a reused reservation if the new subscription is smaller.
-        reservation.resize(bytes);
-        log_subscription_change(group, previous_data.as_deref(), data);
+        log.stored(previous_data.as_deref(), data);
 
         let subscription = ConsumerGroupSubscription {
             data: Arc::new(data.clone()),
@@ -693,31 +722,63 @@ impl ConsumerGroupState {
     }
 }
 
-/// Logs `data` if it is a new subscription, or if its expression differs from `previous`.
-fn log_subscription_change(
-    group: &str,
-    previous: Option<&SubscriptionData>,
-    data: &SubscriptionData,
-) {
-    match previous {
-        None => {
-            tracing::info!(
-                group,
-                topic = data.topic,
-                expression = data.sub_string,
-                "a new subscription"
-            );
+/// Logs the changes that one heartbeat makes to the subscriptions of a group. Changes beyond
+/// [`MAX_LOGGED_CHANGES`] are only counted.
+struct SubscriptionChangeLog<'a> {
+    group: &'a str,
+    change_count: usize,
+}
+
+impl SubscriptionChangeLog<'_> {
+    /// Counts a change, and returns whether it gets a line of its own.
+    fn count_change(&mut self) -> bool {
+        self.change_count += 1;
+        self.change_count <= MAX_LOGGED_CHANGES
+    }
+
+    /// Logs `data` if it is a new subscription, or if its expression differs from `previous`.
+    fn stored(&mut self, previous: Option<&SubscriptionData>, data: &SubscriptionData) {
+        let is_change = previous.is_none_or(|previous| previous.sub_string != data.sub_string);
+        if !is_change || !self.count_change() {
+            return;
         }
-        Some(previous) if previous.sub_string != data.sub_string => {
+
+        if let Some(previous) = previous {
             tracing::info!(
-                group,
+                group = self.group,
                 topic = data.topic,
                 from = previous.sub_string,
                 to = data.sub_string,
                 "a subscription changed"
             );
+        } else {
+            tracing::info!(
+                group = self.group,
+                topic = data.topic,
+                expression = data.sub_string,
+                "a new subscription"
+            );
         }
-        Some(_) => {}
+    }
+
+    fn removed(&mut self, topic: &str) {
+        if self.count_change() {
+            tracing::warn!(
+                group = self.group,
+                topic,
+                "a subscription is gone from the latest heartbeat"
+            );
+        }
+    }
+
+    fn finish(self) {
+        if self.change_count > MAX_LOGGED_CHANGES {
+            tracing::info!(
+                group = self.group,
+                count = self.change_count - MAX_LOGGED_CHANGES,
+                "further subscriptions were added, changed or removed"
+            );
+        }
     }
 }
 
@@ -814,7 +875,7 @@ pub(super) mod tests {
         };
         assert!(register(1, &long, 1) && pool.used() > long.len());
         assert!(register(1, "*", 1) && pool.used() < long.len());
-        let others = pool.charge(pool.limit() - pool.used());
+        let others = pool.charge(None, ledger::MAX_BYTES - pool.used());
         assert!(!register(1, &long, 2), "no room");
         let kept = consumers.group("G").unwrap().subscription("T").unwrap();
         assert_eq!(kept.sub_string, "*");
@@ -825,7 +886,7 @@ pub(super) mod tests {
         consumers.connection_closed(1);
         assert_eq!(pool.used(), 0);
 
-        let others = pool.charge(pool.limit());
+        let others = pool.charge(None, ledger::MAX_BYTES);
         assert!(!register(3, "*", 1));
         drop(others);
         assert!(register(3, "*", 1));
@@ -916,5 +977,30 @@ pub(super) mod tests {
         assert_eq!(group.client_ids().len(), 1);
         assert_eq!(group.find("c1").unwrap().connection_id, 7);
         assert!(group.find("c2").is_none());
+    }
+
+    #[test]
+    fn one_user_cannot_use_up_the_memory_for_subscriptions() {
+        let subscription = data(&[("T", "*", 1)]);
+        let bytes = ledger::subscription_bytes(&subscription.subscription_data_set[0]);
+        let consumers = ConsumerManager {
+            subscription_memory: SharedLimit::new(8 * bytes),
+            ..ConsumerManager::default()
+        };
+        let subscribe = |(group, user): (&str, &str)| {
+            let data = ConsumerData {
+                group_name: group.to_owned(),
+                ..subscription.clone()
+            };
+            let info = ClientChannelInfo {
+                user: Some(user.into()),
+                ..client(1, "c", 0)
+            };
+            consumers.register(&data, info).has_stored_all_subscriptions
+        };
+
+        let stored = ["A", "B", "C", "D", "E", "F", "G"].map(|group| subscribe((group, "noisy")));
+        assert_eq!(stored, [true, true, true, true, true, true, false]);
+        assert!(subscribe(("H", "quiet")));
     }
 }

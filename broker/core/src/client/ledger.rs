@@ -7,6 +7,8 @@ use std::sync::Arc;
 use protocol::body::{ConsumerData, SubscriptionData};
 use runtime::sync::Mutex;
 
+use crate::shared_limit::{SharePermit, SharedLimit};
+
 /// The memory limit for the registrations of all clients together. It is enough for about 100,000
 /// typical group memberships.
 pub(super) const MAX_BYTES: usize = 64 << 20;
@@ -50,41 +52,64 @@ pub(super) fn subscription_bytes(data: &SubscriptionData) -> usize {
     ENTRY_BYTES + texts + tags + size_of::<i64>() * data.code_set.len()
 }
 
-/// The estimated memory of each connection's registrations.
-#[derive(Debug, Default)]
-pub struct ClientRegistrationMemoryTracker(Mutex<ClientRegistrationMemoryTable>);
-
-#[derive(Debug, Default)]
-struct ClientRegistrationMemoryTable {
-    total_bytes: usize,
-    connections: HashMap<u64, ConnectionRegistrationMemory>,
+/// The estimated memory of each connection's registrations. A connection counts towards the share
+/// of the user who has registered on it first.
+#[derive(Debug)]
+pub struct ClientRegistrationMemoryTracker {
+    memory: SharedLimit,
+    accounts: Mutex<HashMap<u64, ConnectionRegistrationMemory>>,
 }
 
-#[derive(Debug, Default)]
+impl Default for ClientRegistrationMemoryTracker {
+    fn default() -> Self {
+        Self {
+            memory: SharedLimit::new(MAX_BYTES),
+            accounts: Mutex::default(),
+        }
+    }
+}
+
+#[derive(Debug)]
 struct ConnectionRegistrationMemory {
-    total_bytes: usize,
+    /// Holds the sum of `bytes_by_registration`.
+    memory: SharePermit,
     bytes_by_registration: HashMap<ConnectionRegistrationItem, usize>,
 }
 
 impl ClientRegistrationMemoryTracker {
+    /// The memory that the registrations of each user take, in bytes.
+    pub fn memory(&self) -> &SharedLimit {
+        &self.memory
+    }
+
     /// Accounts for a new or renewed registration. Returns false if there is no room for it.
     #[must_use]
-    pub fn admit(&self, connection: u64, registration: ConnectionRegistrationItem) -> bool {
-        self.admit_all(connection, [(registration, 0)])
+    pub fn admit(
+        &self,
+        connection: u64,
+        user: Option<&Arc<str>>,
+        registration: ConnectionRegistrationItem,
+    ) -> bool {
+        self.admit_all(connection, user, [(registration, 0)])
     }
 
     /// Charges a client id to the connection's memory limit, and returns the tracker's copy of the
     /// id. All memberships of the connection must share that copy. Returns `None` if there is no
     /// room for the id.
     #[must_use]
-    pub fn admit_client_id(&self, connection: u64, id: &Arc<str>) -> Option<Arc<str>> {
+    pub fn admit_client_id(
+        &self,
+        connection: u64,
+        user: Option<&Arc<str>>,
+        id: &Arc<str>,
+    ) -> Option<Arc<str>> {
         let registration = ConnectionRegistrationItem::ClientId(Arc::clone(id));
-        if !self.admit(connection, registration.clone()) {
+        if !self.admit(connection, user, registration.clone()) {
             return None;
         }
 
-        let accounts = self.0.lock();
-        let entries = &accounts.connections.get(&connection)?.bytes_by_registration;
+        let accounts = self.accounts.lock();
+        let entries = &accounts.get(&connection)?.bytes_by_registration;
         match entries.get_key_value(&registration)?.0 {
             ConnectionRegistrationItem::ClientId(counted) => Some(Arc::clone(counted)),
             _ => None,
@@ -95,10 +120,15 @@ impl ClientRegistrationMemoryTracker {
     /// there is no room. A repeated registration that needs no more memory than before is always
     /// admitted.
     #[must_use]
-    pub fn admit_consumer(&self, connection: u64, data: &ConsumerData) -> bool {
+    pub fn admit_consumer(
+        &self,
+        connection: u64,
+        user: Option<&Arc<str>>,
+        data: &ConsumerData,
+    ) -> bool {
         let bytes = data.subscription_data_set.iter().map(subscription_bytes);
         let group = ConnectionRegistrationItem::Consumer(data.group_name.clone());
-        self.admit_all(connection, [(group, bytes.sum())])
+        self.admit_all(connection, user, [(group, bytes.sum())])
     }
 
     /// Accounts for the consumer of a gRPC session, including the session's own copy of the topics
@@ -107,6 +137,7 @@ impl ClientRegistrationMemoryTracker {
     pub fn admit_session(
         &self,
         connection: u64,
+        user: Option<&Arc<str>>,
         group: &str,
         subscriptions: impl IntoIterator<Item = SubscriptionData>,
     ) -> bool {
@@ -120,6 +151,7 @@ impl ClientRegistrationMemoryTracker {
         let consumer = ConnectionRegistrationItem::Consumer(group.to_owned());
         self.admit_all(
             connection,
+            user,
             [
                 (consumer, consumer_bytes),
                 (ConnectionRegistrationItem::Session, session_bytes),
@@ -127,14 +159,15 @@ impl ClientRegistrationMemoryTracker {
         )
     }
 
-    /// Charges `registrations` to the memory accounts of the connection and of the broker. If that
-    /// would exceed the limit of either account, charges none of them and returns false.
+    /// Charges `registrations` to the connection. If that would exceed the connection's limit, the
+    /// broker's limit or the user's share of it, charges none of them and returns false.
     ///
     /// The estimated size of a registration is the fixed overhead `ENTRY_BYTES`, twice the length
     /// of its name, and the extra bytes with which it is paired in `registrations`.
     fn admit_all<const N: usize>(
         &self,
         connection_id: u64,
+        user: Option<&Arc<str>>,
         registrations: [(ConnectionRegistrationItem, usize); N],
     ) -> bool {
         let sized_registrations = registrations.map(|(registration, extra_bytes)| {
@@ -142,49 +175,46 @@ impl ClientRegistrationMemoryTracker {
             (registration, bytes)
         });
 
-        // Compute the new totals. If a registration is already charged, its new size replaces its
+        let mut accounts = self.accounts.lock();
+        let account =
+            accounts
+                .entry(connection_id)
+                .or_insert_with(|| ConnectionRegistrationMemory {
+                    memory: self.memory.empty_permit(user),
+                    bytes_by_registration: HashMap::new(),
+                });
+
+        // Compute the new total. If a registration is already charged, its new size replaces its
         // old size.
-        let accounts = &mut *self.0.lock();
-        let account = accounts.connections.entry(connection_id).or_default();
-        let mut connection_total = account.total_bytes;
-        let mut broker_total = accounts.total_bytes;
+        let mut total_bytes = account.memory.amount();
         for (registration, bytes) in &sized_registrations {
             let old_bytes = account
                 .bytes_by_registration
                 .get(registration)
                 .copied()
                 .unwrap_or(0);
-            connection_total = connection_total - old_bytes + bytes;
-            broker_total = broker_total - old_bytes + bytes;
+            total_bytes = total_bytes - old_bytes + bytes;
         }
-        if connection_total > MAX_BYTES_PER_CONNECTION || broker_total > MAX_BYTES {
+        if total_bytes > MAX_BYTES_PER_CONNECTION || !account.memory.try_resize(total_bytes) {
             return false;
         }
 
         account.bytes_by_registration.extend(sized_registrations);
-        account.total_bytes = connection_total;
-        accounts.total_bytes = broker_total;
         true
     }
 
     /// Releases the memory accounted for one registration.
     pub fn release(&self, connection: u64, registration: &ConnectionRegistrationItem) {
-        let accounts = &mut *self.0.lock();
-        if let Some(account) = accounts.connections.get_mut(&connection) {
-            let bytes = account
-                .bytes_by_registration
-                .remove(registration)
-                .unwrap_or(0);
-            account.total_bytes -= bytes;
-            accounts.total_bytes -= bytes;
+        if let Some(account) = self.accounts.lock().get_mut(&connection)
+            && let Some(bytes) = account.bytes_by_registration.remove(registration)
+        {
+            account.memory.release(bytes);
         }
     }
 
     /// Releases the memory accounted for all registrations of a connection.
     pub fn connection_closed(&self, connection: u64) {
-        let mut accounts = self.0.lock();
-        let closed = accounts.connections.remove(&connection);
-        accounts.total_bytes -= closed.map_or(0, |account| account.total_bytes);
+        self.accounts.lock().remove(&connection);
     }
 }
 
@@ -208,7 +238,7 @@ mod tests {
     #[test]
     fn a_connection_has_a_limit_and_can_always_renew() {
         let ledger = ClientRegistrationMemoryTracker::default();
-        let admit = |connection, group| ledger.admit_consumer(connection, &consumer(group));
+        let admit = |connection, group| ledger.admit_consumer(connection, None, &consumer(group));
         let admitted = ["A", "B", "C", "D", "A"].map(|group| admit(1, group));
         assert_eq!(admitted, [true, true, true, false, true]);
         assert!(admit(2, "D"));
@@ -219,17 +249,19 @@ mod tests {
     #[test]
     fn a_session_counts_its_own_copy_and_a_refusal_counts_nothing() {
         let ledger = ClientRegistrationMemoryTracker::default();
-        let admit = |group| ledger.admit_session(1, group, consumer(group).subscription_data_set);
+        let admit =
+            |group| ledger.admit_session(1, None, group, consumer(group).subscription_data_set);
         let admitted = ["A", "B", "C"].map(admit);
         assert_eq!(admitted, [true, true, false]);
         ledger.release(1, &ConnectionRegistrationItem::Session);
-        assert!(ledger.admit_consumer(1, &consumer("D")));
+        assert!(ledger.admit_consumer(1, None, &consumer("D")));
     }
 
     #[test]
     fn the_heartbeats_of_a_connection_share_their_client_id() {
         let ledger = ClientRegistrationMemoryTracker::default();
-        let [first, second] = [(); 2].map(|()| ledger.admit_client_id(1, &"id".into()).unwrap());
+        let [first, second] =
+            [(); 2].map(|()| ledger.admit_client_id(1, None, &"id".into()).unwrap());
         assert!(Arc::ptr_eq(&first, &second));
     }
 
@@ -237,9 +269,21 @@ mod tests {
     fn all_connections_together_have_a_limit() {
         let ledger = ClientRegistrationMemoryTracker::default();
         let data = consumer("G");
-        let refused = (0..100).find(|connection| !ledger.admit_consumer(*connection, &data));
+        let refused = (0..100).find(|connection| !ledger.admit_consumer(*connection, None, &data));
         assert_eq!(refused, Some(63));
         ledger.connection_closed(0);
-        assert!(ledger.admit_consumer(63, &data));
+        assert!(ledger.admit_consumer(63, None, &data));
+    }
+
+    #[test]
+    fn one_user_cannot_use_up_the_memory_for_registrations() {
+        let ledger = ClientRegistrationMemoryTracker::default();
+        let data = consumer("G");
+        let admit =
+            |connection, user: &str| ledger.admit_consumer(connection, Some(&user.into()), &data);
+
+        assert_eq!((0..100).find(|id| !admit(*id, "noisy")), Some(47));
+        assert!(admit(100, "quiet"));
+        assert!(admit(0, "noisy"), "a renewal needs no room");
     }
 }

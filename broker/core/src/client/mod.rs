@@ -60,6 +60,10 @@ pub trait GrpcClientSession: Send + Sync {
     /// false if the request cannot be sent.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
+    /// Whether a transaction check for a message of `message_bytes` can be queued now. There is no
+    /// room while the client has left `max_unsent_bytes` of earlier checks unread.
+    fn has_room_for_check(&self, message_bytes: usize, max_unsent_bytes: usize) -> bool;
+
     /// Notifies the consumer, if it is reachable, that another consumer has taken over
     /// `lite_topic`.
     fn notify_unsubscribe_lite(&self, lite_topic: String);

@@ -1,4 +1,5 @@
-use std::collections::{BTreeMap, HashMap};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,80 +16,99 @@ pub struct ProducerManager {
 #[derive(Debug, Default)]
 struct ProducerTables {
     channels_by_group: HashMap<String, HashMap<u64, ClientChannelInfo>>,
-    /// Maps each client id to its newest connection and to the user of that connection. The map is
-    /// used to route request-reply messages. No other user can take over the client id while that
-    /// connection is registered.
-    connection_by_client_id: HashMap<Arc<str>, (u64, Option<Arc<str>>)>,
+    /// The groups and ids of each connection, so that no request has to search all groups. A
+    /// connection is in this map only while it belongs to a group.
+    registrations_by_connection: HashMap<u64, ProducerRegistrations>,
+    /// The map is used to route request-reply messages.
+    owners_by_client_id: HashMap<Arc<str>, ClientIdOwner>,
+}
+
+#[derive(Debug, Default)]
+struct ProducerRegistrations {
+    groups: BTreeSet<String>,
+    client_ids: BTreeSet<Arc<str>>,
+}
+
+/// The user who has a client id. No other user can take over the id while one of these connections
+/// is registered.
+#[derive(Debug, Default)]
+struct ClientIdOwner {
+    user: Option<Arc<str>>,
+    /// The connection of the client's last heartbeat.
+    newest_connection: u64,
+    /// The time of the last heartbeat on each connection. A client has a second connection if
+    /// another member of this broker group forwards the client's requests to this broker.
+    heartbeats_by_connection: HashMap<u64, Duration>,
 }
 
 impl ProducerManager {
     pub fn register(&self, group: &str, info: ClientChannelInfo) {
-        let mut tables = self.tables.write();
-        let ProducerTables {
-            channels_by_group: groups,
-            connection_by_client_id,
-        } = &mut *tables;
+        let tables = &mut *self.tables.write();
+        let connection = info.connection_id;
 
-        let members = match groups.get_mut(group) {
-            Some(members) => members,
-            None => groups.entry(group.to_owned()).or_default(),
-        };
-        if !members.contains_key(&info.connection_id) {
+        let registrations = tables
+            .registrations_by_connection
+            .entry(connection)
+            .or_default();
+        if registrations.groups.insert(group.to_owned()) {
             tracing::info!(group, client = %info.client_id, peer = %info.peer, "a producer joined");
         }
 
         // Another user must not take over a client id that is in use.
-        let owner = connection_by_client_id.get(&info.client_id);
-        if owner.is_none_or(|(_, user)| *user == info.user) {
-            let new_owner = (info.connection_id, info.user.clone());
-            connection_by_client_id.insert(Arc::clone(&info.client_id), new_owner);
+        let owner = tables
+            .owners_by_client_id
+            .entry(Arc::clone(&info.client_id))
+            .or_insert_with(|| ClientIdOwner {
+                user: info.user.clone(),
+                ..ClientIdOwner::default()
+            });
+        if owner.user == info.user {
+            owner.newest_connection = connection;
+            owner
+                .heartbeats_by_connection
+                .insert(connection, info.last_heartbeat_at);
+            registrations.client_ids.insert(Arc::clone(&info.client_id));
         }
 
-        members.insert(info.connection_id, info);
+        let members = tables
+            .channels_by_group
+            .entry(group.to_owned())
+            .or_default();
+        members.insert(connection, info);
     }
 
     pub fn unregister(&self, group: &str, connection: u64) {
-        let mut tables = self.tables.write();
-        if let Some(members) = tables.channels_by_group.get_mut(group) {
-            members.remove(&connection);
-            if members.is_empty() {
-                tables.channels_by_group.remove(group);
-            }
-        }
-        tables.unindex_if_unused(connection);
+        self.tables.write().remove_member(group, connection);
     }
 
     pub fn connection_closed(&self, connection: u64) {
         let mut tables = self.tables.write();
-        tables.channels_by_group.retain(|_, members| {
-            members.remove(&connection);
-            !members.is_empty()
-        });
-        tables.unindex_if_unused(connection);
+        let Some(registrations) = tables.registrations_by_connection.get(&connection) else {
+            return;
+        };
+        for group in registrations.groups.clone() {
+            tables.remove_member(&group, connection);
+        }
     }
 
     /// Removes clients whose last heartbeat was before `oldest`. Returns their connections, which
     /// must be closed.
     pub fn expire(&self, oldest: Duration) -> Vec<u64> {
         let mut tables = self.tables.write();
-        let mut expired = Vec::new();
-
-        tables.channels_by_group.retain(|group, members| {
-            members.retain(|connection, info| {
-                let keep = !info.is_expired(oldest);
-                if !keep {
-                    tracing::warn!(group, client = %info.client_id, peer = %info.peer, "removed a producer that sends no heartbeats");
-                    expired.push(*connection);
-                }
-                keep
-            });
-            !members.is_empty()
-        });
-
-        for connection in &expired {
-            tables.unindex_if_unused(*connection);
+        let mut expired_memberships = Vec::new();
+        for (group, members) in &tables.channels_by_group {
+            for info in members.values().filter(|info| info.is_expired(oldest)) {
+                tracing::warn!(group, client = %info.client_id, peer = %info.peer, "removed a producer that sends no heartbeats");
+                expired_memberships.push((group.clone(), info.connection_id));
+            }
         }
-        expired
+
+        let mut connections = Vec::new();
+        for (group, connection) in expired_memberships {
+            tables.remove_member(&group, connection);
+            connections.push(connection);
+        }
+        connections
     }
 
     /// The members of a group; empty for an unknown group.
@@ -139,24 +159,21 @@ impl ProducerManager {
     /// The client on a connection, and its groups.
     pub fn of_connection(&self, connection: u64) -> Option<(ClientChannelInfo, Vec<String>)> {
         let tables = self.tables.read();
-        let (groups, infos): (Vec<String>, Vec<&ClientChannelInfo>) = tables
-            .channels_by_group
+        let groups = &tables.registrations_by_connection.get(&connection)?.groups;
+        let newest = groups
             .iter()
-            .filter_map(|(group, members)| members.get(&connection).map(|i| (group.clone(), i)))
-            .unzip();
-        let newest = infos
-            .into_iter()
+            .filter_map(|group| tables.channels_by_group.get(group)?.get(&connection))
             .max_by_key(|info| info.last_heartbeat_at)?;
-        Some((newest.clone(), groups))
+        Some((newest.clone(), groups.iter().cloned().collect()))
     }
 
     /// The connection of the producer with this client id, for request-reply.
     pub fn connection_of_client(&self, client_id: &str) -> Option<u64> {
         self.tables
             .read()
-            .connection_by_client_id
+            .owners_by_client_id
             .get(client_id)
-            .map(|(connection, _)| *connection)
+            .map(|owner| owner.newest_connection)
     }
 
     pub fn group_online(&self, group: &str) -> bool {
@@ -174,37 +191,44 @@ impl ProducerManager {
 }
 
 impl ProducerTables {
-    /// Removes `connection` from the index by client id, unless the connection still belongs to a
-    /// producer group. If the same client has another connection, that other connection takes the
-    /// place of `connection` in the index.
-    fn unindex_if_unused(&mut self, connection: u64) {
-        let groups = &self.channels_by_group;
-        if groups
-            .values()
-            .any(|members| members.contains_key(&connection))
-        {
+    /// Removes a connection from a group. If that was its last group, the connection also gives up
+    /// its client ids.
+    fn remove_member(&mut self, group: &str, connection: u64) {
+        if let Some(members) = self.channels_by_group.get_mut(group) {
+            members.remove(&connection);
+            if members.is_empty() {
+                self.channels_by_group.remove(group);
+            }
+        }
+
+        let Entry::Occupied(mut registrations) = self.registrations_by_connection.entry(connection)
+        else {
+            return;
+        };
+        registrations.get_mut().groups.remove(group);
+        if registrations.get().groups.is_empty() {
+            for client_id in registrations.remove().client_ids {
+                self.release_client_id(&client_id, connection);
+            }
+        }
+    }
+
+    /// Removes a connection from the owner of a client id. If the client has another connection,
+    /// that connection takes its place.
+    fn release_client_id(&mut self, client_id: &str, connection: u64) {
+        let Some(owner) = self.owners_by_client_id.get_mut(client_id) else {
+            return;
+        };
+        owner.heartbeats_by_connection.remove(&connection);
+        if owner.newest_connection != connection {
             return;
         }
 
-        self.connection_by_client_id
-            .retain(|client_id, (indexed_connection, user)| {
-                if *indexed_connection != connection {
-                    return true;
-                }
-
-                // Fall back to another connection of the same client. A client has a second
-                // connection if another member of this broker group forwards the client's requests
-                // to this broker.
-                let fallback = groups
-                    .values()
-                    .flat_map(HashMap::values)
-                    .filter(|other| other.client_id == *client_id && other.user == *user)
-                    .max_by_key(|other| other.last_heartbeat_at);
-                if let Some(fallback) = fallback {
-                    *indexed_connection = fallback.connection_id;
-                }
-                fallback.is_some()
-            });
+        let heartbeats = owner.heartbeats_by_connection.iter();
+        match heartbeats.max_by_key(|(connection, time)| (**time, **connection)) {
+            Some((fallback, _)) => owner.newest_connection = *fallback,
+            None => drop(self.owners_by_client_id.remove(client_id)),
+        }
     }
 }
 
@@ -230,5 +254,30 @@ mod tests {
         assert!(producers.connections_from("B", 7, |_| true).is_empty());
         producers.connection_closed(2);
         assert!(producers.all().is_empty());
+    }
+
+    #[test]
+    fn a_client_id_moves_to_another_connection_of_its_user_and_is_then_released() {
+        let producers = ProducerManager::default();
+        let of_other_user = ClientChannelInfo {
+            user: Some("other".into()),
+            ..client(3, "p", 30)
+        };
+        producers.register("A", client(1, "p", 10));
+        producers.register("B", client(2, "p", 20));
+        producers.register("A", of_other_user.clone());
+        assert_eq!(producers.connection_of_client("p"), Some(2));
+
+        producers.connection_closed(2);
+        assert_eq!(producers.connection_of_client("p"), Some(1));
+        producers.unregister("A", 1);
+        assert_eq!(producers.connection_of_client("p"), None);
+        producers.register("A", of_other_user);
+        assert_eq!(producers.connection_of_client("p"), Some(3));
+
+        producers.connection_closed(3);
+        let tables = producers.tables.read();
+        assert!(tables.registrations_by_connection.is_empty());
+        assert!(tables.owners_by_client_id.is_empty());
     }
 }

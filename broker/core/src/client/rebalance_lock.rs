@@ -7,13 +7,15 @@
 //! renews all locks anyway.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use memory::{MemoryPool, MemoryReservation};
 use protocol::body::MessageQueue;
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
+
+use crate::shared_limit::{SharePermit, SharedLimit};
 
 /// How long a lock lives without renewal (upstream `rocketmq.broker.rebalance.lockMaxLiveTime`).
 /// Clients renew their locks every 20 s.
@@ -34,7 +36,7 @@ const LOCK_BYTES: usize = 192;
 
 #[derive(Debug)]
 pub struct RebalanceLockManager {
-    memory: MemoryPool,
+    memory: SharedLimit,
     locks_by_group: Mutex<HashMap<String, HashMap<MessageQueue, QueueLockEntry>>>,
     /// The locks whose holder has changed since the last [`Self::take_unlogged`]. It is `None`
     /// unless this broker writes locks to the state log. Acquire this mutex after `locks_by_group`.
@@ -53,12 +55,15 @@ pub struct QueueLockStateLogRow {
     pub queue: MessageQueue,
     /// The holder's client id, or `None` if the lock was released or has expired.
     pub client_id: Option<String>,
+    /// The user towards whose share of the lock table the lock counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 impl Default for RebalanceLockManager {
     fn default() -> Self {
         Self {
-            memory: MemoryPool::new(MAX_BYTES),
+            memory: SharedLimit::new(MAX_BYTES),
             locks_by_group: Mutex::default(),
             locks_pending_state_log: Mutex::default(),
             grant_count: AtomicU64::new(0),
@@ -69,26 +74,43 @@ impl Default for RebalanceLockManager {
 
 #[derive(Debug)]
 struct QueueLockEntry {
-    _memory: MemoryReservation,
+    memory: SharePermit,
     client_id: String,
     /// When the lock was granted or last renewed, on the monotonic clock.
     renewed_at: Duration,
 }
 
 impl QueueLockEntry {
+    fn user(&self) -> Option<String> {
+        self.memory.user().map(ToString::to_string)
+    }
+
     fn is_expired(&self, now: Duration) -> bool {
         now.saturating_sub(self.renewed_at) > LOCK_MAX_LIVE
     }
 }
 
+/// Estimates the memory of a lock, in bytes. Returns `None` if the lock's names are too long.
+fn lock_bytes(group: &str, queue: &MessageQueue, client_id: &str) -> Option<usize> {
+    let name_bytes = group.len() + client_id.len() + queue.topic.len() + queue.broker_name.len();
+    (name_bytes <= MAX_NAME_BYTES).then_some(LOCK_BYTES + name_bytes)
+}
+
 impl RebalanceLockManager {
+    /// The memory that the locks of each user take, in bytes.
+    pub fn memory(&self) -> &SharedLimit {
+        &self.memory
+    }
+
     /// Tries to lock each of `queues` for the client `client_id` of the consumer group `group`.
     /// Returns the queues that the client now holds.
     ///
     /// A queue is granted if it is free or its lock has expired. A lock that the client already
-    /// holds is renewed. No new lock is granted while the lock table is full.
+    /// holds is renewed. No new lock is granted while the lock table is full, or while `user`
+    /// holds its whole share of the table.
     pub fn try_lock_batch<'q>(
         &self,
+        user: Option<&Arc<str>>,
         group: &str,
         queues: impl IntoIterator<Item = &'q MessageQueue>,
         client_id: &str,
@@ -103,7 +125,7 @@ impl RebalanceLockManager {
         let mut locked_queues = BTreeSet::new();
         for queue in queues {
             let has_room = locks.len() < MAX_LOCKS_PER_GROUP;
-            let try_create_lock = || self.new_lock(group, queue, client_id, now);
+            let try_create_lock = || self.new_lock(user, group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => {
                     // A grant is written to the state log, so that the lock survives a failover. A
@@ -157,22 +179,20 @@ impl RebalanceLockManager {
         locked_queues
     }
 
-    /// Creates a lock entry. Returns `None` if its names are too long or the table is full.
+    /// Creates a lock entry. Returns `None` if its names are too long, or if the table has no room
+    /// for `user`.
     fn new_lock(
         &self,
+        user: Option<&Arc<str>>,
         group: &str,
         queue: &MessageQueue,
         client_id: &str,
         now: Duration,
     ) -> Option<QueueLockEntry> {
-        let name_bytes =
-            group.len() + client_id.len() + queue.topic.len() + queue.broker_name.len();
-        if name_bytes > MAX_NAME_BYTES {
-            return None;
-        }
-
         Some(QueueLockEntry {
-            _memory: self.memory.try_reserve(LOCK_BYTES + name_bytes)?,
+            memory: self
+                .memory
+                .try_take(user, lock_bytes(group, queue, client_id)?)?,
             client_id: client_id.to_owned(),
             renewed_at: now,
         })
@@ -289,6 +309,7 @@ impl RebalanceLockManager {
             let lock = groups.get(&group).and_then(|locks| locks.get(&queue));
             QueueLockStateLogRow {
                 client_id: lock.map(|lock| lock.client_id.clone()),
+                user: lock.and_then(QueueLockEntry::user),
                 group,
                 queue,
             }
@@ -312,6 +333,7 @@ impl RebalanceLockManager {
                 group: group.clone(),
                 queue: queue.clone(),
                 client_id: Some(lock.client_id.clone()),
+                user: lock.user(),
             }));
         }
         rows
@@ -327,9 +349,19 @@ impl RebalanceLockManager {
         for row in rows {
             let locks = groups.entry(row.group.clone()).or_default();
             locks.remove(&row.queue);
-            let client_id = row.client_id.as_deref();
-            let lock = client_id.and_then(|id| self.new_lock(&row.group, &row.queue, id, now));
-            locks.extend(lock.map(|lock| (row.queue, lock)));
+
+            // The master has granted the lock, so it is kept even if its user's share has shrunk.
+            if let Some(client_id) = row.client_id
+                && let Some(bytes) = lock_bytes(&row.group, &row.queue, &client_id)
+            {
+                let user = row.user.map(Arc::from);
+                let lock = QueueLockEntry {
+                    memory: self.memory.charge(user.as_ref(), bytes),
+                    client_id,
+                    renewed_at: now,
+                };
+                locks.insert(row.queue, lock);
+            }
             if locks.is_empty() {
                 groups.remove(&row.group);
             }
@@ -354,30 +386,30 @@ mod tests {
         let locks = RebalanceLockManager::default();
         assert_eq!(
             locks
-                .try_lock_batch("G", &[queue(0), queue(1)], "c1", ms(0))
+                .try_lock_batch(None, "G", &[queue(0), queue(1)], "c1", ms(0))
                 .len(),
             2
         );
         assert_eq!(
-            locks.try_lock_batch("G", &[queue(0), queue(2)], "c2", ms(1000)),
+            locks.try_lock_batch(None, "G", &[queue(0), queue(2)], "c2", ms(1000)),
             BTreeSet::from([queue(2)])
         );
         assert_eq!(
-            locks.try_lock_batch("H", &[queue(0)], "c2", ms(1000)),
+            locks.try_lock_batch(None, "H", &[queue(0)], "c2", ms(1000)),
             BTreeSet::from([queue(0)])
         );
 
         locks.unlock_batch("G", &[queue(0), queue(2)], "c1");
         assert_eq!(
-            locks.try_lock_batch("G", &[queue(0), queue(1)], "c2", ms(2000)),
+            locks.try_lock_batch(None, "G", &[queue(0), queue(1)], "c2", ms(2000)),
             BTreeSet::from([queue(0)])
         );
         assert_eq!(
-            locks.try_lock_batch("G", &[queue(1)], "c2", LOCK_MAX_LIVE),
+            locks.try_lock_batch(None, "G", &[queue(1)], "c2", LOCK_MAX_LIVE),
             BTreeSet::from([])
         );
         assert_eq!(
-            locks.try_lock_batch("G", &[queue(1)], "c2", LOCK_MAX_LIVE + ms(1)),
+            locks.try_lock_batch(None, "G", &[queue(1)], "c2", LOCK_MAX_LIVE + ms(1)),
             BTreeSet::from([queue(1)])
         );
     }
@@ -385,11 +417,15 @@ mod tests {
     #[test]
     fn a_full_table_renews_locks_and_grants_new_ones_once_there_is_room() {
         let locks = RebalanceLockManager {
-            memory: MemoryPool::new(10 * (LOCK_BYTES + "Gc1Tb".len())),
+            memory: SharedLimit::new(10 * (LOCK_BYTES + "Gc1Tb".len())),
             ..RebalanceLockManager::default()
         };
         let queues: Vec<_> = (0..20).map(queue).collect();
-        let lock = |group, client, now| locks.try_lock_batch(group, &queues, client, ms(now)).len();
+        let lock = |group, client, now| {
+            locks
+                .try_lock_batch(None, group, &queues, client, ms(now))
+                .len()
+        };
         let too_long = "c".repeat(MAX_NAME_BYTES);
         assert_eq!(lock("G", &too_long, 0), 0);
         assert_eq!(
@@ -401,17 +437,43 @@ mod tests {
     }
 
     #[test]
+    fn one_user_cannot_use_up_the_lock_table_even_after_a_failover() {
+        let [master, next] = [(); 2].map(|()| RebalanceLockManager {
+            memory: SharedLimit::new(16 * (LOCK_BYTES + "Gc1Tb".len())),
+            ..RebalanceLockManager::default()
+        });
+        let queues: Vec<_> = (0..20).map(queue).collect();
+        let lock = |locks: &RebalanceLockManager, user: &str, group| {
+            let user = user.into();
+            let locked = locks.try_lock_batch(Some(&user), group, &queues, "c1", ms(0));
+            locked.len()
+        };
+
+        master.begin_logging(ms(0));
+        assert_eq!(lock(&master, "noisy", "G"), 12);
+        next.apply(master.take_unlogged(), false, ms(0));
+        assert_eq!(lock(&next, "noisy", "H"), 0);
+
+        // The second user's locks shrink the share of the first, who still keeps all its locks.
+        assert_eq!(lock(&master, "quiet", "I"), 3);
+        next.apply(master.rows(), true, ms(0));
+        assert_eq!(next.rows().len(), 15);
+        assert_eq!(lock(&next, "noisy", "G"), 12);
+        assert_eq!(lock(&next, "noisy", "H"), 0);
+    }
+
+    #[test]
     fn a_new_master_restores_logged_locks_and_renews_them() {
         let (master, next) = <(RebalanceLockManager, RebalanceLockManager)>::default();
-        master.try_lock_batch("G", &[queue(0)], "c1", ms(0));
+        master.try_lock_batch(None, "G", &[queue(0)], "c1", ms(0));
         assert_eq!(master.unconfirmed_grants(), None, "fixed roles");
         master.begin_logging(ms(0));
         next.apply(master.rows(), true, ms(0));
-        master.try_lock_batch("G", &[queue(1), queue(2), queue(3)], "c1", ms(0));
+        master.try_lock_batch(None, "G", &[queue(1), queue(2), queue(3)], "c1", ms(0));
         master.confirm_grants(master.unconfirmed_grants().unwrap());
         next.apply(master.take_unlogged(), false, ms(0));
         for renewed_ms in [20_000, 40_000, 60_000] {
-            master.try_lock_batch("G", &[queue(0), queue(1)], "c1", ms(renewed_ms));
+            master.try_lock_batch(None, "G", &[queue(0), queue(1)], "c1", ms(renewed_ms));
         }
         assert!(!master.has_unlogged() && master.unconfirmed_grants().is_none());
         master.unlock_batch("G", &[queue(2)], "c1");
@@ -420,15 +482,15 @@ mod tests {
 
         next.begin_logging(ms(100_000));
         let all = [0, 1, 2, 3].map(queue);
-        let free = next.try_lock_batch("G", &all, "c2", ms(160_000));
+        let free = next.try_lock_batch(None, "G", &all, "c2", ms(160_000));
         assert_eq!(free, BTreeSet::from([queue(2), queue(3)]));
     }
 
     #[test]
     fn renewal_extends_a_lock_and_the_sweep_removes_expired_ones() {
         let locks = RebalanceLockManager::default();
-        locks.try_lock_batch("G", &[queue(0)], "c1", ms(0));
-        locks.try_lock_batch("G", &[queue(0)], "c1", ms(50_000));
+        locks.try_lock_batch(None, "G", &[queue(0)], "c1", ms(0));
+        locks.try_lock_batch(None, "G", &[queue(0)], "c1", ms(50_000));
         assert!(locks.is_locked("G", ms(100_000)));
         locks.remove_expired(ms(100_000));
         assert!(locks.is_locked("G", ms(100_000)));
@@ -442,7 +504,7 @@ mod tests {
         let queue = MessageQueue::default();
         locks.begin_logging(Duration::ZERO);
         let waits = [0, 20, 40, 71].map(|second| {
-            locks.try_lock_batch("G", [&queue], "c", Duration::from_secs(second));
+            locks.try_lock_batch(None, "G", [&queue], "c", Duration::from_secs(second));
             locks
                 .unconfirmed_grants()
                 .map(|grants| locks.confirm_grants(grants))

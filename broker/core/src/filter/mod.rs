@@ -9,6 +9,7 @@ use memory::{LongPollReservation, MemoryBudget, SharedLongPollReservation};
 use protocol::message::{find_property, java_string_hash, property};
 use runtime::sync::RwLock;
 use smallvec::SmallVec;
+use store::FilterCost;
 
 use crate::filter::sql92::{SqlExpression, SqlSyntaxError};
 
@@ -25,13 +26,18 @@ const MIN_CACHED_TAGS_BYTES: usize = 128;
 const MAX_CACHED_BYTES: usize = 4 << 20;
 /// An upper bound of the allocator's overhead for one small allocation.
 const ALLOCATION_BYTES: usize = 32;
+/// The cost of finding one property among the encoded properties of a message.
+const PROPERTY_LOOKUP_COST: FilterCost = FilterCost {
+    fixed_steps: 16,
+    steps_per_byte: 2,
+};
 
 /// Selects the messages of a queue that a consumer receives.
 #[derive(Clone, Debug)]
 pub enum SubscriptionFilter {
     /// Every message.
     All,
-    /// Messages whose tag has one of these hashes, which are sign-extended to 64 bits.
+    /// Messages whose tag has one of these hashes, which are sign-extended to 64 bits and sorted.
     Tags(SmallVec<[i64; INLINE_TAGS]>),
     /// Like `Tags`, for a long tag list that is shared between requests.
     ManyTags(Arc<ParsedFilter<SubscriptionTagSet>>),
@@ -66,12 +72,13 @@ impl SubscriptionFilter {
         if expression.is_empty() || expression == SUBSCRIBE_ALL {
             return Ok(Self::All);
         }
-        let hashes: SmallVec<_> = tag_names(expression)
+        let mut hashes: SmallVec<[i64; INLINE_TAGS]> = tag_names(expression)
             .map(|t| java_string_hash(t).into())
             .collect();
         if hashes.is_empty() {
             return Err(TagExpressionError::NoTag);
         }
+        hashes.sort_unstable();
         Ok(Self::Tags(hashes))
     }
 
@@ -121,7 +128,7 @@ fn tag_names(expression: &str) -> impl Iterator<Item = &str> {
         .filter(|tag| !tag.is_empty())
 }
 
-/// The tags of a subscription.
+/// The tags of a subscription. Both lists are sorted.
 #[derive(Debug)]
 pub struct SubscriptionTagSet {
     hashes: SmallVec<[i64; INLINE_TAGS]>,
@@ -130,7 +137,9 @@ pub struct SubscriptionTagSet {
 
 impl SubscriptionTagSet {
     fn parse(hashes: SmallVec<[i64; INLINE_TAGS]>, expression: &str) -> Arc<ParsedFilter<Self>> {
-        let names: Vec<Box<str>> = tag_names(expression).map(Box::from).collect();
+        let mut names: Vec<Box<str>> = tag_names(expression).map(Box::from).collect();
+        names.sort_unstable();
+
         let lists = size_of::<i64>() * hashes.capacity() + size_of::<Box<str>>() * names.capacity();
         let bytes = lists + ALLOCATION_BYTES * names.len() + expression.len();
         Arc::new(ParsedFilter {
@@ -142,14 +151,26 @@ impl SubscriptionTagSet {
 
 impl store::PropertyFilter for SubscriptionTagSet {
     fn matches(&self, properties: &[u8]) -> bool {
-        find_property(properties, property::TAGS)
-            .is_some_and(|tag| self.names.iter().any(|name| name.as_bytes() == tag))
+        let Some(tag) = find_property(properties, property::TAGS) else {
+            return false;
+        };
+        self.names
+            .binary_search_by(|name| name.as_bytes().cmp(tag))
+            .is_ok()
+    }
+
+    fn cost(&self) -> FilterCost {
+        PROPERTY_LOOKUP_COST
     }
 }
 
 impl store::PropertyFilter for SqlExpression {
     fn matches(&self, properties: &[u8]) -> bool {
         Self::matches(self, properties)
+    }
+
+    fn cost(&self) -> FilterCost {
+        Self::cost(self)
     }
 }
 
@@ -255,6 +276,21 @@ mod tests {
             let parsed = known.sql.values().map(|sql| sql.memory.bytes());
             assert!(tags.chain(parsed).sum::<usize>() <= MAX_CACHED_BYTES);
         }
+    }
+
+    #[test]
+    fn every_tag_of_an_unsorted_list_is_found_by_binary_search() {
+        let text = "pear || apple || zucchini || fig || a long name with a negative hash";
+        let filter = SubscriptionFilter::tags(text).unwrap().exact(text);
+        let store::MessageFilter::ExactTags(hashes, names) = filter.as_filter() else {
+            panic!("{filter:?}");
+        };
+
+        assert!(hashes.is_sorted());
+        for tag in tag_names(text) {
+            assert!(names.matches(format!("TAGS\u{1}{tag}\u{2}").as_bytes()));
+        }
+        assert!(!names.matches(b"TAGS\x01plum\x02"));
     }
 
     #[test]

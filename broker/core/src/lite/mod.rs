@@ -13,8 +13,10 @@
 //!
 //! Two rules maintain this invariant. If an event may make a lite topic ready, the topic is added
 //! to the ready lists *after* the event has taken effect. A pop removes the topic from its ready
-//! list *before* checking the topic.
+//! list *before* checking the topic. If new messages concern very many subscribers, the topic is
+//! added a little later, in slices.
 
+mod arrivals;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -28,11 +30,12 @@ use protocol::lite::{LiteSubscriptionAction, parse_queue_name};
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
-use store::{Clock, DispatchedMessage};
+use store::{Clock, DispatchedMessage, StepBudget};
 
+use self::arrivals::DeferredLiteArrivals;
 use self::usage::{LiteClientUsage, LiteUsageByUser};
 use crate::fair_share::user_share;
-use crate::longpolling::PullRequestHoldService;
+use crate::longpolling::{ARRIVAL_STEPS, PullRequestHoldService};
 
 /// Maximum number of clients in the table. This limit is needed because the subscription quotas do
 /// not limit clients without subscriptions.
@@ -371,6 +374,7 @@ struct TableInner {
     subscription_count: usize,
     eviction_count: usize,
     usage_by_user: LiteUsageByUser,
+    deferred_arrivals: DeferredLiteArrivals,
     /// On a master: the changes that are not in the state log yet, oldest first.
     pending_state_log_rows: Vec<LiteSubscriptionRow>,
 }
@@ -874,7 +878,8 @@ impl LiteSubscriptionTable {
     }
 
     /// Marks the lite topics of newly dispatched messages as *ready*, so that the next pop checks
-    /// them. Also wakes the waiting pops of their subscribers.
+    /// them. Also wakes the waiting pops of their subscribers. Work that does not fit into
+    /// [`ARRIVAL_STEPS`] is left to [`Self::mark_deferred_slice`].
     pub fn mark_arrivals_ready(
         &self,
         arrivals: &[DispatchedMessage],
@@ -890,20 +895,20 @@ impl LiteSubscriptionTable {
 
         // The lock is taken only if the batch has a message of a lite topic.
         let mut guard = None;
+        let budget = StepBudget::new(ARRIVAL_STEPS);
         for arrival in arrivals {
             let Some((parent, name)) = parse_queue_name(arrival.queue.topic()) else {
                 continue;
             };
             let table = guard.get_or_insert_with(|| self.table.lock());
-            let Some(groups) = table.groups_by_parent_topic.get_mut(parent) else {
-                continue;
-            };
-            for (group, members) in groups {
-                let wake =
-                    |client: &str| suspended_polls.wake_pop(&waiting_name(parent, client), group);
-                members.mark_ready(name, wake);
-            }
+            table.mark_arrival_ready(parent, name, &budget, suspended_polls);
         }
+    }
+
+    /// Does one slice of the work that [`Self::mark_arrivals_ready`] has deferred. The maintenance
+    /// task of `suspended_polls` calls this, and is woken again if work remains.
+    pub fn mark_deferred_slice(&self, suspended_polls: &PullRequestHoldService) {
+        self.table.lock().mark_deferred_slice(suspended_polls);
     }
 
     /// Marks a lite topic as ready for one group. Call this after the group's offset or leases for

@@ -1,6 +1,7 @@
 use LiteSubscriptionAction::{CompleteAdd, CompleteRemove, PartialAdd, PartialRemove};
 
 use super::*;
+use crate::longpolling::SLICE_POLLS;
 
 const RULES: LiteSubscriptionRules<'_> = LiteSubscriptionRules {
     is_exclusive: false,
@@ -62,6 +63,54 @@ fn quotas_refuse_a_change_as_a_whole_and_only_if_it_adds_something() {
     change(&table, "2", CompleteAdd, "de", RULES).unwrap();
     change(&table, "2", PartialAdd, "a", EXCLUSIVE).unwrap();
     assert_eq!((table.len(), &*subscribed(&table, "2")), (4, "ade"));
+}
+
+#[test]
+fn a_lite_topic_with_very_many_subscribers_becomes_ready_in_slices() {
+    let table = table();
+    let polls = PullRequestHoldService::default();
+    let rules = LiteSubscriptionRules {
+        broker_quota: usize::MAX,
+        ..RULES
+    };
+    let clients: Vec<String> = (0..3 * SLICE_POLLS).map(|id| id.to_string()).collect();
+    for client in &clients {
+        change(&table, client, PartialAdd, "a", rules).unwrap();
+    }
+    let wildcard = LiteClientKey {
+        group: "W",
+        ..key("w")
+    };
+    table.begin_pop(wildcard, None, true, "", 7).unwrap();
+
+    let take_ready_count = || {
+        let keys = clients.iter().map(|client| key(client)).chain([wildcard]);
+        keys.filter_map(|key| table.take_ready(key)).count()
+    };
+    let mark_over_budget = || {
+        let budget = StepBudget::new(1_000);
+        table
+            .table
+            .lock()
+            .mark_arrival_ready("P", "a", &budget, &polls);
+    };
+    let run_slice = || {
+        table.mark_deferred_slice(&polls);
+        take_ready_count()
+    };
+    assert_eq!(take_ready_count(), clients.len());
+
+    // Two messages before the first slice are marked together.
+    mark_over_budget();
+    mark_over_budget();
+    assert_eq!(take_ready_count(), 0);
+    let mut counts = vec![run_slice()];
+
+    // A later message must also reach the clients that have already checked the lite topic.
+    mark_over_budget();
+    counts.extend((0..20).map(|_| run_slice()));
+    assert!(counts.iter().all(|count| *count <= SLICE_POLLS));
+    assert_eq!(counts.iter().sum::<usize>(), 2 * (clients.len() + 1));
 }
 
 #[test]

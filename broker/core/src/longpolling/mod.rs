@@ -1,9 +1,18 @@
 //! Holds the pulls that found no message, until a message arrives (upstream
 //! `PullRequestHoldService`).
 //!
-//! Waiting pulls are stored by queue. When a batch of messages is dispatched, each queue of the
-//! batch is looked up once, and only pulls with a matching tag are woken. A single task handles the
-//! pulls that time out. When a connection closes, its pulls are removed.
+//! Waiting pulls are stored by queue. When a batch of messages is dispatched, only the pulls whose
+//! filter may match are woken. When a connection closes, its pulls are removed.
+//!
+//! Clients choose how many polls wait and what their filters cost, but the threads that call this
+//! module must soon return to the producers. So each call does a bounded amount of work:
+//!
+//! - The thread that writes the log compares polls with messages only for [`ARRIVAL_STEPS`]. It
+//!   wakes the remaining polls unexamined, and their reads apply the filters. An unnecessary
+//!   wake-up is harmless, because a read skips the messages that do not match.
+//! - If many pulls are woken, another thread answers them; see [`WokenPullQueue`].
+//! - A single *maintenance task* does all other large jobs in slices of [`SLICE_POLLS`] polls; see
+//!   [`PullRequestHoldService::wait_for_maintenance`].
 //!
 //! Invariant: a pull does not miss a message that arrives after the pull has found the queue empty,
 //! but before the pull starts to wait. The pull is added to the waiting pulls under a lock, and the
@@ -11,9 +20,14 @@
 //! after the end of the queue has advanced.
 
 mod pops;
+mod slots;
+#[cfg(test)]
+mod tests;
+mod timeouts;
+mod woken;
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::Duration;
@@ -25,11 +39,17 @@ use protocol::command::OwnedCorrelationFields;
 use protocol::namespace::Namespace;
 use remoting::Connection;
 use runtime::sync::Mutex;
-use store::{ConsumeQueue, DispatchedMessage, GetMessageRequest, MessageStore};
+use store::{
+    COPIED_BYTES_PER_STEP, ConsumeQueue, DispatchedMessage, GetMessageRequest, MessageStore,
+    StepBudget,
+};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
+use self::slots::{PollSlot, PollSlots};
+use self::timeouts::PopTimeoutCalendar;
+pub use self::woken::{WokenPullDrain, WokenPullQueue, WokenPulls};
 use crate::filter::SubscriptionFilter;
 use crate::forks::{ConsumerIdentity, UncrossedFork};
 use crate::metadata::topic::Topic;
@@ -44,6 +64,17 @@ const POP_COUNT_UNIT: usize = 1 << 32;
 /// The indexes of the waiting pulls are compacted when they have too many stale entries. The limit
 /// is this constant plus the number of waiting pulls.
 const MAX_STALE_ENTRIES: usize = 1024;
+
+/// The work that the writing thread may spend on one kind of poll for one batch of messages, in the
+/// steps of a [`StepBudget`]. This many steps take a few milliseconds at most.
+pub const ARRIVAL_STEPS: usize = 1 << 20;
+/// The steps for comparing a poll with a message, without the evaluation of a property filter.
+pub(crate) const VISIT_STEPS: usize = 16;
+/// The steps for waking the task of a pop.
+pub(crate) const WAKE_STEPS: usize = 512;
+/// The maximum number of polls that are answered, woken or removed in one go on a thread that also
+/// serves producers.
+pub const SLICE_POLLS: usize = 64;
 
 /// Identifies a queue by its memory address. The address cannot be reused while a pull has a
 /// reference to the queue.
@@ -93,6 +124,8 @@ pub struct ValidatedPullRequest {
     /// The broker ids that the response may suggest for the next pull, as
     /// `(id for a slow consumer, default id)`.
     pub suggested_broker_ids: (i64, i64),
+    /// The consumer's user, if access control is on.
+    pub user: Option<Arc<str>>,
     /// The quota of the consumer's user.
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer group.
@@ -117,6 +150,25 @@ impl ValidatedPullRequest {
             self.quota_permits = Some(self.quotas().admit_waiting_poll()?);
         }
         Ok(())
+    }
+
+    /// Whether a new message may be for this pull. If not, and if that message is the next one that
+    /// the pull would read, the pull skips it.
+    fn wants_or_skips(
+        &mut self,
+        store: &MessageStore,
+        arrival: &DispatchedMessage,
+        budget: &StepBudget,
+    ) -> bool {
+        if self.queue_offset <= arrival.queue_offset
+            && store.matches_arrival(arrival, &self.filter.as_filter(), budget)
+        {
+            return true;
+        }
+
+        let is_next_message = self.queue_offset == arrival.queue_offset;
+        self.queue_offset += i64::from(is_next_message);
+        false
     }
 
     /// The fields that the response copies from the request.
@@ -149,7 +201,11 @@ pub struct SuspendedPull {
     pub request: ValidatedPullRequest,
     deadline: Instant,
     id: u64,
+    /// Counts the pull toward `maxLongPolls` until it has been retried.
+    _slot: PollSlot,
 }
+
+type SuspendedPullsById = BTreeMap<u64, Box<SuspendedPull>>;
 
 /// The waiting pulls and their indexes.
 ///
@@ -161,8 +217,11 @@ struct SuspendedPullTable {
     /// The pulls of each queue, sorted by id. A list that becomes empty is kept, because the
     /// queue's consumers will pull again at once. Clients do not choose the keys, so they cannot
     /// provoke hash collisions, and the map can use a fast hash function.
-    pulls_by_queue: HashMap<QueueKey, VecDeque<SuspendedPull>>,
+    pulls_by_queue: HashMap<QueueKey, SuspendedPullsById>,
     indexes: SuspendedPullIndexes,
+    slots: PollSlots,
+    /// The pulls of closed connections that have not been removed yet, in one list per connection.
+    abandoned_pulls: Vec<Vec<SuspendedPullKey>>,
 }
 
 #[derive(Default)]
@@ -181,9 +240,12 @@ type SuspendedPullKey = (u64, QueueKey);
 pub struct PullRequestHoldService {
     table: Mutex<SuspendedPullTable>,
     pops: pops::SharedPopTable,
+    pop_timeouts: PopTimeoutCalendar,
     /// The number of waiting pulls and pops, packed into one value; see [`POP_COUNT_UNIT`].
     suspended_count: AtomicUsize,
-    earlier_deadline_added: Notify,
+    maintenance_requested: Notify,
+    /// The woken pulls that wait for the thread that answers them.
+    pub woken_pulls: WokenPullQueue,
 }
 
 fn queue_key(queue: &Arc<ConsumeQueue>) -> QueueKey {
@@ -205,14 +267,19 @@ impl PullRequestHoldService {
     /// pull was suspended.
     ///
     /// If the pull's queue has received new messages since it was read, or if the connection has
-    /// closed, the pull is not suspended. The request is then handed back as `Some(request)`.
+    /// closed, the pull is not suspended. Nor is it suspended if `max_pulls` pulls are waiting, or
+    /// if its user has its share of these. The request is then handed back as `Some(request)`.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
         request: ValidatedPullRequest,
         deadline: Instant,
+        max_pulls: usize,
     ) -> Option<ValidatedPullRequest> {
         let mut table = self.table.lock();
+        let Some(slot) = table.slots.take(request.user.as_ref(), max_pulls) else {
+            return Some(request);
+        };
 
         // Count the pull before checking the queue, so that no message is missed. If a message
         // arrives after the check, the thread that dispatches the message sees the count. That
@@ -235,24 +302,25 @@ impl PullRequestHoldService {
         let is_earliest_deadline = table.next_deadline().is_none_or(|next| deadline < next);
         let id = table.next_id;
         table.next_id += 1;
-        table.insert(SuspendedPull {
+        table.insert(Box::new(SuspendedPull {
             connection: Arc::clone(connection),
             request,
             deadline,
             id,
-        });
+            _slot: slot,
+        }));
         drop(table);
 
-        // The task that expires pulls sleeps until the earliest deadline that it knows. Wake that
-        // task if this pull's deadline is earlier.
+        // The maintenance task sleeps until the earliest deadline that it knows. Wake that task if
+        // this pull's deadline is earlier.
         if is_earliest_deadline {
-            self.earlier_deadline_added.notify_one();
+            self.request_maintenance();
         }
         None
     }
 
-    /// Removes and returns the suspended pulls that match one of the newly arrived messages. Also
-    /// wakes the waiting pops that match.
+    /// Removes and returns the suspended pulls that may match one of the newly arrived messages.
+    /// Also wakes the waiting pops that may match. Returns `None` if no poll is waiting.
     ///
     /// A pull that keeps waiting advances its offset past the messages that do not match. So it
     /// need not scan those messages when a matching one finally arrives.
@@ -260,9 +328,7 @@ impl PullRequestHoldService {
         &self,
         store: &MessageStore,
         arrivals: &[DispatchedMessage],
-    ) -> Vec<SuspendedPull> {
-        let mut woken_pulls = Vec::new();
-
+    ) -> Option<WokenPulls> {
         // No pull may miss `arrivals` while another thread is suspending it in `hold`. This fence
         // pairs with the fence in `hold`, so one of two things is true. Either the count below
         // includes that pull, or `hold` sees the queues' max offsets, which already include
@@ -270,7 +336,7 @@ impl PullRequestHoldService {
         fence(Ordering::SeqCst);
         let suspended_count = self.suspended_count.load(Ordering::Relaxed);
         if suspended_count == 0 {
-            return woken_pulls;
+            return None;
         }
 
         // The count packs two numbers. A waiting pull adds 1, and a waiting pop adds the much
@@ -280,126 +346,143 @@ impl PullRequestHoldService {
             self.wake_pops_for_messages(store, arrivals);
         }
 
+        let budget = StepBudget::new(ARRIVAL_STEPS);
+        let response_budget = StepBudget::new(ARRIVAL_STEPS);
+        let mut woken = WokenPulls::default();
         let mut table = self.table.lock();
         for arrival in arrivals {
             let queue = queue_key(&arrival.queue);
             let Some(pulls) = table.pulls_by_queue.get_mut(&queue) else {
                 continue;
             };
+            if !budget.spend(pulls.len() * VISIT_STEPS) {
+                woken.add_list(std::mem::take(pulls));
+                continue;
+            }
 
-            // Take each pull from the front, and put it back at the end if it keeps waiting. This
-            // keeps the waiting pulls in their order.
-            for _ in 0..pulls.len() {
-                let Some(mut pull) = pulls.pop_front() else {
-                    break;
-                };
-                let request = &mut pull.request;
-                if request.queue_offset <= arrival.queue_offset
-                    && store.matches_arrival(arrival, &request.filter.as_filter())
-                {
-                    woken_pulls.push(pull);
-                } else {
-                    // If this message is the next one that the pull would read, skip it.
-                    let is_next_message = request.queue_offset == arrival.queue_offset;
-                    request.queue_offset += i64::from(is_next_message);
-                    pulls.push_back(pull);
-                }
+            let matching = pulls.extract_if(.., |_, pull| {
+                pull.request.wants_or_skips(store, arrival, &budget)
+            });
+            for (_, pull) in matching {
+                let is_cheap = response_budget.spend(arrival.size as usize / COPIED_BYTES_PER_STEP);
+                woken.add(pull, is_cheap);
             }
         }
 
-        self.suspended_count
-            .fetch_sub(woken_pulls.len(), Ordering::Relaxed);
-        woken_pulls
+        self.subtract_pulls(woken.count());
+        Some(woken)
     }
 
     /// Removes and returns all pulls that wait for this queue. Called when the queue's offsets are
     /// reset or its topic is deleted.
-    pub fn take_pulls_of_queue(&self, queue: &Arc<ConsumeQueue>) -> Vec<SuspendedPull> {
+    pub fn take_pulls_of_queue(&self, queue: &Arc<ConsumeQueue>) -> WokenPulls {
+        let mut woken = WokenPulls::default();
         let mut table = self.table.lock();
-        let pulls = Vec::from(
-            table
-                .pulls_by_queue
-                .remove(&queue_key(queue))
-                .unwrap_or_default(),
-        );
-        self.suspended_count
-            .fetch_sub(pulls.len(), Ordering::Relaxed);
-        pulls
+        if let Some(pulls) = table.pulls_by_queue.remove(&queue_key(queue)) {
+            woken.add_list(pulls);
+        }
+        self.subtract_pulls(woken.count());
+        woken
     }
 
     /// Removes and returns all waiting pulls. Called when this broker is no longer the master.
-    pub fn take_all(&self) -> Vec<SuspendedPull> {
+    pub fn take_all(&self) -> WokenPulls {
+        let mut woken = WokenPulls::default();
         let mut table = self.table.lock();
-        let pulls: Vec<SuspendedPull> = table
-            .pulls_by_queue
-            .drain()
-            .flat_map(|(_, suspended)| suspended)
-            .collect();
-        table.compact();
-        self.suspended_count
-            .fetch_sub(pulls.len(), Ordering::Relaxed);
-        pulls
-    }
-
-    /// Takes the pulls that have timed out.
-    pub fn take_expired(&self, now: Instant) -> Vec<SuspendedPull> {
-        let mut expired = Vec::new();
-        let mut table = self.table.lock();
-        // Stale entries are removed too, so that the timer task does not wait for their deadlines.
-        while let Some(&Reverse((deadline, pull))) = table.indexes.deadlines.peek()
-            && (deadline <= now || table.position(pull).is_none())
-        {
-            table.indexes.deadlines.pop();
-            expired.extend(table.take(pull));
+        for (_, pulls) in table.pulls_by_queue.drain() {
+            woken.add_list(pulls);
         }
-        self.suspended_count
-            .fetch_sub(expired.len(), Ordering::Relaxed);
-        expired
+        table.compact();
+        self.subtract_pulls(woken.count());
+        woken
     }
 
-    /// Removes the pulls of a closed connection.
+    /// Removes the pulls of a closed connection. If there are more than [`SLICE_POLLS`], the
+    /// maintenance task removes the rest.
     pub fn remove_connection(&self, connection: u64) {
         if self.is_empty() {
             return;
         }
 
         let mut table = self.table.lock();
-        let pull_keys = table
-            .indexes
-            .pulls_by_connection_id
-            .remove(&connection)
-            .unwrap_or_default();
-        let removed_count = pull_keys
-            .into_iter()
-            .filter_map(|pull| table.take(pull))
-            .count();
-        self.suspended_count
-            .fetch_sub(removed_count, Ordering::Relaxed);
+        if let Some(pulls) = table.indexes.pulls_by_connection_id.remove(&connection) {
+            table.abandoned_pulls.push(pulls);
+            self.remove_abandoned_slice(&mut table);
+        }
     }
 
-    /// Waits until the next deadline, or until a pull with an earlier deadline is added.
-    pub async fn wait_for_deadline(&self) {
+    /// Does one slice of each of the maintenance task's jobs: wakes pops, removes the pulls of
+    /// closed connections, and returns pulls that have timed out. If work remains,
+    /// [`Self::wait_for_maintenance`] returns at once.
+    pub fn maintain(&self, now: Instant) -> Vec<SuspendedPull> {
+        self.wake_pop_slice();
+
+        let mut table = self.table.lock();
+        self.remove_abandoned_slice(&mut table);
+
+        // Stale entries are removed too, so that the task does not wait for their deadlines.
+        let mut expired = Vec::new();
+        for _ in 0..SLICE_POLLS {
+            let Some(pull) = table.pop_due_or_stale_deadline(now) else {
+                break;
+            };
+            expired.extend(table.take(pull));
+        }
+        self.subtract_pulls(expired.len());
+        expired
+    }
+
+    /// Waits until the maintenance task should call [`Self::maintain`]: until the next deadline of
+    /// a pull, or until other work is added.
+    pub async fn wait_for_maintenance(&self) {
         let next_deadline = self.table.lock().next_deadline();
         match next_deadline {
-            None => self.earlier_deadline_added.notified().await,
+            None => self.maintenance_requested.notified().await,
             Some(deadline) => {
                 tokio::select! {
                     () = tokio::time::sleep_until(deadline) => {}
-                    () = self.earlier_deadline_added.notified() => {}
+                    () = self.maintenance_requested.notified() => {}
                 }
             }
         }
     }
+
+    /// Makes the current or the next call of [`Self::wait_for_maintenance`] return.
+    pub(crate) fn request_maintenance(&self) {
+        self.maintenance_requested.notify_one();
+    }
+
+    /// Removes some pulls of the connection that has closed last.
+    fn remove_abandoned_slice(&self, table: &mut SuspendedPullTable) {
+        let Some(mut pulls) = table.abandoned_pulls.pop() else {
+            return;
+        };
+        let slice = pulls.drain(pulls.len().saturating_sub(SLICE_POLLS)..);
+        let removed_count = slice.filter_map(|pull| table.take(pull)).count();
+        self.subtract_pulls(removed_count);
+
+        if !pulls.is_empty() {
+            table.abandoned_pulls.push(pulls);
+        }
+        if !table.abandoned_pulls.is_empty() {
+            self.request_maintenance();
+        }
+    }
+
+    /// Subtracts pulls that were removed from the table from `suspended_count`.
+    fn subtract_pulls(&self, count: usize) {
+        self.suspended_count.fetch_sub(count, Ordering::Relaxed);
+    }
 }
 
 impl SuspendedPullTable {
-    fn insert(&mut self, pull: SuspendedPull) {
+    fn insert(&mut self, pull: Box<SuspendedPull>) {
         let queue = queue_key(&pull.request.queue);
         self.indexes.insert(&pull, queue);
         self.pulls_by_queue
             .entry(queue)
             .or_default()
-            .push_back(pull);
+            .insert(pull.id, pull);
     }
 
     /// The earliest deadline in the index. The deadline may belong to a pull that has already been
@@ -411,14 +494,20 @@ impl SuspendedPullTable {
             .map(|Reverse((deadline, _))| *deadline)
     }
 
-    fn position(&self, (id, queue): SuspendedPullKey) -> Option<usize> {
-        let waiting = self.pulls_by_queue.get(&queue)?;
-        waiting.binary_search_by_key(&id, |pull| pull.id).ok()
+    /// Removes the earliest deadline from the index, if it has passed or if its pull is gone.
+    fn pop_due_or_stale_deadline(&mut self, now: Instant) -> Option<SuspendedPullKey> {
+        let &Reverse((deadline, (id, queue))) = self.indexes.deadlines.peek()?;
+        let pulls = self.pulls_by_queue.get(&queue);
+        if deadline > now && pulls.is_some_and(|pulls| pulls.contains_key(&id)) {
+            return None;
+        }
+        self.indexes.deadlines.pop();
+        Some((id, queue))
     }
 
-    fn take(&mut self, pull: SuspendedPullKey) -> Option<SuspendedPull> {
-        let index = self.position(pull)?;
-        self.pulls_by_queue.get_mut(&pull.1)?.remove(index)
+    fn take(&mut self, (id, queue): SuspendedPullKey) -> Option<SuspendedPull> {
+        let pull = self.pulls_by_queue.get_mut(&queue)?.remove(&id)?;
+        Some(*pull)
     }
 
     /// Rebuilds the indexes from the waiting pulls, which drops the stale entries.
@@ -426,7 +515,7 @@ impl SuspendedPullTable {
         self.indexes = SuspendedPullIndexes::default();
         self.pulls_by_queue.retain(|_, waiting| !waiting.is_empty());
         for (&queue, waiting) in &self.pulls_by_queue {
-            for pull in waiting {
+            for pull in waiting.values() {
                 self.indexes.insert(pull, queue);
             }
         }

@@ -4,21 +4,26 @@
 //! registers as waiting before it looks for messages, so that it misses no message. Each message
 //! wakes one consumer of each group.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use runtime::sync::Mutex;
-use store::{DispatchedMessage, MessageStore};
+use smallvec::SmallVec;
+use store::{DispatchedMessage, MessageStore, StepBudget};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use super::{POP_COUNT_UNIT, PullRequestHoldService};
+use super::slots::{PollSlot, PollSlots};
+use super::{
+    ARRIVAL_STEPS, POP_COUNT_UNIT, PullRequestHoldService, SLICE_POLLS, VISIT_STEPS, WAKE_STEPS,
+};
 use crate::filter::SubscriptionFilter;
 
 /// Limit of waiting pops for one group and topic (upstream `popPollingSize`).
 const MAX_POPS_PER_GROUP: usize = 1_024;
-/// Limit of all waiting pops (upstream `maxPopPollingSize`).
-const MAX_POPS_TOTAL: usize = 100_000;
+/// Limit of all waiting pops (upstream `maxPopPollingSize`). Each user gets a share of it.
+pub(super) const MAX_POPS_TOTAL: usize = 100_000;
 
 /// What a pop waits for.
 #[derive(Clone, Debug)]
@@ -33,70 +38,142 @@ pub struct SuspendedPopCriteria {
     pub filter: SubscriptionFilter,
     /// The id of the consumer's connection, or 0 if the consumer has no connection.
     pub connection_id: u64,
+    /// The consumer's user, if access control is enabled.
+    pub user: Option<Arc<str>>,
 }
+
+/// The value of [`SuspendedPop::pass_on_below_id`] if there is no wake-up to pass on.
+const NO_WAKEUP: u64 = 0;
 
 #[derive(Debug)]
 struct SuspendedPop {
     id: u64,
     criteria: SuspendedPopCriteria,
-    is_woken: AtomicBool,
+    /// If this pop does not use its wake-up, the wake-up goes to a pop with an id below this value.
+    /// These are the pops that were already waiting when the wake-up was caused. A later pop looks
+    /// for messages itself. Without this limit, two pops could wake each other forever.
+    pass_on_below_id: AtomicU64,
     woken: Notify,
 }
 
-impl SuspendedPop {
-    fn wake(&self) {
-        self.is_woken.store(true, Ordering::Release);
-        self.woken.notify_one();
-    }
-}
-
 type SuspendedPopsById = BTreeMap<u64, Arc<SuspendedPop>>;
+type SuspendedPopsByGroup = BTreeMap<Box<str>, SuspendedPopsById>;
+/// Pops that must all be woken, so that none of them has to pass its wake-up on.
+type PopWakeupList = Box<dyn Iterator<Item = Arc<SuspendedPop>> + Send>;
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct SharedPopTable(Mutex<SuspendedPopTable>);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct SuspendedPopTable {
     next_id: u64,
-    count: usize,
+    slots: PollSlots,
     /// The waiting pops, by topic and then by group.
-    pops_by_topic_and_group: HashMap<Box<str>, HashMap<Box<str>, SuspendedPopsById>>,
+    pops_by_topic_and_group: HashMap<Box<str>, SuspendedPopsByGroup>,
+    /// The pops of each connection. A pop stays in this index until its guard is dropped. Clients
+    /// do not choose the keys, so the map can use a fast hash function.
+    pops_by_connection_id: foldhash::HashMap<u64, SuspendedPopsById>,
+    /// The lists that the maintenance task is working through. They take turns.
+    pending_wakeups: VecDeque<PopWakeupList>,
+}
+
+fn pops_of_groups(groups: SuspendedPopsByGroup) -> impl Iterator<Item = Arc<SuspendedPop>> {
+    groups.into_values().flat_map(BTreeMap::into_values)
+}
+
+/// Selects the oldest pop of each group whose queue and filter may match a message. Returns `None`
+/// if `budget` does not cover selecting and waking them.
+fn select_for_message(
+    groups: &SuspendedPopsByGroup,
+    store: &MessageStore,
+    arrival: &DispatchedMessage,
+    budget: &StepBudget,
+) -> Option<SmallVec<[Arc<SuspendedPop>; 4]>> {
+    let mut selected_pops = SmallVec::new();
+    for group_pops in groups.values() {
+        for pop in group_pops.values() {
+            if !budget.spend(VISIT_STEPS) {
+                return None;
+            }
+
+            let SuspendedPopCriteria {
+                queue_id, filter, ..
+            } = &pop.criteria;
+            if queue_id.is_none_or(|id| id == arrival.queue.queue_id())
+                && store.matches_arrival(arrival, &filter.as_filter(), budget)
+            {
+                selected_pops.push(Arc::clone(pop));
+                break;
+            }
+        }
+    }
+    budget
+        .spend(selected_pops.len() * WAKE_STEPS)
+        .then_some(selected_pops)
 }
 
 impl SuspendedPopTable {
-    fn remove(&mut self, pop: &SuspendedPop) -> bool {
+    /// Removes a pop from the waiting pops, if it is still among them.
+    fn remove(&mut self, pop: &SuspendedPop) {
         let SuspendedPopCriteria { topic, group, .. } = &pop.criteria;
         let Some(groups) = self.pops_by_topic_and_group.get_mut(topic) else {
-            return false;
+            return;
         };
         let Some(group_pops) = groups.get_mut(group) else {
-            return false;
+            return;
         };
 
-        let was_present = group_pops.remove(&pop.id).is_some();
+        group_pops.remove(&pop.id);
         if group_pops.is_empty() {
             groups.remove(group);
         }
         if groups.is_empty() {
             self.pops_by_topic_and_group.remove(topic);
         }
-        self.count -= usize::from(was_present);
-        was_present
     }
 
-    /// Removes and wakes the group's oldest pop that `is_match` accepts. Returns `None` if there is
-    /// no such pop.
-    fn wake_first(
-        &mut self,
-        topic: &str,
-        group: &str,
-        mut is_match: impl FnMut(&SuspendedPopCriteria) -> bool,
-    ) -> Option<()> {
-        let group_pops = self.pops_by_topic_and_group.get(topic)?.get(group)?;
-        let pop = Arc::clone(group_pops.values().find(|pop| is_match(&pop.criteria))?);
-        self.remove(&pop);
-        pop.wake();
-        Some(())
+    fn remove_from_connection(&mut self, pop: &SuspendedPop) {
+        let connection_id = pop.criteria.connection_id;
+        let Some(pops) = self.pops_by_connection_id.get_mut(&connection_id) else {
+            return;
+        };
+        pops.remove(&pop.id);
+        if pops.is_empty() {
+            self.pops_by_connection_id.remove(&connection_id);
+        }
+    }
+
+    /// Removes and wakes a pop; see [`SuspendedPop::pass_on_below_id`].
+    fn wake(&mut self, pop: &SuspendedPop, pass_on_below_id: u64) {
+        self.remove(pop);
+        pop.pass_on_below_id
+            .fetch_max(pass_on_below_id, Ordering::Release);
+        pop.woken.notify_one();
+    }
+
+    /// Does the work of [`PullRequestHoldService::wake_pop`] among the pops with an id below
+    /// `end_id`.
+    fn wake_group(&mut self, topic: &str, group: &str, end_id: u64) {
+        let groups = self.pops_by_topic_and_group.get(topic);
+        let Some(group_pops) = groups.and_then(|groups| groups.get(group)) else {
+            return;
+        };
+
+        // Select the oldest pop of each queue. `None` stands for any queue.
+        let mut covered_queues = BTreeSet::new();
+        let mut selected_pops: SmallVec<[_; 4]> = SmallVec::new();
+        for (_, pop) in group_pops.range(..end_id) {
+            if covered_queues.insert(pop.criteria.queue_id) {
+                selected_pops.push(Arc::clone(pop));
+            }
+            if pop.criteria.queue_id.is_none() {
+                break;
+            }
+        }
+
+        for pop in selected_pops {
+            self.wake(&pop, end_id);
+        }
     }
 }
 
@@ -106,6 +183,7 @@ impl SuspendedPopTable {
 pub struct SuspendedPopGuard<'a> {
     service: &'a PullRequestHoldService,
     pop: Arc<SuspendedPop>,
+    _slot: PollSlot,
 }
 
 impl SuspendedPopGuard<'_> {
@@ -114,31 +192,43 @@ impl SuspendedPopGuard<'_> {
         self.pop.woken.notified().await;
     }
 
+    /// Like [`Self::woken`], but returns false once `deadline` has passed. If very many pops have
+    /// the same deadline, some of them wait a little longer.
+    pub async fn woken_before(&self, deadline: Instant) -> bool {
+        let timeout = self.service.pop_timeouts.schedule(deadline);
+        let wakeup = tokio::time::timeout_at(timeout.deadline, self.woken()).await;
+        wakeup.is_ok()
+    }
+
     /// Unregisters the pop without passing its wake-up on to another pop. Call this before retrying
     /// the pop.
     pub fn consume_wakeup(self) {
-        self.pop.is_woken.store(false, Ordering::Release);
+        self.pop
+            .pass_on_below_id
+            .store(NO_WAKEUP, Ordering::Release);
     }
 }
 
 impl Drop for SuspendedPopGuard<'_> {
     fn drop(&mut self) {
-        let was_present = self.service.pops.0.lock().remove(&self.pop);
-        if was_present {
-            self.service
-                .suspended_count
-                .fetch_sub(POP_COUNT_UNIT, Ordering::Relaxed);
-        }
-        if self.pop.is_woken.load(Ordering::Acquire) {
+        let mut table = self.service.pops.0.lock();
+        table.remove(&self.pop);
+        table.remove_from_connection(&self.pop);
+        self.service
+            .suspended_count
+            .fetch_sub(POP_COUNT_UNIT, Ordering::Relaxed);
+
+        let pass_on_below_id = self.pop.pass_on_below_id.load(Ordering::Acquire);
+        if pass_on_below_id != NO_WAKEUP {
             let SuspendedPopCriteria { topic, group, .. } = &self.pop.criteria;
-            self.service.wake_pop(topic, group);
+            table.wake_group(topic, group, pass_on_below_id);
         }
     }
 }
 
 impl PullRequestHoldService {
     /// Registers a pop request that will wait for messages. Returns `None` if too many pops are
-    /// already waiting.
+    /// already waiting, or if the pop's user has its share of the waiting pops.
     ///
     /// The caller must look for messages *after* this call, and only then wait on the returned
     /// guard. That way, each new message is either found by the caller or wakes the caller up.
@@ -149,17 +239,17 @@ impl PullRequestHoldService {
             .get(&criteria.topic)
             .and_then(|groups| groups.get(&criteria.group))
             .is_some_and(|pops| pops.len() >= MAX_POPS_PER_GROUP);
-        if table.count >= MAX_POPS_TOTAL || is_group_full {
+        if is_group_full {
             return None;
         }
+        let slot = table.slots.take(criteria.user.as_ref(), MAX_POPS_TOTAL)?;
 
         let id = table.next_id;
         table.next_id += 1;
-        table.count += 1;
         let pop = Arc::new(SuspendedPop {
             id,
             criteria,
-            is_woken: AtomicBool::new(false),
+            pass_on_below_id: AtomicU64::new(NO_WAKEUP),
             woken: Notify::new(),
         });
 
@@ -170,6 +260,10 @@ impl PullRequestHoldService {
             .or_default();
         let group_pops = groups.entry(group.clone()).or_default();
         group_pops.insert(id, Arc::clone(&pop));
+        let connection_pops = table
+            .pops_by_connection_id
+            .entry(pop.criteria.connection_id);
+        connection_pops.or_default().insert(id, Arc::clone(&pop));
         drop(table);
 
         // `suspended_count` packs two counts into one integer: the waiting pulls in its lower half,
@@ -180,7 +274,11 @@ impl PullRequestHoldService {
         // Either `take_matching` sees the increased count, or the caller sees the new messages when
         // it looks for them.
         fence(Ordering::SeqCst);
-        Some(SuspendedPopGuard { service: self, pop })
+        Some(SuspendedPopGuard {
+            service: self,
+            pop,
+            _slot: slot,
+        })
     }
 
     /// Number of pops that wait for this group, topic and queue, including those that accept any
@@ -203,95 +301,84 @@ impl PullRequestHoldService {
     /// woken, because that pop checks all queues.
     pub fn wake_pop(&self, topic: &str, group: &str) {
         let mut table = self.pops.0.lock();
-
-        // The queue of each woken pop; `None` stands for any queue.
-        let mut covered_queues = BTreeSet::new();
-        while !covered_queues.contains(&None) {
-            // `insert` returns true only for a new queue, so this wakes the oldest pop whose queue
-            // is not covered yet.
-            let woken_pop = table.wake_first(topic, group, |criteria| {
-                covered_queues.insert(criteria.queue_id)
-            });
-            if woken_pop.is_none() {
-                break;
-            }
-        }
-        drop(table);
-
-        self.subtract_woken_pops(covered_queues.len());
+        let end_id = table.next_id;
+        table.wake_group(topic, group, end_id);
     }
 
-    /// Wakes all pops that arrived on a connection that has closed, so that they stop waiting.
+    /// Wakes all pops that arrived on a connection that has closed, so that they stop waiting. If
+    /// there are more than [`SLICE_POLLS`], the maintenance task wakes the rest.
     pub fn wake_pops_of_connection(&self, connection: u64) {
-        self.wake_pops_if(|criteria| criteria.connection_id == connection);
-    }
-
-    /// Wakes all pops, because this broker is no longer the master.
-    pub fn wake_all_pops(&self) {
-        self.wake_pops_if(|_| true);
-    }
-
-    fn wake_pops_if(&self, is_selected: impl Fn(&SuspendedPopCriteria) -> bool) {
         if self.suspended_count.load(Ordering::Relaxed) < POP_COUNT_UNIT {
             return;
         }
 
         let mut table = self.pops.0.lock();
-        let selected_pops: Vec<Arc<SuspendedPop>> = table
-            .pops_by_topic_and_group
-            .values()
-            .flat_map(HashMap::values)
-            .flat_map(BTreeMap::values)
-            .filter(|pop| is_selected(&pop.criteria))
-            .cloned()
-            .collect();
-
-        for pop in &selected_pops {
-            table.remove(pop);
-            // This wake-up is not for a message, so `is_woken` stays false and the wake-up is not
-            // passed on to another pop.
-            pop.woken.notify_one();
-        }
-        drop(table);
-
-        self.subtract_woken_pops(selected_pops.len());
-    }
-
-    /// Subtracts pops that were removed from the table from `suspended_count`.
-    fn subtract_woken_pops(&self, pop_count: usize) {
-        if pop_count > 0 {
-            self.suspended_count
-                .fetch_sub(pop_count * POP_COUNT_UNIT, Ordering::Relaxed);
+        if let Some(pops) = table.pops_by_connection_id.remove(&connection) {
+            self.wake_slice_of(&mut table, Box::new(pops.into_values()));
         }
     }
 
-    /// For each message, wakes one pop per consumer group. Only a pop whose queue and filter match
-    /// the message is woken.
+    /// Wakes all pops, because this broker is no longer the master. If there are more than
+    /// [`SLICE_POLLS`], the maintenance task wakes the rest.
+    pub fn wake_all_pops(&self) {
+        let mut table = self.pops.0.lock();
+        let topics = std::mem::take(&mut table.pops_by_topic_and_group);
+        let pops = topics.into_values().flat_map(pops_of_groups);
+        self.wake_slice_of(&mut table, Box::new(pops));
+    }
+
+    /// Wakes some pops of the pending list whose turn it is.
+    pub(super) fn wake_pop_slice(&self) {
+        let mut table = self.pops.0.lock();
+        if let Some(pops) = table.pending_wakeups.pop_front() {
+            self.wake_slice_of(&mut table, pops);
+        }
+    }
+
+    /// Wakes the first pops of a list, and leaves the rest to the maintenance task.
+    fn wake_slice_of(&self, table: &mut SuspendedPopTable, mut pops: PopWakeupList) {
+        let mut woken_count = 0;
+        for pop in pops.by_ref().take(SLICE_POLLS) {
+            table.wake(&pop, NO_WAKEUP);
+            woken_count += 1;
+        }
+
+        if woken_count == SLICE_POLLS {
+            table.pending_wakeups.push_back(pops);
+        }
+        if !table.pending_wakeups.is_empty() {
+            self.request_maintenance();
+        }
+    }
+
+    /// For each message, wakes one pop per consumer group. Only a pop whose queue and filter may
+    /// match the message is woken. If that takes too many steps, the maintenance task wakes all
+    /// pops of the message's topic instead.
     pub(super) fn wake_pops_for_messages(
         &self,
         store: &MessageStore,
         arrivals: &[DispatchedMessage],
     ) {
+        let budget = StepBudget::new(ARRIVAL_STEPS);
         let mut table = self.pops.0.lock();
-        let mut woken_count = 0;
+        let end_id = table.next_id;
+
         for arrival in arrivals {
             let topic = arrival.queue.topic();
             let Some(groups) = table.pops_by_topic_and_group.get(topic) else {
                 continue;
             };
-            let group_names: Vec<Box<str>> = groups.keys().cloned().collect();
-            let matches_message = |criteria: &SuspendedPopCriteria| {
-                let queue = criteria.queue_id;
-                queue.is_none_or(|queue| queue == arrival.queue.queue_id())
-                    && store.matches_arrival(arrival, &criteria.filter.as_filter())
-            };
-            for group in group_names {
-                let woken_pop = table.wake_first(topic, &group, matches_message);
-                woken_count += usize::from(woken_pop.is_some());
+
+            if let Some(selected_pops) = select_for_message(groups, store, arrival, &budget) {
+                for pop in selected_pops {
+                    table.wake(&pop, end_id);
+                }
+            } else if let Some(groups) = table.pops_by_topic_and_group.remove(topic) {
+                table
+                    .pending_wakeups
+                    .push_back(Box::new(pops_of_groups(groups)));
+                self.request_maintenance();
             }
         }
-        drop(table);
-
-        self.subtract_woken_pops(woken_count);
     }
 }

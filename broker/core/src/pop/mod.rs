@@ -10,6 +10,7 @@
 //! A group's committed offset is the offset of its first unacknowledged message. A consumer
 //! therefore misses no message if it switches from popping to pulling, or to an Apache broker.
 
+pub mod batch_limit;
 pub mod handle;
 pub mod queue;
 pub mod record;
@@ -20,15 +21,17 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use runtime::sync::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
+use self::batch_limit::PopBatchLimit;
 use self::queue::{PopAutoRenewConsumerId, PopBatchId, QueuePopLeases};
 use self::record::PopLeaseRecordEntry;
+use crate::quota::QuotaLimiter;
 use crate::service::ServiceWakeupSignal;
 
 /// Where a popped message is stored.
@@ -136,11 +139,24 @@ pub struct GroupTopicPopLeasesInner {
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
+    /// The quota of the user who has popped last. Retries and dead letters are charged to it.
+    pub retry_quota: Option<Arc<QuotaLimiter>>,
+    /// The user whose share of the [`PopBatchLimit`] these leases count toward. The log does not
+    /// record it, so a new master knows it only after the next pop.
+    pub user: Option<Arc<str>>,
     /// Set when this entry has been removed from the [`PopLeaseTable`].
     is_closed: bool,
 }
 
 impl GroupTopicPopLeasesInner {
+    /// Counts these leases toward the share of `user`, who is about to pop. If several users
+    /// consume in one group, the leases count for the one who has popped last.
+    pub fn charge_to(&mut self, user: Option<&Arc<str>>) {
+        if user.is_some() && self.user.as_ref() != user {
+            self.user = user.cloned();
+        }
+    }
+
     /// Whether [`QueuePopLeases::is_idle`] holds for all queues.
     pub fn is_idle(&self) -> bool {
         self.queues.values().all(QueuePopLeases::is_idle)
@@ -271,8 +287,8 @@ pub struct PopLeaseTable {
     /// Automatically renewed batches that were loaded from the log. They are kept here until the
     /// consumers that hold them reconnect.
     batches_awaiting_reconnect: Mutex<BatchesByHolder>,
-    /// Whether the number of leases has reached its limit, so that pops get no further messages.
-    is_full: AtomicBool,
+    /// Decides who may lease further batches.
+    pub batch_limit: PopBatchLimit,
     /// The state of [`Self::next_random`].
     rng_state: AtomicU64,
     revive_timer: Mutex<PopReviveWakeupTimer>,
@@ -286,7 +302,7 @@ impl Default for PopLeaseTable {
             is_loaded: watch::Sender::new(false),
             generation: Mutex::default(),
             batches_awaiting_reconnect: Mutex::default(),
-            is_full: AtomicBool::new(false),
+            batch_limit: PopBatchLimit::default(),
             rng_state: AtomicU64::new(0),
             revive_timer: Mutex::default(),
             signal: Arc::default(),
@@ -486,16 +502,6 @@ impl PopLeaseTable {
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
-    }
-
-    /// Whether the number of leases has reached its limit, so that pops get no further messages.
-    pub fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
-    }
-
-    /// Sets [`Self::is_full`].
-    pub fn set_full(&self, is_full: bool) {
-        self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     /// The signal that wakes the revive service, which moves expired messages to retry topics.

@@ -5,6 +5,7 @@
 //! always [`store::Clock::monotonic`].
 
 mod rate;
+mod retries;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,8 +13,10 @@ use std::time::Duration;
 
 use protocol::quota::{Quota, QuotaKind};
 use runtime::sync::Mutex;
+use tokio::sync::Semaphore;
 
 use self::rate::QuotaRateLimiter;
+use self::retries::MAX_CONCURRENT_RETRIES;
 
 /// Maximum delay of a request whose client does not state its timeout. Apache's producers time out
 /// after 3 s by default.
@@ -85,6 +88,10 @@ pub struct QuotaLimiter {
     /// The limiter of each rate, indexed by [`QuotaKind`]. The first four variants of that enum are
     /// the rates.
     rate_limiters: [Option<QuotaRateLimiter>; 4],
+    /// See [`Self::retry_turn`].
+    retry_turns: Arc<Semaphore>,
+    /// See [`Self::redelivery_delay`].
+    retries_paid_at_ns: AtomicU64,
     counters: Arc<QuotaCountersByKind>,
 }
 
@@ -116,6 +123,8 @@ impl QuotaLimiter {
             rate_limiters: std::array::from_fn(|index| {
                 quota.get(QuotaKind::ALL[index]).map(QuotaRateLimiter::new)
             }),
+            retry_turns: Arc::new(Semaphore::new(MAX_CONCURRENT_RETRIES)),
+            retries_paid_at_ns: AtomicU64::new(0),
             counters: previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.counters)),
         }))
     }
@@ -171,6 +180,15 @@ impl QuotaLimiter {
                 .usage
                 .fetch_add(units, Ordering::Relaxed);
         }
+    }
+
+    /// Counts a request that has to wait for the rate `kind`.
+    fn record_delay(&self, kind: QuotaKind, delay_ns: u64) {
+        let counters = self.counters(kind);
+        counters.delayed_count.fetch_add(1, Ordering::Relaxed);
+        counters
+            .total_delay_us
+            .fetch_add(delay_ns / 1_000, Ordering::Relaxed);
     }
 
     /// Counts a refused request, and returns the error for it.
@@ -477,11 +495,7 @@ impl<'a> RequestQuotaLimiters<'a> {
             return Err(limiter.refuse(kind));
         }
 
-        let counters = limiter.counters(kind);
-        counters.delayed_count.fetch_add(1, Ordering::Relaxed);
-        counters
-            .total_delay_us
-            .fetch_add(delay_ns / 1_000, Ordering::Relaxed);
+        limiter.record_delay(kind, delay_ns);
         Ok(delay)
     }
 }

@@ -501,6 +501,7 @@ mod tests {
                 group: "G".to_owned(),
                 queue: protocol::body::MessageQueue::new("T", "b", 1),
                 client_id: Some("c".to_owned()),
+                user: None,
             }),
             StateLogRow::LightQueueEnds(
                 OffsetsByLightQueueName::chunks(&[("%LMQ%$T$a", 3), ("%LMQ%$T$b", 0)])

@@ -38,6 +38,9 @@ const _: () = assert!(
         && RaftEntryKind::Change as u32 == RaftFrameHeader::CHANGE
 );
 
+// Every entry that the store accepts must fit into a message to the other members.
+const _: () = assert!(RaftFrameHeader::MAX_FRAME_LEN <= broker_raft::message::MAX_FRAMES);
+
 fn io_error(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
 }

@@ -47,6 +47,7 @@ use super::transport::{
     RaftTransportEventHandler,
 };
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
+use crate::watchdog::EventLoopStall;
 
 /// The maximum number of bytes that may be appended but not yet committed. At this limit, new
 /// messages are rejected with SYSTEM_BUSY.
@@ -59,6 +60,10 @@ const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader that is shutting down waits until some member is able to take over the
 /// leadership.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// If writing the log takes this long, the group's thread leaves the writing to the store's thread
+/// for [`BACKGROUND_WRITE_PERIOD`].
+const SLOW_WRITE: Duration = Duration::from_millis(100);
+const BACKGROUND_WRITE_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which the watchdog checks whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// When an inactive member returns, the leader waits this long and then registers with the name
@@ -339,6 +344,7 @@ impl DLedgerHandle {
             member,
             watchdog: Arc::clone(&watchdog),
             commit_log_health: CommitLogHealthMonitor::new(&broker.node.settings, Instant::now()),
+            background_writes_until: Instant::now(),
             ineligibility: None,
             leader_term: None,
             active_peers: BTreeSet::new(),
@@ -771,6 +777,8 @@ struct RaftDriver {
     member: RaftMember<RaftCommitLog, RaftStateFile>,
     watchdog: Arc<RaftDriverWatchdog>,
     commit_log_health: CommitLogHealthMonitor,
+    /// Until this time, this thread does not write the log itself, because the disk is slow.
+    background_writes_until: Instant,
     /// The reason why this member must not lead, as it was last logged.
     ineligibility: Option<LeaderIneligibility>,
     /// Set while this member leads the group.
@@ -925,7 +933,7 @@ impl RaftDriver {
     /// Writes the log and carries out the Raft member's decisions, until no decisions are left.
     async fn process_output(&mut self) -> Result<(), RaftMemberError> {
         loop {
-            self.store.drive();
+            self.write_log();
             if let Some(reason) = self.store.poisoned() {
                 return Err(RaftMemberError::Io(io::Error::other(reason)));
             }
@@ -943,6 +951,25 @@ impl RaftDriver {
             if !may_have_more {
                 return Ok(());
             }
+        }
+    }
+
+    /// Writes the appended entries. Doing so on this thread saves a wakeup. But on a slow disk, the
+    /// writes would delay the heartbeats until the other members elect a new leader.
+    fn write_log(&mut self) {
+        if self.store.appended_offset() <= self.store.written_offset() {
+            // Nothing is written, but committed entries may have to be added to their queues.
+            return self.store.drive();
+        }
+
+        let started_at = Instant::now();
+        if started_at < self.background_writes_until {
+            return self.store.drive_in_background();
+        }
+
+        self.store.drive();
+        if started_at.elapsed() >= SLOW_WRITE {
+            self.background_writes_until = Instant::now() + BACKGROUND_WRITE_PERIOD;
         }
     }
 
@@ -976,7 +1003,7 @@ impl RaftDriver {
                 .client_visible_phy_offset
                 .fetch_max(position, Ordering::AcqRel);
             if position > previous_position {
-                self.store.advance_confirm(position);
+                self.store.advance_confirm_without_writing(position);
             }
         }
         if let Some(membership) = actions.new_membership {
@@ -1162,7 +1189,14 @@ impl RaftDriver {
         let has_space = self
             .commit_log_health
             .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
-        self.member.set_has_space(has_space);
+
+        // A broker with a stuck event loop takes no messages either, so it must not lead.
+        let event_loop_stall = self
+            .broker
+            .upgrade()
+            .and_then(|broker| EventLoopStall::of(&broker));
+        self.member
+            .set_has_space(has_space && event_loop_stall.is_none());
 
         let ineligibility = self.member.ineligibility();
         if ineligibility == self.ineligibility {

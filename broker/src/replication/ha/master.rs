@@ -145,7 +145,7 @@ pub(super) async fn accept(context: &HaContext, listener: TcpListener) {
                     let is_slave = move || {
                         broker.replicas.slaves().iter().any(|slave| slave.peer == peer)
                     };
-                    connection_tasks.spawn(is_slave, async move {
+                    connection_tasks.spawn(peer.ip(), is_slave, async move {
                         let _slot = slot;
                         serve(&context, stream, peer).await;
                     });

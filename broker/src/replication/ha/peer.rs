@@ -16,7 +16,7 @@ use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
 use controller::epochs::MasterEpochHistory;
-use protocol::json::JsonError;
+use protocol::json::{self, JsonError};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, RemotingClient};
 use serde::de::DeserializeOwned;
@@ -44,6 +44,8 @@ const FEATURE_EXACT_START: u64 = 1;
 const FEATURE_STATE_LOG: u64 = 2;
 /// Maximum number of ranges in one request for checksums.
 pub(super) const MAX_RANGES: usize = 64;
+/// The memory, in bytes, that decoding a request for checksums may take for each range.
+const RANGE_MEMORY: usize = 2 << 10;
 /// Maximum size of one range in a request for checksums.
 pub(super) const MAX_RANGE_BYTES: u64 = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -287,7 +289,7 @@ pub(crate) fn get_peer_info(
 /// belongs to another group, if this group elects its master, or if this slave is already connected
 /// to a master.
 pub(crate) fn follow(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
-    let master: PeerReplicationInfo = match serde_json::from_slice(&request.body) {
+    let master: PeerReplicationInfo = match request.json() {
         Ok(master) => master,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -410,7 +412,8 @@ pub(crate) fn get_checksums(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,
 ) -> RemotingCommand {
-    let body: CommitLogChecksumRequest = match serde_json::from_slice(&request.body) {
+    let decoded = json::from_slice_within(&request.body, MAX_RANGES * RANGE_MEMORY);
+    let body: CommitLogChecksumRequest = match decoded {
         Ok(body) => body,
         Err(error) => {
             return RemotingCommand::error(response_code::SYSTEM_ERROR, error.to_string());
@@ -732,7 +735,7 @@ pub(super) async fn fetch_upstream_range(
 ) -> Result<Option<(u64, u64)>, PeerBrokerRequestError> {
     let request = RemotingCommand::request(request_code::GET_BROKER_RUNTIME_INFO);
     let response = call(client, address, request, TIMEOUT).await?;
-    let table: protocol::body::KVTable = protocol::json::from_slice(&response.body)?;
+    let table: protocol::body::KVTable = json::from_slice(&response.body)?;
     let offset =
         |key: &'static str| parse_number::<i64>(key, table.table.get(key).map(String::as_str));
     let range = offset("commitLogMinOffset")?.zip(offset("commitLogMaxOffset")?);

@@ -6,6 +6,9 @@
 //! only bytes below the published length, so no byte is read and written at the same time. A chunk
 //! leaves the ring only after it is written to disk. Readers keep their chunks alive through an
 //! `Arc`.
+//!
+//! The ring exceeds its size while more bytes wait to be written than it can hold, and shrinks
+//! again afterwards. An append therefore never depends on the size of the ring.
 
 use std::collections::VecDeque;
 
@@ -148,8 +151,9 @@ impl CommitLogTailCache {
         }
     }
 
-    /// The maximum number of bytes that can wait to be written to disk. This is one chunk less than
-    /// the size of the ring, because the first and the last chunk may be only partly used.
+    /// The number of bytes that can wait to be written to disk without enlarging the ring. This is
+    /// one chunk less than the size of the ring, because the first and the last chunk may be only
+    /// partly used.
     pub(crate) fn capacity(&self) -> u64 {
         ((self.max_chunks - 1) * CHUNK) as u64
     }
@@ -163,12 +167,12 @@ impl CommitLogTailCache {
         self.min_offset.load(Ordering::Acquire)
     }
 
-    /// Appends `bytes` to the ring. The caller must hold the append lock. It must also ensure that,
-    /// after this append, no more than [`Self::capacity`] bytes are waiting to be written to disk.
-    pub(crate) fn push(&self, tail: &mut TailCacheWriter, mut bytes: &[u8]) {
+    /// Appends `bytes` to the ring. The caller must hold the append lock. `written_offset` is the
+    /// position up to which the log is written to disk; the ring keeps all later bytes.
+    pub(crate) fn push(&self, tail: &mut TailCacheWriter, mut bytes: &[u8], written_offset: u64) {
         while !bytes.is_empty() {
             if tail.next_phy_offset == tail.chunk.end() {
-                tail.chunk = self.grow(tail.next_phy_offset);
+                tail.chunk = self.grow(tail.next_phy_offset, written_offset);
             }
             let n = tail.chunk.push(bytes);
             tail.next_phy_offset += n as u64;
@@ -176,18 +180,17 @@ impl CommitLogTailCache {
         }
     }
 
-    /// Adds a chunk that starts at `base`. A full ring evicts its oldest chunk, and reuses that
-    /// chunk's buffer if no reader holds it.
-    fn grow(&self, base: u64) -> Arc<TailCacheChunk> {
+    /// Adds a chunk that starts at `base`. A full ring evicts its oldest chunks if they are written,
+    /// and reuses the buffer of an evicted chunk if no reader holds it.
+    fn grow(&self, base: u64, written_offset: u64) -> Arc<TailCacheChunk> {
         let mut chunks = self.chunks.write();
-        let recycled = if chunks.len() >= self.max_chunks {
-            chunks
+        let mut recycled = None;
+        while chunks.len() >= self.max_chunks && chunks[0].end() <= written_offset {
+            recycled = chunks
                 .pop_front()
                 .and_then(|chunk| Arc::try_unwrap(chunk).ok())
-                .map(|chunk| chunk.bytes)
-        } else {
-            None
-        };
+                .map(|chunk| chunk.bytes);
+        }
 
         let chunk = Arc::new(TailCacheChunk::new(base, base, recycled));
         chunks.push_back(chunk.clone());

@@ -16,7 +16,7 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::record::blank;
 use crate::error::{ReadErrorLogger, StoreError};
-use crate::fs::disk::{Disk, read_full_at, write_all_at, zero_from};
+use crate::fs::disk::{Disk, create_empty, read_full_at, write_all_at, zero_from};
 
 /// The page cache stores a file in pages of this size, or in larger ones of up to [`LARGEST_PAGE`]
 /// bytes. Each page is aligned to its size, and can only be evicted as a whole.
@@ -114,6 +114,8 @@ pub(crate) struct CommitLogSegments {
     known_end_offset: AtomicU64,
     /// Whether the operating system's read-ahead is enabled for the segment files.
     is_read_ahead_enabled: AtomicBool,
+    /// The number of completed syncs of segments. It shows that a slow disk makes progress.
+    sync_count: AtomicU64,
     pub(crate) read_error_logger: ReadErrorLogger,
 }
 
@@ -170,6 +172,7 @@ impl CommitLogSegments {
             min_offset: AtomicU64::new(min_offset),
             known_end_offset: AtomicU64::new(0),
             is_read_ahead_enabled: AtomicBool::new(true),
+            sync_count: AtomicU64::new(0),
             read_error_logger: ReadErrorLogger::default(),
         })
     }
@@ -294,12 +297,7 @@ impl CommitLogSegments {
 
     fn create(&self, base_offset: u64) -> Result<CommitLogSegment, StoreError> {
         let path = self.dir.join(file_name(base_offset));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&path)
+        let file = create_empty(&*self.disk, &path)
             .and_then(|file| file.set_len(self.segment_size).map(|()| file))
             .map_err(|e| StoreError::io("create", &path, e))?;
         if !self.is_read_ahead_enabled.load(Ordering::Relaxed) {
@@ -353,7 +351,7 @@ impl CommitLogSegments {
     /// Dirty pages are synced first, so that removing them loses no data. Between removing and
     /// rewriting a page, readers may see the content that is on disk.
     pub(crate) fn rewrite(&self, segment: &CommitLogSegment, from: u64, to: u64) -> io::Result<()> {
-        self.disk.sync_data(&segment.file)?;
+        self.sync_data(segment)?;
 
         let end = to - segment.base_offset;
         let mut file_offset = (from - segment.base_offset) / PAGE * PAGE;
@@ -393,8 +391,18 @@ impl CommitLogSegments {
 
     /// Syncs the segment's data and its directory entry.
     pub(crate) fn sync(&self, segment: &CommitLogSegment) -> io::Result<()> {
-        self.disk.sync_data(&segment.file)?;
+        self.sync_data(segment)?;
         self.sync_entry(segment)
+    }
+
+    fn sync_data(&self, segment: &CommitLogSegment) -> io::Result<()> {
+        self.disk.sync_data(&segment.file)?;
+        self.sync_count.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub(crate) fn sync_count(&self) -> u64 {
+        self.sync_count.load(Ordering::Relaxed)
     }
 
     /// Deletes the oldest segment, but never the last one. Returns false if nothing can be deleted.

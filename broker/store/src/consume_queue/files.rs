@@ -122,7 +122,7 @@ impl ConsumeQueueStore {
             .truncate(false);
 
         // If the process is out of file descriptors, this closes the cached files and retries.
-        let file = self.open_with_cache_as_reserve(|| options.open(&path))?;
+        let file = self.open_with_cache_as_reserve(|| self.disk.open(&path, &options))?;
         if create && file.metadata()?.len() < self.file_size {
             file.set_len(self.file_size)?;
         }
@@ -369,7 +369,7 @@ impl ConsumeQueueStore {
         // file.
         let prefers_syncfs = must_sync_all || unsynced_files.len() >= SYNCFS_THRESHOLD;
         let result = if prefers_syncfs && let Some(syncfs_result) = self.syncfs_if_supported() {
-            syncfs_result.map_err(|e| StoreError::sync(&self.root, e))
+            syncfs_result
         } else {
             self.sync_each(&mut unsynced_files, must_sync_all)
         };
@@ -385,11 +385,13 @@ impl ConsumeQueueStore {
 
     /// Syncs the whole file system that holds the queues. Returns `None` if this system does not
     /// have `syncfs`.
-    fn syncfs_if_supported(&self) -> Option<io::Result<()>> {
-        match File::open(&self.root) {
-            Ok(directory) => self.disk.sync_file_system(&directory),
-            Err(e) => Some(Err(e)),
-        }
+    fn syncfs_if_supported(&self) -> Option<Result<(), StoreError>> {
+        let directory = match open_read_only(&*self.disk, &self.root) {
+            Ok(directory) => directory,
+            Err(e) => return Some(Err(StoreError::io("open", &self.root, e))),
+        };
+        let result = self.disk.sync_file_system(&directory)?;
+        Some(result.map_err(|e| StoreError::sync(&self.root, e)))
     }
 
     /// Syncs the files in `unsynced` one by one, skipping those that have been deleted. With
@@ -412,13 +414,13 @@ impl ConsumeQueueStore {
 
         unsynced
             .iter()
-            .try_for_each(|(_, _, path)| match File::open(path) {
+            .try_for_each(|(_, _, path)| match open_read_only(&*self.disk, path) {
                 Ok(file) => self
                     .disk
                     .sync_data(&file)
                     .map_err(|e| StoreError::sync(path, e)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-                Err(e) => Err(StoreError::sync(path, e)),
+                Err(e) => Err(StoreError::io("open", path, e)),
             })
     }
 

@@ -8,20 +8,20 @@ impl ConsumeQueueStore {
     /// (*units*) from the log.
     pub(super) fn load(
         &self,
-        slot: &RwLock<LazyConsumeQueue>,
+        slot: &LazyConsumeQueue,
         topic: &str,
         queue_id: i32,
     ) -> Result<Arc<ConsumeQueue>, StoreError> {
-        if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
+        if let Some(queue) = slot.loaded.get() {
             return Ok(queue.clone());
         }
 
-        // Check again under the write lock, because another thread may just have loaded the queue.
-        let mut slot_state = slot.write();
-        let end_if_empty = match &*slot_state {
-            LazyConsumeQueue::Loaded(queue) => return Ok(queue.clone()),
-            LazyConsumeQueue::Listed { end_if_empty } => *end_if_empty,
-        };
+        // Check again under the lock, because another thread may just have loaded the queue.
+        let load_guard = slot.end_if_empty.lock();
+        if let Some(queue) = slot.loaded.get() {
+            return Ok(queue.clone());
+        }
+        let end_if_empty = *load_guard;
 
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
@@ -53,8 +53,7 @@ impl ConsumeQueueStore {
         if let Some(listener) = self.on_load.get() {
             listener(&queue);
         }
-        *slot_state = LazyConsumeQueue::Loaded(queue.clone());
-        Ok(queue)
+        Ok(slot.loaded.get_or_init(|| queue).clone())
     }
 
     /// Makes `end` the next offset of a queue that has no readable units.
@@ -286,7 +285,9 @@ impl ConsumeQueueStore {
         for file_start in file_starts {
             let create = false;
             let file = self.file(queue, file_start, create).map_err(io)?;
-            self.disk.sync_data(&file).map_err(io)?;
+            self.disk
+                .sync_data(&file)
+                .map_err(|e| StoreError::sync(&queue.dir, e))?;
         }
 
         self.correct_min_offset(queue, self.log.min_offset())
@@ -417,9 +418,10 @@ impl ConsumeQueueStore {
 
             // Sync now, because the checkpoint file `offsets` already says that these units are on
             // disk.
-            write_all_at(&*self.disk, &file, &bytes, 0)
-                .and_then(|()| self.disk.sync_data(&file))
-                .map_err(io)?;
+            write_all_at(&*self.disk, &file, &bytes, 0).map_err(io)?;
+            self.disk
+                .sync_data(&file)
+                .map_err(|e| StoreError::sync(&queue.dir, e))?;
             queue
                 .inner
                 .lock()
@@ -446,7 +448,7 @@ impl ConsumeQueueStore {
         let mut ends = HashMap::new();
         for queues in self.queues_by_topic.read().values() {
             for slot in queues.values() {
-                if let LazyConsumeQueue::Loaded(queue) = &*slot.read()
+                if let Some(queue) = slot.loaded.get()
                     && queue.max_offset() > 0
                 {
                     ends.insert(queue.instance_id, queue.max_offset());
@@ -468,7 +470,7 @@ impl ConsumeQueueStore {
         let mut ranges = self.checkpointed_ranges.lock().clone();
         for (topic, queues) in self.queues_by_topic.read().iter() {
             for (queue_id, slot) in queues {
-                if let LazyConsumeQueue::Loaded(queue) = &*slot.read() {
+                if let Some(queue) = slot.loaded.get() {
                     // Use `written_until_queue_offset` instead of `max_offset`. `max_offset`
                     // includes units that have not been written to the files yet, and a sync does
                     // not cover those units.

@@ -1,12 +1,21 @@
 //! File operations that tests can replace to simulate failing disks.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-/// The file operations that tests can replace: writing and syncing log, queue and index files,
-/// evicting their pages from the page cache, and reading the log. Everything else uses `std::fs`.
+/// The file operations that tests can replace: creating, writing and syncing log, queue and index
+/// files, opening queue files, evicting pages from the page cache, and reading the log. Everything
+/// else uses `std::fs`.
 pub trait Disk: Send + Sync + 'static {
+    /// Opens or creates a file, or opens a directory.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be opened, for example because no file descriptor is free.
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
+        options.open(path)
+    }
     /// Reads until the buffer is full or the file ends. Returns the number of bytes read.
     ///
     /// # Errors
@@ -88,6 +97,18 @@ impl Disk for RealDisk {
         runtime::blocking::debug_assert_may_block();
         file.sync_data()
     }
+}
+
+/// Opens a file or directory for reading. That is enough to sync it.
+pub(crate) fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<File> {
+    disk.open(path, OpenOptions::new().read(true))
+}
+
+/// Creates an empty file for reading and writing. An existing file is truncated.
+pub(crate) fn create_empty(disk: &dyn Disk, path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(true);
+    disk.open(path, &options)
 }
 
 /// Writes all bytes. Continues after a short write, or when a signal interrupts the write.

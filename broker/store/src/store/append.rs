@@ -4,9 +4,6 @@
 use super::*;
 use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 
-/// The number of bytes in the ring buffer that are reserved for Raft entries without messages. The
-/// reserve lets the Raft group keep working even if the disk is full.
-const RAFT_ENTRY_RESERVE: u64 = 128 << 10;
 /// The buffer for building frames is shrunk to this size after use.
 const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
 
@@ -175,9 +172,7 @@ impl MessageStore {
     /// Flow control: checks whether `total` more bytes can be appended.
     pub(super) fn check_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         self.check_log_capacity(appended, total)?;
-        let undispatched =
-            self.queues.unwritten_units() + self.index.as_ref().map_or(0, IndexService::pending);
-        if undispatched > MAX_UNDISPATCHED {
+        if self.excessive_undispatched().is_some() {
             return Err(PutError::Busy(
                 "too many messages wait for their queues and the index",
             ));
@@ -185,31 +180,45 @@ impl MessageStore {
         Ok(())
     }
 
+    /// The number of entries of the queues and the index that wait in memory to be written, if that
+    /// number exceeds its limit.
+    #[inline]
+    pub(super) fn excessive_undispatched(&self) -> Option<usize> {
+        let pending_keys = self.index.as_ref().map_or(0, IndexService::pending);
+        let entry_count = self.queues.unwritten_units() + pending_keys;
+        (entry_count > MAX_UNDISPATCHED).then_some(entry_count)
+    }
+
     /// Like [`Self::check_capacity`], but ignores how far the queues and the index lag behind the
     /// log. Use this check for replicated data, which the sender can send again later.
+    ///
+    /// An append of any size passes as soon as the disk has caught up. That is necessary because
+    /// the size may be the choice of another broker, which has other settings and never sends less.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
-        let reserved_bytes = if self.raft_frame_index.is_some() {
-            RAFT_ENTRY_RESERVE
-        } else {
-            0
-        };
-        self.check_ring_capacity(appended, total + reserved_bytes)?;
-        let written = self.written_offset.load(Ordering::Acquire);
+        let capacity = self.tail_cache.capacity();
+        let written = self.written_offset();
+        let unwritten = appended.saturating_sub(written);
+
+        // A large append needs only half of the ring to be free. The ring grows to hold the rest.
+        if unwritten + total.min(capacity / 2) > capacity {
+            return Err(PutError::Busy("too many bytes wait to be written"));
+        }
+
+        // Recovery assumes that at most `max_unflushed_bytes` and the content of the ring were
+        // unsynced. So the bytes that enlarge the ring count as unflushed.
+        let excess = (unwritten + total).saturating_sub(capacity);
         let unflushed = written.saturating_sub(self.flushed_offset.load(Ordering::Relaxed));
-        if unflushed > self.config.max_unflushed_bytes {
+        if unflushed + excess > self.config.max_unflushed_bytes {
             return Err(PutError::Busy("too many bytes wait to be synced to disk"));
         }
         Ok(())
     }
 
-    /// Checks that the ring has room for `total` more bytes after the position `appended`.
-    pub(super) fn check_ring_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
-        if appended + total - self.written_offset.load(Ordering::Acquire)
-            > self.tail_cache.capacity()
-        {
-            return Err(PutError::Busy("too many bytes wait to be written"));
-        }
-        Ok(())
+    /// Copies `bytes` to the end of the log in the ring.
+    #[inline]
+    pub(super) fn push_to_ring(&self, state: &mut CommitLogAppendState, bytes: &[u8]) {
+        self.tail_cache
+            .push(&mut state.tail_cache_writer, bytes, self.written_offset());
     }
 
     /// Appends messages to the ring, the in-memory buffer for the end of the log (`tail_cache`).
@@ -418,7 +427,7 @@ impl MessageStore {
             });
         } else {
             record.write(queue_offset, phy_offset, store_timestamp, |piece| {
-                self.tail_cache.push(&mut state.tail_cache_writer, piece)
+                self.push_to_ring(state, piece)
             });
         }
 
@@ -463,14 +472,12 @@ impl MessageStore {
             return;
         }
 
-        self.tail_cache
-            .push(&mut state.tail_cache_writer, &record::blank(free_bytes));
+        self.push_to_ring(state, &record::blank(free_bytes));
         const ZEROS: [u8; 4096] = [0; 4096];
         while state.tail_cache_writer.next_phy_offset < state.segment_end_phy_offset {
             let zero_len = (state.segment_end_phy_offset - state.tail_cache_writer.next_phy_offset)
                 .min(ZEROS.len() as u64) as usize;
-            self.tail_cache
-                .push(&mut state.tail_cache_writer, &ZEROS[..zero_len]);
+            self.push_to_ring(state, &ZEROS[..zero_len]);
         }
         state.segment_end_phy_offset += self.log.segment_size();
     }
@@ -484,7 +491,11 @@ impl MessageStore {
     ///
     /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        self.check_writable(AppendPriority::Essential, || bytes.len())?;
+        // A replica with a stalled disk keeps its connection, and waits when its ring is full.
+        match self.check_writable(AppendPriority::Essential, || bytes.len()) {
+            Ok(()) | Err(NotWritableReason::Stalled(_)) => {}
+            Err(reason) => return Err(reason.into()),
+        }
 
         let mut state = self.append_state.lock();
         let end = state.tail_cache_writer.next_phy_offset;
@@ -504,7 +515,7 @@ impl MessageStore {
             self.reput_from_offset.store(end, Ordering::Release);
         }
 
-        self.tail_cache.push(&mut state.tail_cache_writer, bytes);
+        self.push_to_ring(&mut state, bytes);
         let new_end = state.tail_cache_writer.next_phy_offset;
         state.segment_end_phy_offset =
             new_end - new_end % self.log.segment_size() + self.log.segment_size();

@@ -161,19 +161,28 @@ impl MessageStore {
         // Saving the table of the light queues may fail on a full disk. That is harmless: the next
         // start only has to read more of the light queues' journal.
         let save_table = || recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due());
-        if let Err(error) = self.save_offsets(false).and_then(|()| save_table()) {
-            self.background_failed(error);
+
+        // After a device error, write all files again even if nothing has changed. Otherwise a round
+        // without any write would count as a recovery.
+        let force_sync = self.is_background_write_failing.load(Ordering::Acquire)
+            && matches!(*self.pause_reason.lock(), NotWritableReason::DeviceError(_));
+        match self.save_offsets(force_sync).and_then(|()| save_table()) {
+            Ok(()) => self
+                .is_background_write_failing
+                .store(false, Ordering::Release),
+            Err(error) => self.background_failed(error),
         }
     }
 
-    /// Handles errors of the background work. If the disk is full or descriptors are lacking, the
-    /// data stays in memory and is written later. After any other error the store fails
-    /// permanently.
+    /// Handles errors of the background work. If the operation can be repeated, the data stays in
+    /// memory and is written later. After any other error the store fails permanently.
     pub(crate) fn background_failed(&self, error: StoreError) {
         if error.is_descriptor_shortage() {
             self.relieve_descriptor_shortage(&error);
-        } else if error.is_disk_full() {
-            self.pause_writes(NotWritableReason::DiskFull(error_chain(&error)));
+        } else if error.is_retryable() {
+            self.is_background_write_failing
+                .store(true, Ordering::Release);
+            self.pause_writes_after(&error);
         } else {
             self.poison(error_chain(&error));
         }
@@ -473,7 +482,11 @@ impl MessageStore {
             if from >= current_segment_start + 2 * segment_size {
                 return;
             }
-            let Ok(segment) = self.log.ensure(from) else {
+
+            // `from` may lie in the next segment. An empty log begins with the first segment that
+            // is created, so create the current segment first.
+            let current_segment = self.log.ensure(written_end);
+            let Ok(segment) = current_segment.and_then(|_| self.log.ensure(from)) else {
                 return;
             };
             drop(reset_guard);
@@ -564,7 +577,7 @@ impl MessageStore {
         // Use a newly opened file for this sync. Linux reports a failed write only once for each
         // open file. A sync of the shared file could therefore consume an error that the next sync
         // of messages must see.
-        File::open(&segment.path)
+        crate::fs::disk::open_read_only(&*self.disk, &segment.path)
             .and_then(|file| self.disk.sync_data(&file))
             .is_ok()
     }
@@ -573,8 +586,7 @@ impl MessageStore {
     /// retention if it is due.
     pub(super) fn clean_round(&self) {
         if self.is_write_postponed.swap(false, Ordering::AcqRel) {
-            // Retry the write that was postponed for lack of disk space or file descriptors. If the
-            // write fails again, it sets `is_write_postponed` again.
+            // Retry the postponed write. If it fails again, it sets `is_write_postponed` again.
             self.resume_dispatch();
             self.drive();
         }
@@ -596,6 +608,20 @@ mod tests {
     use super::*;
     use crate::clock::SystemClock;
     use crate::put::{PutMessage, TagsCode};
+
+    #[test]
+    fn preallocation_does_not_move_the_start_of_an_empty_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = StoreConfig::new(dir.path());
+        config.segment_size = PREPARE_MARGIN;
+        config.flush = FlushDiskType::SyncFlush;
+        config.spawns_background_threads = false;
+        let store = MessageStore::open(config, Arc::new(SystemClock)).unwrap();
+
+        store.preallocate_log_space();
+        assert!(store.log.at(PREPARE_MARGIN).is_some());
+        assert_eq!(store.min_phy_offset(), 0);
+    }
 
     #[test]
     fn no_segment_is_preallocated_for_a_log_that_was_reset() {

@@ -14,6 +14,7 @@ use crate::consume_queue::{ConsumeQueue, CqUnit, UNIT};
 use crate::put::DispatchedMessage;
 use crate::store::cold_read::ColdReadBuffer;
 use crate::store::dynamic_config::DynamicStoreConfig;
+use crate::store::filter_budget::{COPIED_BYTES_PER_STEP, FilterCost, ReadBudget, StepBudget};
 use crate::store::{MessageStore, cold_read};
 
 /// The status of a read. The variants are those of upstream's `GetMessageStatus`.
@@ -45,6 +46,9 @@ pub enum GetMessageStatus {
 pub trait PropertyFilter: Sync {
     /// Whether the message with these encoded properties is to be returned.
     fn matches(&self, properties: &[u8]) -> bool;
+
+    /// An upper bound of the work that one call of [`Self::matches`] takes.
+    fn cost(&self) -> FilterCost;
 }
 
 /// Selects the messages that a read returns.
@@ -52,10 +56,10 @@ pub trait PropertyFilter: Sync {
 pub enum MessageFilter<'a> {
     /// No filtering.
     All,
-    /// Hashes of the wanted tags, sign-extended to 64 bits.
+    /// Hashes of the wanted tags, sign-extended to 64 bits, in ascending order.
     Tags(&'a [i64]),
-    /// The hashes of the wanted tags, and an additional filter. A record is returned only if it has
-    /// one of these hashes and also passes the filter.
+    /// The hashes of the wanted tags in ascending order, and an additional filter. A record is
+    /// returned only if it has one of these hashes and also passes the filter.
     ExactTags(&'a [i64], &'a dyn PropertyFilter),
     /// A predicate on the properties, such as an SQL92 expression. Each record must be read to
     /// evaluate it.
@@ -104,15 +108,14 @@ pub struct GetMessageResult {
 pub enum NonBlockingGetOutcome {
     /// The read is complete, with or without messages.
     Done(GetMessageResult),
-    /// The read needs a thread that may block: either the first record is not in memory, or a
-    /// property filter has many messages to examine. Repeat the read with `get_message_cold` on
-    /// such a thread.
+    /// The read needs a thread that may block: either the first record is not in memory, or the
+    /// filter has too much work to do. Repeat the read with `get_message_cold` on such a thread.
     Cold,
 }
 
 /// The maximum number of queue units that one read checks. As in upstream, this corresponds to
 /// 16,000 bytes of the queue. A request for many messages gets a higher limit, namely 20 units for
-/// each requested message.
+/// each requested message, up to [`MAX_FILTER_MESSAGES`].
 const MAX_FILTER_UNITS: usize = 16_000 / UNIT;
 /// The maximum number of messages that one read examines with a property filter. Examining this
 /// many takes a few milliseconds on a thread that may block. The limit is high so that a consumer
@@ -128,12 +131,16 @@ const QUICK_FILTER_MESSAGES: usize = 500;
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
 /// The number of queue units that a read loads at once.
 const STEP: usize = 128;
+/// The filter steps for loading one queue unit.
+const UNIT_STEPS: usize = 2;
+/// The filter steps for finding a record in the ring, the in-memory cache of the log's tail.
+const RING_LOOKUP_STEPS: usize = 64;
 
 impl MessageFilter<'_> {
     fn matches_tags_code(&self, tags_code: i64) -> bool {
         match self {
             MessageFilter::Tags(tag_hashes) | MessageFilter::ExactTags(tag_hashes, _) => {
-                tag_hashes.contains(&tags_code)
+                tag_hashes.binary_search(&tags_code).is_ok()
             }
             MessageFilter::All | MessageFilter::Properties(_) => true,
         }
@@ -145,12 +152,45 @@ impl MessageFilter<'_> {
         unit.is_written() && !unit.is_filler() && self.matches_tags_code(unit.tags_code)
     }
 
-    fn matches_record(&self, record: &[u8]) -> bool {
+    /// The filter steps for loading one queue unit and checking its tag hash.
+    fn steps_per_unit(&self) -> usize {
         match self {
-            MessageFilter::Properties(filter) | MessageFilter::ExactTags(_, filter) => {
-                record::properties(record).is_some_and(|properties| filter.matches(properties))
+            MessageFilter::Tags(tag_hashes) | MessageFilter::ExactTags(tag_hashes, _) => {
+                UNIT_STEPS + tag_hashes.len().max(1).ilog2() as usize
             }
-            MessageFilter::All | MessageFilter::Tags(_) => true,
+            MessageFilter::All | MessageFilter::Properties(_) => UNIT_STEPS,
+        }
+    }
+}
+
+/// The part of a filter that needs the record, together with its cost.
+#[derive(Clone, Copy)]
+struct RecordFilter<'a> {
+    filter: &'a dyn PropertyFilter,
+    cost: FilterCost,
+}
+
+impl<'a> RecordFilter<'a> {
+    fn new(filter: &'a dyn PropertyFilter) -> Self {
+        Self {
+            filter,
+            cost: filter.cost(),
+        }
+    }
+
+    /// Applies the filter to a whole record, if `spend` grants the steps for that.
+    #[inline]
+    fn apply(&self, record: &[u8], spend: impl FnOnce(usize) -> bool) -> FilterVerdict {
+        let Some(properties) = record::properties(record) else {
+            return FilterVerdict::Rejected;
+        };
+
+        if !spend(self.cost.steps(properties.len())) {
+            FilterVerdict::OverBudget
+        } else if self.filter.matches(properties) {
+            FilterVerdict::Matched
+        } else {
+            FilterVerdict::Rejected
         }
     }
 }
@@ -199,30 +239,57 @@ impl MessageStore {
         result
     }
 
-    /// Whether a message that has just arrived passes a filter. Also returns true if the message is
-    /// no longer in memory. In that case, the subsequent read applies the filter.
-    pub fn matches_arrival(&self, arrival: &DispatchedMessage, filter: &MessageFilter<'_>) -> bool {
-        if !matches!(filter, MessageFilter::Properties(_)) {
-            return filter.matches_tags_code(arrival.tags_code);
+    /// Whether a message that has just arrived may pass a filter. The evaluation of a property
+    /// filter is charged to `budget`.
+    ///
+    /// Also returns true if the budget does not cover the evaluation, or if the message is no
+    /// longer in memory. In these cases, the subsequent read applies the filter.
+    #[inline]
+    pub fn matches_arrival(
+        &self,
+        arrival: &DispatchedMessage,
+        filter: &MessageFilter<'_>,
+        budget: &StepBudget,
+    ) -> bool {
+        match filter {
+            MessageFilter::Properties(filter) => {
+                !self.rejects_arrival(arrival, RecordFilter::new(*filter), budget)
+            }
+            _ => filter.matches_tags_code(arrival.tags_code),
         }
+    }
 
+    fn rejects_arrival(
+        &self,
+        arrival: &DispatchedMessage,
+        filter: RecordFilter<'_>,
+        budget: &StepBudget,
+    ) -> bool {
+        if !budget.spend(RING_LOOKUP_STEPS) {
+            return false;
+        }
         let from = arrival.phy_offset;
         let size = arrival.size as usize;
+        let apply = |record: &[u8]| filter.apply(record, |steps| budget.spend(steps));
 
         // A record that lies in one chunk of the ring is filtered in place, without a copy.
-        let mut is_match = None;
+        let mut verdict = FilterVerdict::NotApplied;
         let mut split_record = Vec::new();
         let is_in_ring = self
             .tail_cache
             .cursor()
             .read(from, from + size as u64, |piece| {
                 if piece.len() == size {
-                    is_match = Some(filter.matches_record(piece));
-                } else {
+                    verdict = apply(piece);
+                } else if budget.spend(piece.len() / COPIED_BYTES_PER_STEP) {
                     split_record.extend_from_slice(piece);
                 }
             });
-        !is_in_ring || is_match.unwrap_or_else(|| filter.matches_record(&split_record))
+
+        if split_record.len() == size {
+            verdict = apply(&split_record);
+        }
+        is_in_ring && verdict == FilterVerdict::Rejected
     }
 
     fn count_get(&self, result: &GetMessageResult) {
@@ -311,7 +378,8 @@ impl MessageStore {
             return;
         };
         let to = to.min(segment.end());
-        crate::fs::platform::drop_page_cache(&segment.file, from - segment.base_offset, to - from);
+        self.disk
+            .drop_page_cache(&segment.file, from - segment.base_offset, to - from);
     }
 }
 
@@ -322,6 +390,8 @@ enum ScanStop {
     ResponseFull,
     /// A property filter has examined the maximum number of bytes.
     FilterLimitReached,
+    /// The read's [`ReadBudget`] does not cover the next units or the next record.
+    OverBudget,
     /// The next unit or record is only in a file, and this thread must not block.
     NotInMemory,
     /// The next unit or record cannot be read from its file.
@@ -344,6 +414,8 @@ enum FilterVerdict {
     Matched,
     /// The filter has not been applied yet. It must be applied to the copied record.
     NotApplied,
+    /// The filter was not applied, because that would take too many steps.
+    OverBudget,
 }
 
 /// One read in progress: walks a queue's units and copies the matching records to the output.
@@ -355,6 +427,8 @@ struct QueueScan<'a> {
     /// Whether this read may block to read files.
     may_block: bool,
     filters_by_properties: bool,
+    record_filter: Option<RecordFilter<'a>>,
+    budget: ReadBudget<'a>,
     /// Records that begin below this position are assumed not to be in the page cache.
     on_disk_below: u64,
     max_units: usize,
@@ -401,10 +475,17 @@ impl<'a> QueueScan<'a> {
         } else {
             const UNITS_PER_WANTED_MESSAGE: usize = 20;
             let max_count = usize::try_from(request.max_count).unwrap_or(usize::MAX);
+            let wanted_units = max_count.saturating_mul(UNITS_PER_WANTED_MESSAGE);
             (
-                MAX_FILTER_UNITS.max(max_count.saturating_mul(UNITS_PER_WANTED_MESSAGE)),
+                wanted_units.clamp(MAX_FILTER_UNITS, MAX_FILTER_MESSAGES),
                 MAX_FILTER_BYTES,
             )
+        };
+        let record_filter = match request.filter {
+            MessageFilter::Properties(filter) | MessageFilter::ExactTags(_, filter) => {
+                Some(RecordFilter::new(filter))
+            }
+            MessageFilter::All | MessageFilter::Tags(_) => None,
         };
 
         Self {
@@ -414,6 +495,8 @@ impl<'a> QueueScan<'a> {
             limits: TransferLimits::new(&store.dynamic_config, request),
             may_block,
             filters_by_properties,
+            record_filter,
+            budget: ReadBudget::new(&store.filter_throttle, &*store.clock, may_block),
             on_disk_below: log_end.saturating_sub(in_memory_bytes),
             max_units,
             max_filter_bytes,
@@ -453,7 +536,12 @@ impl<'a> QueueScan<'a> {
 
         while self.scanned_units < self.max_units && self.has_more_units() {
             self.load_units(units_per_load, units)?;
-            if self.may_block && matches!(self.request.filter, MessageFilter::All) {
+            if !matches!(self.request.filter, MessageFilter::All) {
+                let steps = units.len() * self.request.filter.steps_per_unit();
+                if !self.budget.spend(steps) {
+                    return ControlFlow::Break(ScanStop::OverBudget);
+                }
+            } else if self.may_block {
                 self.reserve_output(units, out);
             }
 
@@ -483,7 +571,7 @@ impl<'a> QueueScan<'a> {
                             self.copy_from_file(cold_buffer.as_deref_mut(), &units[index..], out)?
                         }
                     };
-                    self.keep_or_discard(copy_outcome, unit, record_start, out);
+                    self.keep_or_discard(copy_outcome, unit, record_start, out)?;
                 }
 
                 // If the last examined record is on disk, the consumer is far behind and should
@@ -582,18 +670,27 @@ impl<'a> QueueScan<'a> {
         out.reserve(max_bytes.min(record_bytes));
     }
 
-    /// Applies a property filter to a record before the record is copied. This saves work, because
-    /// most records are rejected and then need no copy. Returns `NotApplied` if the request's
-    /// filter is not a property filter, or if `bytes` is only a part of the record.
+    /// Applies the filter to a record before the record is copied. This saves work, because most
+    /// records are rejected and then need no copy.
+    ///
+    /// If `bytes` is only a part of the record, the filter cannot be applied yet. The copy then
+    /// counts as work of the filter, because it may turn out to be unnecessary.
     #[inline]
     fn filter_in_place(&self, bytes: &[u8], unit: &CqUnit) -> FilterVerdict {
-        let can_filter = self.filters_by_properties && bytes.len() == unit.size as usize;
-        if !can_filter {
+        if self.record_filter.is_none() || bytes.len() == unit.size as usize {
+            self.filter_record(bytes)
+        } else if self.budget.spend(bytes.len() / COPIED_BYTES_PER_STEP) {
             FilterVerdict::NotApplied
-        } else if self.request.filter.matches_record(bytes) {
-            FilterVerdict::Matched
         } else {
-            FilterVerdict::Rejected
+            FilterVerdict::OverBudget
+        }
+    }
+
+    #[inline]
+    fn filter_record(&self, record: &[u8]) -> FilterVerdict {
+        match &self.record_filter {
+            Some(filter) => filter.apply(record, |steps| self.budget.spend(steps)),
+            None => FilterVerdict::Matched,
         }
     }
 
@@ -613,8 +710,10 @@ impl<'a> QueueScan<'a> {
         let record_start = out.len();
         let mut verdict = FilterVerdict::NotApplied;
         let is_in_ring = cursor.read(phy_offset, phy_offset + unit.size as u64, |piece| {
-            verdict = self.filter_in_place(piece, unit);
-            if verdict != FilterVerdict::Rejected {
+            if verdict != FilterVerdict::OverBudget {
+                verdict = self.filter_in_place(piece, unit);
+            }
+            if matches!(verdict, FilterVerdict::Matched | FilterVerdict::NotApplied) {
                 out.extend_from_slice(piece);
             }
         });
@@ -676,7 +775,11 @@ impl<'a> QueueScan<'a> {
         };
 
         let verdict = self.filter_in_place(bytes, &unit);
-        if verdict != FilterVerdict::Rejected {
+        if verdict == FilterVerdict::Rejected {
+            // The limits of the response do not cover the reading of a rejected record. If the
+            // budget is used up now, the scan stops at the next record.
+            let _ = self.budget.spend(bytes.len() / COPIED_BYTES_PER_STEP);
+        } else {
             // Leave a damaged record out, because clients ignore everything after it in a response.
             if !record::is_valid(bytes, phy_offset) {
                 return ControlFlow::Continue(RecordCopy::Missing);
@@ -688,6 +791,8 @@ impl<'a> QueueScan<'a> {
 
     /// Applies the filter to the record that was copied to `out[record_start..]`. A matching record
     /// is added to the result. Any other record is removed from `out`.
+    ///
+    /// Returns `Break` if the budget does not cover the filter. The record then stays unexamined.
     #[inline]
     fn keep_or_discard(
         &mut self,
@@ -695,27 +800,33 @@ impl<'a> QueueScan<'a> {
         unit: &CqUnit,
         record_start: usize,
         out: &mut BytesMut,
-    ) {
+    ) -> ControlFlow<ScanStop> {
         let phy_offset = unit.phy_offset as u64;
-        let RecordCopy::Found(verdict) = copy else {
-            self.note_missing_record(phy_offset);
-            return;
+        let verdict = match copy {
+            RecordCopy::Found(FilterVerdict::NotApplied) => {
+                self.filter_record(&out[record_start..])
+            }
+            RecordCopy::Found(verdict) => verdict,
+            RecordCopy::Missing => {
+                self.note_missing_record(phy_offset);
+                return ControlFlow::Continue(());
+            }
         };
 
-        let is_match = match verdict {
-            FilterVerdict::Rejected => false,
-            FilterVerdict::Matched => true,
-            FilterVerdict::NotApplied => self.request.filter.matches_record(&out[record_start..]),
-        };
-        if is_match {
+        if verdict == FilterVerdict::Matched {
             self.result.status = GetMessageStatus::Found;
             self.result.message_count += 1;
             self.result.total_bytes += unit.size as usize;
             self.first_phy_offset = self.first_phy_offset.min(phy_offset);
             self.end_phy_offset = self.end_phy_offset.max(phy_offset + unit.size as u64);
-        } else {
-            out.truncate(record_start);
+            return ControlFlow::Continue(());
         }
+
+        out.truncate(record_start);
+        if verdict == FilterVerdict::OverBudget {
+            return ControlFlow::Break(ScanStop::OverBudget);
+        }
+        ControlFlow::Continue(())
     }
 
     /// Notes that the log lacks a record. If its whole file is gone, the other units that point
@@ -745,11 +856,7 @@ impl<'a> QueueScan<'a> {
             return NonBlockingGetOutcome::Cold;
         }
 
-        // A non-blocking read with a property filter may stop before the response is full, because
-        // it reaches its low limits or a record on disk. In that case, discard the records found so
-        // far. The read then starts over on a thread that may block, where the higher limits apply.
-        let has_quick_limits = self.filters_by_properties && !self.may_block;
-        if has_quick_limits && stop != Some(ScanStop::ResponseFull) && self.has_more_units() {
+        if !self.may_block && self.must_start_over(stop) {
             out.truncate(output_start);
             return NonBlockingGetOutcome::Cold;
         }
@@ -762,6 +869,21 @@ impl<'a> QueueScan<'a> {
                 .drop_page_cache(self.first_phy_offset, self.end_phy_offset);
         }
         NonBlockingGetOutcome::Done(self.result)
+    }
+
+    /// Whether a non-blocking read has achieved so little that it should start over on a thread
+    /// that may block, where higher limits apply.
+    #[inline]
+    fn must_start_over(&self, stop: Option<ScanStop>) -> bool {
+        match stop {
+            Some(ScanStop::ResponseFull) => false,
+            // Other reads may have used up the time for filters. Deliver what was found, so that a
+            // consumer with a cheap filter does not have to queue behind the expensive ones.
+            Some(ScanStop::OverBudget) if self.result.message_count > 0 => false,
+            Some(ScanStop::OverBudget) => self.filters_by_properties || self.scanned_units == 0,
+            // A property filter has reached its low limits, or a record on disk.
+            _ => self.filters_by_properties && self.has_more_units(),
+        }
     }
 }
 

@@ -270,19 +270,19 @@ impl MessageStore {
             crc: crc32fast::hash(body),
         };
 
-        self.tail_cache
-            .push(&mut state.tail_cache_writer, &frame.header());
-        self.tail_cache.push(&mut state.tail_cache_writer, body);
+        self.push_to_ring(state, &frame.header());
+        self.push_to_ring(state, body);
         frame_index.push(frame);
         frame
     }
 
     /// Appends an internal Raft entry, which contains no messages. This works whether the gate is
-    /// open or not. Call [`MessageStore::drive`] afterwards.
+    /// open or not. Such entries are small and rare, so they are accepted even while the disk is
+    /// full or slow. Call [`MessageStore::drive`] afterwards.
     ///
     /// # Errors
     ///
-    /// If the store has failed, is busy or has no Raft log, or the entry is too large.
+    /// If the store has failed or has no Raft log, or the entry is too large.
     pub fn append_entry(
         &self,
         term: u64,
@@ -294,14 +294,6 @@ impl MessageStore {
         let frame_len = self.checked_frame_len(FRAME_HEADER + body.len())?;
 
         let mut state = self.append_state.lock();
-
-        // Leave room for padding, too, in case the frame has to start a new segment. The padding is
-        // at most the length of the frame plus the length of a blank record.
-        self.check_ring_capacity(
-            state.tail_cache_writer.next_phy_offset,
-            2 * frame_len + END_FILE_MIN_BLANK,
-        )?;
-
         self.start_new_segment_if_needed(&mut state, frame_len);
         let frame = self.push_frame(frame_index, &mut state, term, kind, body);
         self.appended_offset
@@ -325,7 +317,7 @@ impl MessageStore {
     }
 
     /// Whether frames of this total size can be received now. False if the disk is full or too many
-    /// bytes wait to be written.
+    /// bytes wait to be written. For any size, the answer becomes true when the disk catches up.
     pub fn has_capacity(&self, bytes: u64) -> bool {
         // Any frame may have to start a new file. The padding before such a frame is at most as
         // long as the frame, so require twice the size.
@@ -337,8 +329,8 @@ impl MessageStore {
 
     /// Appends a *frame*, an encoded entry of the Raft log, that was received from the leader. The
     /// frame gets the same position as in the leader's log. `bytes` is the whole frame, and `frame`
-    /// is its parsed header. Call [`MessageStore::drive`] afterwards, which writes the frame to the
-    /// files.
+    /// is its parsed header. Call [`MessageStore::has_capacity`] first, because this function has no
+    /// flow control. Call [`MessageStore::drive`] afterwards, which writes the frame to the files.
     ///
     /// # Errors
     ///
@@ -370,35 +362,31 @@ impl MessageStore {
             return Err(wrong_position);
         }
 
-        // Put the frame into the tail cache, the ring buffer that holds it until it is written. If
-        // the frame does not fit into the current segment, padding fills that segment first, so the
-        // ring needs room for the padding too. The padding is at most as long as the frame plus a
-        // blank record.
-        let max_padding = frame_len + END_FILE_MIN_BLANK;
-        self.check_ring_capacity(end, frame_len + max_padding)?;
         self.start_new_segment_if_needed(&mut state, frame_len);
-        self.tail_cache.push(&mut state.tail_cache_writer, bytes);
+        self.push_to_ring(&mut state, bytes);
         frame_positions.push(*frame);
         self.appended_offset
             .store(state.tail_cache_writer.next_phy_offset, Ordering::Release);
         Ok(())
     }
 
-    /// Checks that the store has not failed. A lack of disk space or file descriptors does not
+    /// Checks that the store has not failed. A temporary problem, such as a full disk, does not
     /// count as a failure, because a new entry can wait in memory until it can be written.
     fn check_not_poisoned(&self) -> Result<(), PutError> {
         match self.writable() {
-            Err(NotWritableReason::DiskFull(_) | NotWritableReason::OutOfDescriptors) | Ok(()) => {
-                Ok(())
+            Err(reason @ (NotWritableReason::Poisoned(_) | NotWritableReason::Shutdown)) => {
+                Err(reason.into())
             }
-            Err(other) => Err(other.into()),
+            _ => Ok(()),
         }
     }
 
-    /// Returns `len`, or an error if a frame of this length cannot fit into a segment.
+    /// Returns `len`, or an error if a frame of this length cannot fit into a segment or cannot be
+    /// replicated.
     #[inline]
     pub(super) fn checked_frame_len(&self, len: usize) -> Result<u64, PutError> {
-        let limit = (self.log.segment_size() - END_FILE_MIN_BLANK) as usize;
+        let segment_limit = self.log.segment_size() - END_FILE_MIN_BLANK;
+        let limit = segment_limit.min(RaftFrameHeader::MAX_FRAME_LEN) as usize;
         if len > limit {
             return Err(PutError::MessageTooLarge { size: len, limit });
         }

@@ -25,10 +25,10 @@ impl MessageStore {
 
         // Loading a queue needs file descriptors. Once the truncation has begun, it cannot give up,
         // so it would have to wait for free descriptors. Therefore load all queues now, while a
-        // shortage can still fail the call without harm. Any other error is ignored here, because
-        // it occurs again when the queues are truncated.
+        // temporary error can still fail the call without harm. Any other error is ignored here,
+        // because it occurs again when the queues are truncated.
         if let Err(error) = self.queues.load_all()
-            && error.is_descriptor_shortage()
+            && (error.is_descriptor_shortage() || error.is_device_error())
         {
             return Err(error);
         }

@@ -95,25 +95,36 @@ impl MessageStore {
     }
 
     /// Pauses writes if the disk is fuller than `diskSpaceWarningLevelRatio`. Otherwise ends any
-    /// pause, provided that all appended records have been written.
+    /// pause, provided that the failed writes have succeeded by now.
     pub(crate) fn check_disk(&self) {
         let limit = self.dynamic_config.warning_level_percent();
         let percent = self.disk_percent();
         let is_full = percent > limit;
-        if is_full == self.are_writes_paused.load(Ordering::Acquire) {
+
+        if self.are_writes_paused.load(Ordering::Acquire) {
+            let has_failed_writes = self.written_offset() < self.appended_offset()
+                || self.is_background_write_failing.load(Ordering::Acquire);
+            let was_full = matches!(*self.pause_reason.lock(), NotWritableReason::DiskFull(_));
+            if has_failed_writes || (is_full && was_full) {
+                return;
+            }
+        } else if !is_full {
             return;
         }
 
+        // A full disk also replaces an earlier reason that has gone away. That matters because only
+        // this reason lets the broker use the disk's reserve, which it needs to free space.
         if is_full {
             let text = format!("{percent:.1} % of the disk is used, the limit is {limit} %");
             tracing::error!(text, "writes are refused");
             self.pause_writes(NotWritableReason::DiskFull(text));
-        } else if self.written_offset() >= self.appended_offset() {
-            // All appended records are written. So if a failed write caused the pause, that write
-            // has succeeded by now.
+        } else {
             match *self.pause_reason.lock() {
                 NotWritableReason::OutOfDescriptors => {
                     tracing::info!("files can be opened again, writes are accepted");
+                }
+                NotWritableReason::DeviceError(_) => {
+                    tracing::info!("the disk works again, writes are accepted");
                 }
                 _ => tracing::info!("the disk has space again, writes are accepted"),
             }

@@ -14,10 +14,54 @@ impl MessageStore {
     /// If another thread is doing this already, returns at once.
     ///
     /// If other threads keep appending, the calling thread could be stuck writing their records
-    /// forever, and would not serve its own connections. So after a few rounds, a background thread
-    /// of the store takes over the writing.
+    /// forever, and would not serve its own connections. So after a few rounds, or earlier if the
+    /// disk is slow, a background thread of the store takes over the writing.
     pub fn drive(&self) {
-        if !self.drive_rounds(MAX_ROUNDS) {
+        // Usually one round is enough, and the clock need not be read.
+        if self.drive_rounds(1) {
+            return;
+        }
+
+        let stopwatch = Stopwatch::start();
+        for _ in 1..MAX_ROUNDS {
+            if self.drive_rounds(1) {
+                return;
+            }
+            if stopwatch.elapsed() >= MAX_DRIVE_TIME {
+                break;
+            }
+        }
+        self.signals.write.raise();
+    }
+
+    /// Like [`MessageStore::drive`], but leaves all work to a background thread of the store.
+    pub fn drive_in_background(&self) {
+        if self.has_work() {
+            self.signals.write.raise();
+        }
+    }
+
+    /// Like [`MessageStore::advance_confirm`], but never writes to the log. It is meant for a
+    /// thread that must keep running while the disk hangs.
+    pub fn advance_confirm_without_writing(&self, offset: u64) {
+        self.requested_confirm_offset
+            .fetch_max(offset, Ordering::AcqRel);
+
+        // The thread that writes the pending records also dispatches the confirmed ones. This fence
+        // pairs with the one after the writer's last round: either this thread sees that the
+        // records are written, or the writer sees the new offset.
+        fence(Ordering::SeqCst);
+        if self.appended_offset() > self.written_offset() {
+            return;
+        }
+
+        let dispatch_round = |writer: &mut CommitLogWriterState| {
+            if self.has_work() {
+                self.dispatch_and_notify(writer);
+            }
+            true
+        };
+        if !self.writer.drive(1, || self.has_work(), dispatch_round) {
             self.signals.write.raise();
         }
     }
@@ -115,13 +159,20 @@ impl MessageStore {
             self.written_offset.store(appended_end, Ordering::Release);
         }
 
+        self.dispatch_and_notify(writer)
+    }
+
+    /// Dispatches the written records that may become visible, and calls the listeners. Returns
+    /// false if that has failed.
+    #[inline]
+    fn dispatch_and_notify(&self, writer: &mut CommitLogWriterState) -> bool {
         if let Err(error) = self.dispatch(writer) {
             self.dispatch_failed(writer, &error);
             return false;
         }
 
         self.debug_check_watermarks();
-        self.wake_background(appended_end);
+        self.wake_background(self.written_offset());
         self.notify_watermarks();
         true
     }
@@ -176,17 +227,25 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Handles an error that occurred while records were dispatched to their queues. One error is
-    /// temporary: a replica could not load a queue because the process is out of file descriptors.
-    /// The dispatch is then postponed, and the replica later reads the same records from its log
-    /// again. After any other error, the store fails permanently.
+    /// Handles an error that occurred while records were dispatched to their queues. If a replica
+    /// could not read its log or load a queue for a temporary reason, the dispatch is postponed,
+    /// and the replica later reads the same records again. After any other error, the store fails
+    /// permanently.
     #[cold]
     fn dispatch_failed(&self, writer: &mut CommitLogWriterState, error: &StoreError) {
-        if error.is_descriptor_shortage() && self.is_dispatching_from_log() {
+        // `reput_from_offset` passes the confirm offset when the records have been read back, and
+        // before the first of them is added to its queue.
+        let is_reading_back =
+            self.reput_from_offset.load(Ordering::Acquire) <= self.confirm_offset();
+        if is_reading_back && error.is_retryable() {
             // The batch can safely be dropped and read again. All queues are loaded before the
             // first record is pushed, so no record of the batch is in a queue yet.
             writer.dispatch_batch.clear();
-            self.relieve_descriptor_shortage(error);
+            if error.is_descriptor_shortage() {
+                self.relieve_descriptor_shortage(error);
+            } else {
+                self.log.read_error_logger.of_dispatch(error);
+            }
             self.is_write_postponed.store(true, Ordering::Release);
         } else {
             self.poison(format!("dispatch: {}", error_chain(error)));
@@ -210,31 +269,21 @@ impl MessageStore {
         self.reput_from_offset.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Handles an error that occurred while the log was written. If the disk is full or the process
-    /// is out of file descriptors, the bytes stay in the in-memory ring and are written later.
-    /// After any other error, the store fails permanently.
+    /// Handles an error that occurred while the log was written. If the write can be repeated, the
+    /// bytes stay in the in-memory ring and are written later. After any other error, the store
+    /// fails permanently.
     pub(super) fn write_failed(&self, error: StoreError) {
         if error.is_descriptor_shortage() {
             self.relieve_descriptor_shortage(&error);
             self.pause_writes(NotWritableReason::OutOfDescriptors);
-            self.is_write_postponed.store(true, Ordering::Release);
-            self.notify_watermarks();
-            return;
+        } else if error.is_retryable() {
+            self.pause_writes_after(&error);
+        } else {
+            return self.poison(error_chain(&error));
         }
 
-        if error.is_disk_full() {
-            self.pause_writes(NotWritableReason::DiskFull(error_chain(&error)));
-            if !self.is_write_postponed.swap(true, Ordering::AcqRel) {
-                tracing::error!(
-                    error = error_chain(&error),
-                    "the disk is full: writes are refused until there is space"
-                );
-            }
-            self.notify_watermarks();
-            return;
-        }
-
-        self.poison(error_chain(&error));
+        self.is_write_postponed.store(true, Ordering::Release);
+        self.notify_watermarks();
     }
 
     /// Makes written records visible to consumers: adds them to their queues and to the index,

@@ -186,7 +186,7 @@ fn a_reader_of_the_ring_gets_what_was_pushed_or_nothing() {
         for position in [1u64, 2, 4] {
             let end = if position == 2 { 4 } else { position + 1 };
             let bytes: Vec<u8> = (position..end).map(byte_at).collect();
-            ring.push(&mut tail, &bytes);
+            ring.push(&mut tail, &bytes, position);
         }
 
         reader.join().unwrap();
@@ -210,7 +210,8 @@ fn the_writer_reads_concurrent_appends_from_the_tail_cache() {
                         byte_at(tail.next_phy_offset + 1),
                     ];
                     let len = if tail.next_phy_offset == 0 { 2 } else { 1 };
-                    ring.push(&mut tail, &bytes[..len]);
+                    let written_offset = 0;
+                    ring.push(&mut tail, &bytes[..len], written_offset);
                     appended.store(tail.next_phy_offset, Ordering::Release);
                 }
             })

@@ -179,6 +179,10 @@ impl PropertyFilter for EveryNthFilter {
             .fetch_add(1, Ordering::Relaxed)
             .is_multiple_of(self.0)
     }
+
+    fn cost(&self) -> store::FilterCost {
+        store::FilterCost::default()
+    }
 }
 
 #[test]

@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use store::{
-    BoundaryType, Disk, FlushDiskType, GetMessageStatus, MessageStore, NotWritableReason, PutError,
-    RealDisk,
+    BoundaryType, ConfirmMode, Disk, DiskUsage, FlushDiskType, GetMessageStatus, LogStall,
+    MessageStore, NotWritableReason, PutError, RealDisk, StoreBackgroundTaskKind,
 };
 
 use crate::common::*;
 
 #[derive(Default)]
 struct FaultyDisk {
-    /// How writes behave: 0 is no error, 1 partial writes, 2 `EIO`, and 3 `ENOSPC`.
+    /// How writes behave: 0 is no error, 1 partial writes, 2 `EIO`, 3 `ENOSPC`, and 4 `EROFS`.
     write: AtomicU64,
     /// How syncs behave: 0 is no error, 1 is `EIO`, and any other value is a delay in milliseconds.
     sync: AtomicU64,
@@ -23,9 +23,19 @@ struct FaultyDisk {
     stall: AtomicBool,
     has_stalled: AtomicBool,
     reads_fail: AtomicBool,
+    /// Whether the disk reports that 99 % of it are used. Otherwise it reports that it is empty.
+    is_nearly_full: AtomicBool,
 }
 
 impl Disk for FaultyDisk {
+    fn usage(&self, _: &std::path::Path) -> io::Result<DiskUsage> {
+        let is_nearly_full = self.is_nearly_full.load(Ordering::SeqCst);
+        Ok(DiskUsage {
+            total_bytes: 100 << 30,
+            free_bytes: if is_nearly_full { 1 << 30 } else { 100 << 30 },
+        })
+    }
+
     fn read_at(&self, file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         if self.reads_fail.load(Ordering::SeqCst) {
             return Err(io::Error::from_raw_os_error(5));
@@ -45,6 +55,7 @@ impl Disk for FaultyDisk {
             }
             2 => Err(io::Error::from_raw_os_error(5)),
             3 => Err(io::Error::from_raw_os_error(28)),
+            4 => Err(io::Error::from_raw_os_error(30)),
             _ => RealDisk.write_at(file, buffers, position),
         }
     }
@@ -90,12 +101,12 @@ fn short_writes_are_completed() {
 }
 
 #[test]
-fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
+fn a_read_only_file_system_poisons_the_store_and_a_restart_heals_it() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, store) = faulty(dir.path(), FlushDiskType::AsyncFlush);
     put(&store, "t", 0, b"good");
     let written = store.written_offset();
-    disk.write.store(2, Ordering::SeqCst);
+    disk.write.store(4, Ordering::SeqCst);
     let lost = put(&store, "t", 0, b"lost");
     assert_eq!(
         (store.written_offset(), store.max_offset("t", 0)),
@@ -104,7 +115,7 @@ fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
     assert!(
         store.watermarks().has_store_failed && !store.wait_flushed(lost.end_phy_offset, TIMEOUT)
     );
-    assert!(store.poisoned().unwrap().contains("os error 5"));
+    assert!(store.poisoned().unwrap().contains("os error 30"));
 
     let refused = append(&store, "t", 0, &[TestMessage::default()]);
     assert!(matches!(
@@ -120,6 +131,152 @@ fn a_failed_write_poisons_the_store_and_a_restart_heals_it() {
     let store = open(small(dir.path()));
     assert_eq!(put(&store, "t", 0, b"next").queue_offset, 1);
     assert_eq!(bodies(&store, "t", 0, 0), [b"good", b"next"]);
+}
+
+/// Opens a store whose background work the test runs step by step.
+fn faulty_without_threads(root: &std::path::Path) -> (Arc<FaultyDisk>, Arc<MessageStore>) {
+    let disk = Arc::new(FaultyDisk::default());
+    let mut config = small(root);
+    config.spawns_background_threads = false;
+    config.disk_space_warning_level_ratio = 90;
+    let clock = TestClock::at(1_700_000_000_000);
+    let store = MessageStore::open_with_disk(config, clock, disk.clone()).unwrap();
+    (disk, store)
+}
+
+fn has_device_error(store: &MessageStore) -> bool {
+    matches!(store.writable(), Err(NotWritableReason::DeviceError(_)))
+}
+
+#[test]
+fn a_device_error_in_the_log_or_a_queue_pauses_writes_until_the_write_succeeds() {
+    for is_log_write in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, store) = faulty_without_threads(dir.path());
+        let run_background_work = || {
+            store.step(StoreBackgroundTaskKind::Dispatch);
+            store.step(StoreBackgroundTaskKind::Clean);
+        };
+
+        if is_log_write {
+            disk.write.store(2, Ordering::SeqCst);
+        }
+        put(&store, "t", 0, b"first");
+        disk.write.store(2, Ordering::SeqCst);
+        run_background_work();
+        assert!(has_device_error(&store), "{:?}", store.writable());
+
+        disk.write.store(0, Ordering::SeqCst);
+        run_background_work();
+        put(&store, "t", 0, b"second");
+        crash(store);
+        let expected: [&[u8]; 2] = [b"first", b"second"];
+        assert_eq!(bodies(&open(small(dir.path())), "t", 0, 0), expected);
+    }
+}
+
+#[test]
+fn a_disk_that_fills_up_during_a_device_error_is_reported_as_full_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = faulty_without_threads(dir.path());
+    disk.write.store(2, Ordering::SeqCst);
+    put(&store, "t", 0, b"first");
+    disk.is_nearly_full.store(true, Ordering::SeqCst);
+    store.step(StoreBackgroundTaskKind::Clean);
+    assert!(has_device_error(&store));
+
+    disk.write.store(0, Ordering::SeqCst);
+    store.step(StoreBackgroundTaskKind::Clean);
+    assert!(matches!(
+        store.writable(),
+        Err(NotWritableReason::DiskFull(_))
+    ));
+}
+
+#[test]
+fn a_replica_that_cannot_read_its_log_dispatches_the_records_later() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let master = open(small(dirs[0].path()));
+    let (disk, slave) = faulty_without_threads(dirs[1].path());
+    slave.set_confirm(ConfirmMode::External);
+
+    // The slave copies more than its tail cache holds, so the first records are only on disk.
+    while slave.oldest_in_memory() == 0 {
+        put(&master, "t", 0, &[7; 4_000]);
+        master.drive_blocking();
+        while slave.appended_offset() < master.written_offset() {
+            let mut bytes = Vec::new();
+            let position = slave.appended_offset();
+            master.read_range(position, usize::MAX, &mut bytes).unwrap();
+            slave.append_raw(position, &bytes).unwrap();
+            slave.drive();
+        }
+    }
+
+    disk.reads_fail.store(true, Ordering::SeqCst);
+    slave.advance_confirm(slave.written_offset());
+    assert_eq!((slave.poisoned(), slave.max_offset("t", 0)), (None, 0));
+
+    disk.reads_fail.store(false, Ordering::SeqCst);
+    slave.step(StoreBackgroundTaskKind::Clean);
+    assert_eq!(slave.max_offset("t", 0), master.max_offset("t", 0));
+}
+
+#[test]
+fn a_stalled_store_refuses_messages_but_accepts_replicated_bytes() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let (_, master) = faulty_without_threads(dirs[0].path());
+    let (_, slave) = faulty_without_threads(dirs[1].path());
+    put(&master, "t", 0, b"first");
+    let mut bytes = Vec::new();
+    master.read_range(0, usize::MAX, &mut bytes).unwrap();
+
+    slave.set_stall(Some(LogStall::Backlog));
+    let refusal = PutError::NotWritable(NotWritableReason::Stalled(LogStall::Backlog));
+    assert_eq!(
+        append(&slave, "t", 0, &[TestMessage::default()]).err(),
+        Some(refusal)
+    );
+    slave.append_raw(0, &bytes).unwrap();
+
+    slave.set_stall(None);
+    assert_eq!(slave.writable(), Ok(()));
+}
+
+#[test]
+fn confirming_without_writing_leaves_pending_records_to_their_writer() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, store) = faulty_without_threads(dir.path());
+    store.set_confirm(ConfirmMode::External);
+    let first_end = put(&store, "t", 0, b"first").end_phy_offset;
+    let second_end = put(&store, "t", 0, b"second").end_phy_offset;
+    store.advance_confirm_without_writing(first_end);
+    assert_eq!(store.confirm_offset(), first_end);
+
+    append(&store, "t", 0, &[TestMessage::default()]).unwrap();
+    store.advance_confirm_without_writing(second_end);
+    assert_eq!(store.written_offset(), second_end);
+
+    store.drive();
+    assert_eq!(store.confirm_offset(), second_end);
+}
+
+#[test]
+fn a_caller_of_drive_does_not_keep_writing_when_the_rounds_are_slow() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, store) = faulty_without_threads(dir.path());
+
+    // Each round is slow, and leaves a new record for the next one.
+    let weak_store = Arc::downgrade(&store);
+    store.on_arrival(Box::new(move |_| {
+        std::thread::sleep(Duration::from_millis(100));
+        let store = weak_store.upgrade().unwrap();
+        append(&store, "t", 0, &[TestMessage::default()]).unwrap();
+    }));
+
+    append(&store, "t", 0, &[TestMessage::default()]).unwrap();
+    store.drive();
+    assert_eq!(store.max_offset("t", 0), 2);
 }
 
 #[test]
@@ -224,6 +381,19 @@ fn appends_are_rejected_as_busy_above_the_unflushed_limit() {
     assert!(matches!(busy, Some(PutError::Busy(_))), "{busy:?}");
     disk.sync.store(0, Ordering::SeqCst);
     wait(|| append(&store, "t", 0, &[TestMessage::default()]).is_ok());
+}
+
+/// Recovery relies on the limit of unflushed bytes, so a large append must not get around it.
+#[test]
+fn bytes_that_enlarge_the_ring_count_towards_the_unflushed_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = small(dir.path());
+    config.max_unflushed_bytes = 1 << 20;
+    let store = open(config);
+
+    // Without growing, the ring holds 1 MiB of unwritten bytes.
+    assert!(store.has_capacity(900 << 10));
+    assert!(!store.has_capacity(1_100 << 10));
 }
 
 /// A dledger member whose disk is full must reject entries from the leader if they contain

@@ -472,6 +472,57 @@ fn a_recreated_topic_starts_at_zero_despite_a_late_record_of_the_deleted_one() {
 }
 
 #[test]
+fn entries_that_are_larger_than_the_ring_are_appended_and_replicated() {
+    const MIB: usize = 1 << 20;
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [leader, follower] = dirs.each_ref().map(|dir| {
+        let mut config = framed(dir.path());
+        config.segment_size = 8 << 20;
+        open(config)
+    });
+    lead(&leader, 1);
+    follower.start_dispatching_from_log().unwrap();
+
+    // The ring has 2 MiB. The second batch also needs padding, because it starts a new segment.
+    let body = [7; 8 << 10];
+    let message = || TestMessage {
+        body: &body,
+        ..TestMessage::default()
+    };
+    let batch = Vec::from_iter(std::iter::repeat_with(message).take(5 * MIB / body.len()));
+    for _ in 0..2 {
+        append(&leader, "t", 0, &batch).unwrap();
+        leader.drive_blocking();
+        assert!(follower.has_capacity(leader.appended_offset() - follower.appended_offset()));
+        copy(&leader, &follower);
+    }
+    commit_all(&follower);
+    assert_eq!(follower.max_offset("t", 0), 2 * batch.len() as i64);
+    assert_eq!(frames(&follower), frames(&leader));
+
+    // Once its content is written, the ring returns to its size.
+    for _ in 0..2 * MIB / body.len() {
+        put(&leader, "t", 0, &body);
+    }
+    assert_eq!(leader.stats().tail_cache_bytes, 2 * MIB);
+}
+
+#[test]
+fn an_entry_that_cannot_be_replicated_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = framed(dir.path());
+    config.segment_size = 2 * RaftFrameHeader::MAX_FRAME_LEN;
+    let store = open(config);
+
+    let body = vec![0; RaftFrameHeader::MAX_FRAME_LEN as usize];
+    let result = store.append_entry(1, OWN, &body);
+    assert!(
+        matches!(result, Err(PutError::MessageTooLarge { .. })),
+        "{result:?}"
+    );
+}
+
+#[test]
 fn nothing_is_appended_to_a_topic_while_it_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(framed(dir.path()));

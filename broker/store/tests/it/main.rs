@@ -6,6 +6,7 @@ mod basic;
 mod common;
 mod damage;
 mod faults;
+mod filter_budget;
 mod fixtures;
 mod frames;
 mod group_model;

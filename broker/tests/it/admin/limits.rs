@@ -33,6 +33,7 @@ struct FaultyDisk {
 const STALL: i32 = -1;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
+const EROFS: i32 = 30;
 
 /// Stalls a disk operation until this guard is dropped. The guard is also dropped when a test
 /// fails, so that the test can still stop its broker.
@@ -183,7 +184,10 @@ async fn a_group_that_reads_much_from_disk_is_slowed_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
-    for failing_sync in [true, false] {
+    for (failing_sync, error) in [
+        (true, "Input/output error"),
+        (false, "Read-only file system"),
+    ] {
         let disk = Arc::new(FaultyDisk::default());
         let port = free_port();
         let change = |config: &mut broker::BrokerConfig| {
@@ -216,7 +220,7 @@ async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
         if failing_sync {
             disk.sync.store(EIO, Ordering::SeqCst);
         } else {
-            disk.write.store(EIO, Ordering::SeqCst);
+            disk.write.store(EROFS, Ordering::SeqCst);
             let refused = send(&rig.client(), "the one whose write fails").await;
             assert_eq!(refused.code, response_code::SYSTEM_ERROR);
             disk.sync.store(0, Ordering::SeqCst);
@@ -225,7 +229,7 @@ async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
             let response = response.unwrap();
             let remark = response.remark.unwrap_or_default();
             assert_eq!(response.code, response_code::SYSTEM_ERROR, "{remark}");
-            assert!(remark.contains("Input/output error"), "{remark}");
+            assert!(remark.contains(error), "{remark}");
         }
         assert_eq!(rig.broker.state.pending_send_acks.bytes_in_flight(), 0);
 
@@ -238,16 +242,13 @@ async fn a_disk_failure_fails_pending_and_new_sends_until_a_restart() {
         );
         assert!(
             remark.starts_with("service not available now: the store failed, restart the broker: ")
-                && remark.contains("Input/output error"),
+                && remark.contains(error),
             "{remark}"
         );
         for path in ["/readyz", "/livez"] {
             let response = probe(port, path).await;
             assert!(response.starts_with("HTTP/1.1 503"), "{path}: {response}");
-            assert!(
-                response.contains("Input/output error"),
-                "{path}: {response}"
-            );
+            assert!(response.contains(error), "{path}: {response}");
         }
         let metrics = probe(port, "/metrics").await;
         for (name, value) in [

@@ -131,3 +131,92 @@ async fn commands_queued_for_a_client_are_small_or_charged_to_the_budget() {
     eventually("all is freed", async || pool.used() == 0).await;
     rig.stop().await;
 }
+
+/// A request that is short on the wire, but needs memory from the budget once it is decoded.
+fn send_of_many_messages() -> SendMessageRequest {
+    let messages = vec![Message::default(); 1_000];
+    SendMessageRequest { messages }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_waits_for_the_memory_of_its_decoded_request() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let pool = &rig.broker.state.node.memory.decoded_requests;
+    let client = GrpcTestClient::connect(port, "client").await;
+
+    let others = pool.charge(pool.limit());
+    let large_call = client.call::<_, SendMessageResponse>("SendMessage", send_of_many_messages());
+    let (response, ()) = tokio::join!(large_call, async {
+        eventually("it waits", async || pool.waiting() == 1).await;
+        let small = client.send("T", "body", SystemProperties::default()).await;
+        assert_eq!(small.status.unwrap().code, code::OK);
+        drop(others);
+    });
+
+    assert_eq!(response.entries.len(), 1_000);
+    eventually("all is freed", async || pool.used() == 0).await;
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_is_not_decoded_until_it_has_ended() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let memory = &rig.broker.state.node.memory;
+    let client = GrpcTestClient::connect(port, "client").await;
+
+    // The long body makes the broker reserve memory for the encoded request, which shows that the
+    // request is being read.
+    let mut request = send_of_many_messages();
+    request.messages[0].body = vec![7; 20_000].into();
+    let (sender, requests) = mpsc::unbounded();
+    sender.unbounded_send(request).unwrap();
+
+    let mut grpc = client.grpc().await;
+    let codec = ProstCodec::<SendMessageRequest, SendMessageResponse>::default();
+    let call = grpc.client_streaming(client.request(requests), path("SendMessage"), codec);
+    let (response, ()) = tokio::join!(call, async {
+        eventually("it is read", async || memory.requests.used() > 20_000).await;
+        client.send("T", "body", SystemProperties::default()).await;
+        assert_eq!(memory.decoded_requests.used(), 0);
+        drop(sender);
+    });
+
+    assert_eq!(response.unwrap().into_inner().entries.len(), 1_000);
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compressed_bodies_of_one_call_share_the_size_limit_of_a_message() {
+    use std::io::Write as _;
+
+    const MAX_MESSAGE_BYTES: usize = 10_000;
+    let port = free_port();
+    let rig = TestBroker::start_with(|config| {
+        config.grpc_server_port = port;
+        config.max_message_size = MAX_MESSAGE_BYTES.try_into().unwrap();
+    });
+    let rig = rig.await;
+    rig.admin.create_topic("T", 1).await;
+    let client = GrpcTestClient::connect(port, "client").await;
+
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(&[7; MAX_MESSAGE_BYTES / 2]).unwrap();
+    let message = Message {
+        topic: Some(Resource::named("T")),
+        system_properties: Some(SystemProperties {
+            message_id: "01".to_owned(),
+            body_encoding: encoding::GZIP,
+            ..SystemProperties::default()
+        }),
+        body: gzip.finish().unwrap().into(),
+        ..Message::default()
+    };
+
+    for (count, expected_code) in [(2, code::OK), (3, code::MESSAGE_BODY_TOO_LARGE)] {
+        let messages = vec![message.clone(); count];
+        let request = SendMessageRequest { messages };
+        let response: SendMessageResponse = client.call("SendMessage", request).await;
+        assert_eq!(response.status.unwrap().code, expected_code);
+    }
+    rig.stop().await;
+}

@@ -14,8 +14,9 @@ const STRUCT_SLOT_BYTES: usize = 384;
 /// The additional cost of an array: the minimum capacity of its list.
 pub(super) const ARRAY_BYTES: usize = 128;
 
-/// A text is copied into the tree, and from there into the typed body.
-const TEXT_COPIES: usize = 2;
+/// A text is copied into the tree, and from there into the typed body. If an array or object is
+/// converted to text, that copy can have twice the capacity that it needs.
+const TEXT_COPIES: usize = 3;
 /// The additional cost of a byte that can grow. Invalid UTF-8 is replaced by three bytes. If an
 /// object is converted to text, a control character is escaped with six bytes.
 const GROWING_BYTE_BYTES: usize = 16;
@@ -26,6 +27,12 @@ const MAX_REFERENCE_GROWTH: usize = 16;
 /// The maximum size of the copies that the references of one document stand for.
 const MAX_REFERENCED_BYTES: usize = 64 << 20;
 
+/// Returns the highest real use of memory for an estimate. The two differ while a list is moved to
+/// a larger allocation, and if the typed body keeps a copy of a part of the tree.
+pub(super) const fn peak_of(estimated_bytes: usize) -> usize {
+    estimated_bytes / 2 * 3
+}
+
 /// The cost of a key or string.
 pub(super) fn of_text(text: &[u8]) -> usize {
     let can_grow = |byte: &&u8| !matches!(byte, b' ' | b'!' | b'#'..=b'~');
@@ -33,12 +40,13 @@ pub(super) fn of_text(text: &[u8]) -> usize {
     text.len() * TEXT_COPIES + growing_count * GROWING_BYTE_BYTES
 }
 
-/// The additional cost of `item` in an array. Besides an object, an empty array or a blank string
-/// can become a struct in the typed body.
+/// The additional cost of `item` in an array. An empty array or a blank string can become a struct
+/// in the typed body, so they cost as much as an object.
 pub(super) fn of_slot(item: &Value) -> usize {
     match item {
-        Value::Object(_) | Value::Array(_) => STRUCT_SLOT_BYTES,
-        Value::String(text) if super::typed::is_blank(text) => STRUCT_SLOT_BYTES,
+        Value::Object(_) => STRUCT_SLOT_BYTES,
+        Value::Array(_) => STRUCT_SLOT_BYTES + OBJECT_BYTES,
+        Value::String(text) if super::typed::is_blank(text) => STRUCT_SLOT_BYTES + OBJECT_BYTES,
         _ => 0,
     }
 }
@@ -56,14 +64,14 @@ pub(super) fn of_tree(value: &Value) -> usize {
     VALUE_BYTES + content_bytes
 }
 
-/// The memory that one document has used, and may use.
-pub(super) struct MemoryAllowance {
+/// The memory that one request has used, and may use.
+pub(crate) struct MemoryAllowance {
     used_bytes: usize,
     max_bytes: usize,
 }
 
 impl MemoryAllowance {
-    pub(super) fn new(max_bytes: usize) -> Self {
+    pub(crate) fn new(max_bytes: usize) -> Self {
         Self {
             used_bytes: 0,
             max_bytes,
@@ -71,7 +79,7 @@ impl MemoryAllowance {
     }
 
     /// Adds `bytes` to the memory in use. Fails if that exceeds the limit.
-    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), JsonError> {
+    pub(crate) fn charge(&mut self, bytes: usize) -> Result<(), JsonError> {
         self.used_bytes = self.used_bytes.saturating_add(bytes);
         if self.used_bytes > self.max_bytes {
             let max_bytes = self.max_bytes;
@@ -80,13 +88,29 @@ impl MemoryAllowance {
         Ok(())
     }
 
-    /// Lowers the limit for resolving references. Call this after the whole text has been charged.
-    pub(super) fn for_references(self) -> Self {
+    pub(super) fn used_bytes(&self) -> usize {
+        self.used_bytes
+    }
+
+    /// Releases everything that was charged since [`Self::used_bytes`] returned `used_bytes`.
+    pub(super) fn release_to(&mut self, used_bytes: usize) {
+        debug_assert!(used_bytes <= self.used_bytes);
+        self.used_bytes = used_bytes;
+    }
+
+    /// The memory that may be in use once references are resolved. Call this after the whole text
+    /// has been charged.
+    pub(super) fn max_bytes_with_references(&self) -> usize {
         let growth_bytes = self.used_bytes.saturating_mul(MAX_REFERENCE_GROWTH);
         let resolved_bytes = self.used_bytes + growth_bytes.min(MAX_REFERENCED_BYTES);
+        self.max_bytes.min(resolved_bytes)
+    }
+
+    /// Returns a copy whose limit is [`Self::max_bytes_with_references`].
+    pub(super) fn for_references(&self) -> Self {
         Self {
-            max_bytes: self.max_bytes.min(resolved_bytes),
-            ..self
+            used_bytes: self.used_bytes,
+            max_bytes: self.max_bytes_with_references(),
         }
     }
 }

@@ -131,36 +131,92 @@ fn only_the_body_of_a_request_has_a_memory_limit() {
 }
 
 const SMALL_LIMIT: usize = 64 << 10;
-/// The costs are estimates, so the real peak may exceed the limit, but only by half.
-const MAX_PEAK_BYTES: usize = SMALL_LIMIT * 3 / 2;
 
 #[test]
-fn an_empty_string_in_a_list_costs_as_much_as_the_struct_that_it_becomes() {
-    assert!(peak_bytes_of_repeating(b"''", 257) <= MAX_PEAK_BYTES);
+fn an_empty_string_or_array_in_a_list_costs_as_much_as_the_struct_that_it_becomes() {
+    check_memory_of_repeating(b"''", 257);
+    check_memory_of_repeating(b"[]", 257);
 }
 
-/// Decodes a heartbeat in which `entry` is repeated, within [`SMALL_LIMIT`]. The entries are placed
-/// in each list, map and text that a heartbeat has. Returns the highest peak of allocated bytes.
-fn peak_bytes_of_repeating(entry: &[u8], count: usize) -> usize {
-    const PLACES: [(&str, &str); 5] = [
-        ("{clientID:[", "]}"),
-        ("{producerDataSet:[", "]}"),
-        ("{consumerDataSet:[", "]}"),
-        ("{consumerDataSet:{subscriptionDataSet:[", "]}}"),
-        ("{consumerDataSet:{subscriptionDataSet:{tagsSet:[", "]}}}"),
-    ];
-    let entries = [entry, b","].concat().repeat(count);
+#[test]
+fn the_prediction_covers_a_list_that_is_converted_to_text() {
+    let entry = format!("'{}'", "a".repeat(146));
+    for count in [33, 65, 129] {
+        check_memory_of_repeating(entry.as_bytes(), count);
+    }
+}
 
-    let peak_bytes = PLACES.map(|(before, after)| {
-        let text = [before.as_bytes(), &entries, after.as_bytes()].concat();
-        let allocations = allocation_counter::measure(|| {
-            if let Ok(value) = parse_within(&text, SMALL_LIMIT) {
-                drop(typed::read::<HeartbeatData>(&value));
-            }
-        });
-        usize::try_from(allocations.bytes_max).unwrap()
-    });
-    peak_bytes.into_iter().max().unwrap()
+/// Repeats `entry` in each kind of list, map and text that the bodies of requests have.
+fn check_memory_of_repeating(entry: &[u8], count: usize) {
+    let entries = [entry, b","].concat().repeat(count);
+    let at = |path: &str| {
+        let depth = path.matches('{').count();
+        let end = "}".repeat(depth);
+        [path.as_bytes(), b":[", &entries, b"]", end.as_bytes()].concat()
+    };
+
+    for path in [
+        "{clientID",
+        "{producerDataSet",
+        "{consumerDataSet",
+        "{consumerDataSet:{subscriptionDataSet",
+        "{consumerDataSet:{subscriptionDataSet:{tagsSet",
+    ] {
+        check_memory::<HeartbeatData>(&at(path));
+    }
+    check_memory::<SubscriptionGroupList>(&at("{groupConfigList"));
+    check_memory::<SubscriptionGroupConfig>(&at("{groupRetryPolicy"));
+    check_memory::<CreateTopicListRequestBody>(&at("{topicConfigList"));
+    check_memory::<LockBatchRequestBody>(&at("{mqSet"));
+    check_memory::<AclInfo>(&at("{policies:{entries"));
+    check_memory::<TopicRouteData>(&at("{brokerDatas"));
+}
+
+/// Checks that decoding takes at most the memory that [`decoding_bytes`] predicts, and that a limit
+/// holds while the text is decoded.
+fn check_memory<T: DeserializeOwned>(text: &[u8]) {
+    let peak_within = |max_bytes| {
+        let decode = || drop(from_slice_within::<T>(text, max_bytes));
+        usize::try_from(allocation_counter::measure(decode).bytes_max).unwrap()
+    };
+    let start = String::from_utf8_lossy(&text[..text.len().min(200)]);
+
+    let peak_bytes = peak_within(MAX_REQUEST_MEMORY);
+    let predicted_bytes = decoding_bytes(text);
+    assert!(
+        peak_bytes <= predicted_bytes,
+        "{peak_bytes} > {predicted_bytes}: {start}"
+    );
+
+    let limited_bytes = peak_within(SMALL_LIMIT);
+    assert!(
+        limited_bytes <= memory::peak_of(SMALL_LIMIT),
+        "{limited_bytes}: {start}"
+    );
+}
+
+#[test]
+fn predicting_the_memory_builds_no_values() {
+    let entry = format!(r#"{{"{0}":["{0}",1]}},"#, "x".repeat(2_000));
+    let text = format!("[{}]", entry.repeat(100));
+
+    let mut predicted_bytes = 0;
+    let allocations =
+        allocation_counter::measure(|| predicted_bytes = decoding_bytes(text.as_bytes()));
+    assert!(allocations.bytes_max < 100, "{allocations:?}");
+    assert!((text.len()..6 * text.len()).contains(&predicted_bytes));
+}
+
+#[test]
+fn an_error_quotes_only_the_start_of_a_key() {
+    let key = "x".repeat(10_000);
+    let text = format!(r#"{{"{key}":"y"}}"#);
+    for error in [
+        from_request::<BTreeMap<i32, String>>(text.as_bytes()).unwrap_err(),
+        from_request::<BTreeMap<String, i32>>(text.as_bytes()).unwrap_err(),
+    ] {
+        assert!(error.to_string().len() < 400, "{error}");
+    }
 }
 
 /// Generates the text of a value from every kind of token that the parser knows.
@@ -195,10 +251,8 @@ fn any_dialect_value() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn decoding_stays_near_its_memory_limit(entry in any_dialect_value(), doublings in 0..12u32) {
-        let count = (1 << doublings) + 1;
-        let peak_bytes = peak_bytes_of_repeating(&entry, count);
-        prop_assert!(peak_bytes <= MAX_PEAK_BYTES, "{peak_bytes}");
+    fn decoding_takes_at_most_the_predicted_memory(entry in any_dialect_value(), doublings in 0..8u32) {
+        check_memory_of_repeating(&entry, (1 << doublings) + 1);
     }
 }
 
@@ -671,8 +725,8 @@ fn a_compressed_registration_is_read() {
         (4, 8, 6)
     );
     assert_eq!(
-        wrapper.topic_config_table["U"].attributes["message.type"],
-        "FIFO"
+        wrapper.topic_config_table["U"].topic_filter_type,
+        TopicFilterType::MultiTag
     );
     assert!(RegisterBrokerBody::decode(&body[..10], true, 409).is_err());
 

@@ -23,6 +23,11 @@ use serde_json::{Error, Map, Number, Value};
 
 use crate::ext::parse_int;
 
+/// An error quotes at most this many characters of a value.
+const MAX_EXCERPT_CHARS: usize = 40;
+/// An error quotes at most this many characters of a key, which is enough for any valid name.
+const MAX_KEY_CHARS: usize = 255;
+
 /// Converts `value` to a `T`.
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     // A blank string can be a real value, or it can stand for a missing value. Only the target type
@@ -118,7 +123,6 @@ impl<'a> CoercingJsonDeserializer<'a> {
     }
 
     fn type_error(self, expected: &str) -> Error {
-        const MAX_EXCERPT_CHARS: usize = 40;
         let text = self.value.to_string();
         let excerpt: String = text.chars().take(MAX_EXCERPT_CHARS).collect();
         let ellipsis = if excerpt.len() < text.len() {
@@ -413,7 +417,7 @@ impl<'de> de::MapAccess<'de> for JsonObjectAccess<'_> {
             .take()
             .ok_or_else(|| Error::custom("a value without a key"))?;
         seed.deserialize(self.parent.with_value(value))
-            .map_err(|error| Error::custom(format_args!("{key}: {error}")))
+            .map_err(|error| Error::custom(format_args!("{key:.MAX_KEY_CHARS$}: {error}")))
     }
 }
 
@@ -423,7 +427,8 @@ struct JsonKeyDeserializer<'a>(&'a str);
 impl JsonKeyDeserializer<'_> {
     fn visit_integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = parse_integer(self.0).ok_or_else(|| {
-            Error::custom(format_args!("the key {:?} is not a whole number", self.0))
+            let key: String = self.0.chars().take(MAX_KEY_CHARS).collect();
+            Error::custom(format_args!("the key {key:?} is not a whole number"))
         })?;
         visit_number(&number, visitor)
     }

@@ -24,14 +24,14 @@ pub struct ServerConfig {
     /// Largest value of a frame's length field; a longer frame closes its connection. Default: 16
     /// MiB, upstream's limit.
     pub max_frame_bytes: usize,
-    /// The maximum number of open connections. At this limit, a new connection replaces the oldest
+    /// The maximum number of open connections. At this limit, a new connection replaces an old
     /// connection whose peer has not identified itself. If all peers have identified themselves,
     /// the new connection is closed at once. Default: 10,000.
     pub max_connections: usize,
     /// A function that returns whether a request code is one that other servers or administrators
-    /// send. When clients have used up their share of file descriptors, the server still accepts a
-    /// few extra connections. An extra connection stays open only if its first request has such a
-    /// code. Default: no extra connections are accepted.
+    /// send. When clients have reached `max_connections` or used up their share of file
+    /// descriptors, the server still accepts a few extra connections. An extra connection stays
+    /// open only if its first request has such a code. Default: no extra connections are accepted.
     pub is_server_request: Option<fn(i32) -> bool>,
     /// A connection is closed if no byte was transferred for this long, or if a frame is still
     /// incomplete after this time. Default: 120 s, as upstream.
@@ -122,6 +122,12 @@ pub trait RemotingService: Send + Sync + 'static {
         _local: &mut Self::ConnectionState,
         _out: &mut BytesMut,
     ) {
+    }
+
+    /// Whether a peer that has sent a request counts as identified, on a server that requires no
+    /// authentication. If not, its connection can still be closed to make room for a new one.
+    fn may_keep_slot(&self, _connection: &Connection, _local: &Self::ConnectionState) -> bool {
+        true
     }
 
     /// Returns the time at which [`Self::on_timer`] must be called, or `None` if the service has

@@ -317,7 +317,7 @@ async fn long_frames_take_turns_and_their_memory_is_freed() {
     assert!(memory.requests.waits() > 0);
     tokio::time::sleep(2 * MEMORY_REVIEW_INTERVAL).await;
     assert!(rigs.iter().all(|rig| rig.connection.is_open()));
-    assert_eq!(memory.pools().map(|(_, pool)| pool.used()), [0; 5]);
+    assert_eq!(memory.pools().map(|(_, pool)| pool.used()), [0; 7]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -356,7 +356,7 @@ async fn unauthenticated_peers_take_no_memory_from_the_others() {
     let mut known = rig(config, 1 << 16);
     known.connection.set_identified();
     echo(&mut known.peer, 2 * MIB).await;
-    assert_eq!(memory.pools().map(|(_, pool)| pool.waits()), [0; 5]);
+    assert_eq!(memory.pools().map(|(_, pool)| pool.waits()), [0; 7]);
 }
 
 #[tokio::test(start_paused = true)]

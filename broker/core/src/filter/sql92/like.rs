@@ -54,6 +54,17 @@ impl SqlLikePattern {
         size_of::<SqlLikeToken>() * self.0.capacity()
     }
 
+    pub(super) fn token_count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The most tokens that [`Self::matches`] tries for one byte of the text. At each position, it
+    /// may try all tokens between one `%` and the next.
+    pub(super) fn max_steps_per_byte(&self) -> usize {
+        let parts = self.0.split(|token| *token == SqlLikeToken::AnyText);
+        1 + parts.skip(1).map(<[_]>::len).max().unwrap_or(0)
+    }
+
     /// Whether the pattern matches the whole of `text`.
     ///
     /// A `%` (`AnyText`) first matches the empty text. After each mismatch, the most recent `%` is

@@ -5,6 +5,7 @@
 //! delivered. Grammar and results match upstream's, except in cases where upstream fails to deliver
 //! the messages that an expression selects. docs/migration.md lists the differences.
 
+mod cost;
 mod like;
 mod number;
 mod parser;
@@ -18,6 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use memchr::memmem::Finder;
 use protocol::message::MessagePropertyFinder;
+use store::FilterCost;
 
 use self::like::SqlLikePattern;
 use self::number::SqlNumber;
@@ -38,6 +40,7 @@ pub struct SqlExpression {
     first_unparsed_word: Option<String>,
     /// The heap memory of `property_finders`.
     properties_bytes: usize,
+    cost: FilterCost,
 }
 
 /// A part of an expression: an operand or a condition.
@@ -149,6 +152,11 @@ impl SqlExpression {
         self.root.heap_bytes()
             + self.properties_bytes
             + self.first_ignored_word().map_or(0, str::len)
+    }
+
+    /// An upper bound of the work that one call of [`Self::matches`] takes.
+    pub fn cost(&self) -> FilterCost {
+        self.cost
     }
 
     /// Whether a message with these encoded properties satisfies the expression.

@@ -157,6 +157,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
         .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
         .sum();
     Ok(SqlExpression {
+        cost: root.cost(names.len()),
         root,
         property_finders,
         properties_bytes,

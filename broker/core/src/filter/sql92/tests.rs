@@ -134,6 +134,33 @@ fn length_depth_and_names_are_bounded() {
 }
 
 #[test]
+fn the_cost_counts_every_pass_over_the_properties() {
+    let cost = |text: &str| SqlExpression::parse(text).unwrap().cost();
+    let cached_names =
+        "a = 'x' OR b = 'x' OR c = 'x' OR d = 'x' OR e = 'x' OR f = 'x' OR g = 'x' OR h = 'x'";
+    let base = cost(cached_names);
+
+    for (term, steps_per_byte) in [
+        ("a = 'y'", 0),
+        ("a IN ('y', 'z')", 0),
+        ("a STARTSWITH 'y'", 0),
+        ("a > 1", 1),
+        ("-a > 1", 1),
+        ("a = b", 2),
+        ("a BETWEEN 1 AND 2", 2),
+        ("NOT (a CONTAINS 'y')", 1),
+        ("a LIKE 'prefix%'", 1),
+        ("a LIKE '%ab%cd_f%'", 5),
+        ("uncached IS NULL", 2),
+    ] {
+        let total = cost(&format!("{cached_names} OR {term} OR {term}"));
+        let expected = base.steps_per_byte + 2 * steps_per_byte;
+        assert_eq!(total.steps_per_byte, expected, "{term}");
+        assert!(total.fixed_steps > base.fixed_steps, "{term}");
+    }
+}
+
+#[test]
 fn an_error_says_what_is_wrong_and_where() {
     for (text, message) in [
         (

@@ -983,11 +983,13 @@ impl ConsumerOffsetManager {
     /// The lowest committed offset in each queue of the topic, among all groups that are not in
     /// `excluded_groups`.
     pub fn min_offsets(&self, topic: &str, excluded_groups: &[&str]) -> ConsumerOffsetsByQueue {
+        let mut groups = self.groups_of_topic(topic);
+        for group in excluded_groups {
+            groups.remove(*group);
+        }
+
         let mut min_offsets = ConsumerOffsetsByQueue::new();
-        for group in self.groups_of_topic(topic) {
-            if excluded_groups.contains(&group.as_str()) {
-                continue;
-            }
+        for group in groups {
             for (queue, offset) in self.offsets(&group, topic).unwrap_or_default() {
                 let min_offset = min_offsets.entry(queue).or_insert(offset);
                 *min_offset = offset.min(*min_offset);

@@ -138,7 +138,10 @@ impl SubscriptionGroupManager {
 
         tracing::info!(group, "auto-created the consumer group");
         inner.groups.insert(group.to_owned(), Arc::clone(&config));
-        self.changed(&mut inner);
+
+        // Unlike `changed`, do not visit the quota limiters, which a new group cannot affect.
+        inner.data_version.next_version(self.clock.now_ms());
+        self.save();
         Some(config)
     }
 
@@ -380,7 +383,7 @@ impl SubscriptionGroupManager {
 
     /// The response to GET_ALL_SUBSCRIPTIONGROUP_CONFIG (201).
     pub fn wrapper(&self) -> SubscriptionGroupWrapper {
-        self.inner.read().wrapper()
+        SubscriptionGroupTables::wrapper(&self.inner)
     }
 
     pub fn persist(&self) {
@@ -403,8 +406,7 @@ impl SubscriptionGroupManager {
         // encoded later, outside the lock.
         let inner = Arc::clone(&self.inner);
         self.config_writer.save_later(self.path.clone(), move || {
-            let tables = inner.read().clone();
-            let text = json::to_string_pretty(&tables.wrapper());
+            let text = json::to_string_pretty(&SubscriptionGroupTables::wrapper(&inner));
             config_file::with_checksum(&text)
         });
     }
@@ -444,14 +446,21 @@ impl SubscriptionGroupTables {
         self.groups.remove(name).is_some()
     }
 
-    fn wrapper(&self) -> SubscriptionGroupWrapper {
+    /// Copies the tables. Every pull needs their lock, so the groups' settings are copied only after
+    /// the lock has been released.
+    fn wrapper(lock: &RwLock<Self>) -> SubscriptionGroupWrapper {
+        let tables = lock.read();
+        let data_version = tables.data_version;
+        let forbidden_table = tables.forbidden_bits_by_group_topic.clone();
+        let groups: Vec<_> = tables.groups.values().cloned().collect();
+        drop(tables);
+
         SubscriptionGroupWrapper {
-            data_version: self.data_version,
-            forbidden_table: self.forbidden_bits_by_group_topic.clone(),
-            subscription_group_table: self
-                .groups
+            data_version,
+            forbidden_table,
+            subscription_group_table: groups
                 .iter()
-                .map(|(name, config)| (name.clone(), (**config).clone()))
+                .map(|config| (config.group_name.clone(), (**config).clone()))
                 .collect(),
         }
     }

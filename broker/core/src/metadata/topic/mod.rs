@@ -149,6 +149,8 @@ pub struct Topic {
 #[derive(Default)]
 struct TopicRuntimeState {
     queues: Box<[OnceLock<Arc<ConsumeQueue>>]>,
+    /// Set once [`Topic::cold_queue_ids`] has found no cold queue.
+    has_no_cold_queue: AtomicBool,
     stats: OnceLock<TopicStats>,
     group_stats: RwLock<HashMap<Box<str>, ConsumerGroupGetStats>>,
 }
@@ -239,8 +241,38 @@ impl Topic {
         queue_id.checked_rem(queues).unwrap_or(0)
     }
 
-    /// A queue of this topic; `None` if the id is out of range. The first call for a queue may read
-    /// its files.
+    /// Returns a queue of this topic if [`Self::queue`] has returned it before.
+    #[inline]
+    pub fn cached_queue(&self, queue_id: i32) -> Option<&Arc<ConsumeQueue>> {
+        let queues = &self.runtime_state.get()?.queues;
+        queues.get(usize::try_from(queue_id).ok()?)?.get()
+    }
+
+    /// Whether the queue is [cold](MessageStore::is_queue_cold).
+    #[inline]
+    pub fn is_queue_cold(&self, store: &MessageStore, queue_id: i32) -> bool {
+        self.cached_queue(queue_id).is_none() && store.is_queue_cold(self.name(), queue_id)
+    }
+
+    /// The ids of this topic's [cold](MessageStore::is_queue_cold) queues.
+    pub fn cold_queue_ids(&self, store: &MessageStore) -> Vec<i32> {
+        let state = self.runtime_state();
+        if state.has_no_cold_queue.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+
+        let queue_ids = (0..).take(state.queues.len());
+        let cold_ids: Vec<i32> = queue_ids
+            .filter(|queue_id| self.is_queue_cold(store, *queue_id))
+            .collect();
+        state
+            .has_no_cold_queue
+            .fetch_or(cold_ids.is_empty(), Ordering::Release);
+        cold_ids
+    }
+
+    /// A queue of this topic; `None` if the id is out of range. The call blocks if the queue is
+    /// [cold](Self::is_queue_cold).
     pub fn queue(
         &self,
         store: &MessageStore,

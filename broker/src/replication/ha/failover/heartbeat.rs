@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::FailoverService;
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
+use crate::watchdog::EventLoopStall;
 
 /// Outages of the controller that are shorter than this are not logged, because a normal leader
 /// election among the name servers causes such a short outage.
@@ -70,6 +71,7 @@ impl HeartbeatForwarder {
 /// Each heartbeat says whether this broker is *fit* to lead its group. The broker is fit if:
 ///
 /// - its log accepts appends,
+/// - its event loop is running,
 /// - its registration with the name servers has not been failing for too long, and
 /// - it is not shutting down.
 ///
@@ -100,6 +102,7 @@ pub(super) async fn run(failover: &FailoverService) {
             registration_grace_start = clock.monotonic();
         }
         let is_fit = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
+            && EventLoopStall::of(broker).is_none()
             && clock.monotonic() - registration_grace_start < registration_grace
             && !is_shutting_down(broker);
 

@@ -368,8 +368,9 @@ impl FailoverService {
         );
 
         // Let consumers read up to the confirm offset, and acknowledge the waiting sends that are
-        // now covered.
-        store.advance_confirm(watermarks.confirm_offset);
+        // now covered. This thread must not hang in a write, because it has to hand over the master
+        // role if the disk hangs.
+        store.advance_confirm_without_writing(watermarks.confirm_offset);
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
         Some((result, watermarks))
     }

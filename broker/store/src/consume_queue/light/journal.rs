@@ -3,7 +3,7 @@
 //! memory.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::entry::{JournalEntry, MAX_ENTRY};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, read_full_at, write_all_at};
+use crate::fs::disk::{Disk, create_empty, open_read_only, read_full_at, write_all_at};
 
 /// The number of journal bytes that stay in memory after they have been written to a file.
 /// Consumers that are not far behind then need not read from disk. This size is enough for about
@@ -181,7 +181,7 @@ impl LightQueueJournal {
             return Ok(());
         }
 
-        let (base, file) = self.file_for(from).map_err(self.error("create"))?;
+        let (base, file) = self.file_for(from)?;
         self.read_from_memory(from, &mut bytes);
         if let Err(error) = write_all_at(&*self.disk, &file, &bytes, from - base) {
             return Err(self.error("write")(error));
@@ -203,21 +203,17 @@ impl LightQueueJournal {
 
     /// Returns the file to which the entries from `position` on are written, together with the
     /// journal position at which that file starts. Creates a new file if the last file is full.
-    fn file_for(&self, position: u64) -> io::Result<(u64, Arc<LongLivedFile>)> {
+    fn file_for(&self, position: u64) -> Result<(u64, Arc<LongLivedFile>), StoreError> {
         if let Some((base, file)) = self.files_by_start_position.read().last_key_value()
             && position - base < self.file_size
         {
             return Ok((*base, Arc::clone(file)));
         }
 
-        File::create(self.marker())?;
-        fs::create_dir_all(&self.dir)?;
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(self.dir.join(file_name(position)))?;
+        let file = create_empty(&*self.disk, &self.marker())
+            .and_then(|_marker| fs::create_dir_all(&self.dir))
+            .and_then(|()| create_empty(&*self.disk, &self.dir.join(file_name(position))))
+            .map_err(self.error("create"))?;
         self.sync_directory()?;
 
         let file = Arc::new(LongLivedFile::from(file));
@@ -227,8 +223,9 @@ impl LightQueueJournal {
         Ok((position, file))
     }
 
-    pub(super) fn sync_directory(&self) -> io::Result<()> {
-        self.disk.sync_data(&File::open(&self.dir)?)
+    pub(super) fn sync_directory(&self) -> Result<(), StoreError> {
+        let directory = open_read_only(&*self.disk, &self.dir).map_err(self.error("open"))?;
+        self.disk.sync_data(&directory).map_err(self.sync_error())
     }
 
     /// Makes everything written so far durable.
@@ -262,7 +259,7 @@ impl LightQueueJournal {
             .split_off(&(position + 1));
         for file_start in removed_files.keys().rev() {
             fs::remove_file(self.dir.join(file_name(*file_start))).map_err(self.error("remove"))?;
-            retry_on_shortage(|| self.sync_directory()).map_err(self.sync_error())?;
+            retry_on_shortage(|| self.sync_directory())?;
         }
 
         watermarks.written_position = watermarks.written_position.min(position);

@@ -18,7 +18,7 @@ use super::journal::scan;
 use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, find_unit_in_journal};
 use crate::consume_queue::partition;
 use crate::error::StoreError;
-use crate::fs::disk::{read_full_at, write_all_at};
+use crate::fs::disk::{create_empty, read_full_at, write_all_at};
 
 const TABLE: &str = "table";
 const NEW_TABLE: &str = "table.tmp";
@@ -188,7 +188,8 @@ impl LightQueueIndex {
         let write_table = || -> Result<SnapshotCoverage, StoreError> {
             // Write out the journal's buffered entries first.
             journal.write()?;
-            let file = File::create(&new_table_path).map_err(journal.error("create"))?;
+            let file =
+                create_empty(&*journal.disk, &new_table_path).map_err(journal.error("create"))?;
             let heads_len = self.write_heads(&file)?;
 
             let (_, journal_end_after) = log_point_and_journal_end();
@@ -223,7 +224,7 @@ impl LightQueueIndex {
             // The usual cause is a full disk, so do not leave the incomplete file behind.
             let _ = fs::remove_file(&new_table_path);
         })?;
-        journal.sync_directory().map_err(journal.sync_error())
+        journal.sync_directory()
     }
 
     /// Writes the heads of all queues to a new table, page by page. Returns the number of bytes
@@ -397,8 +398,7 @@ impl LightQueueIndex {
         fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
         progress.saved_journal_positions = SnapshotCoverage::default();
         progress.journal_end_at_last_attempt = 0;
-        let synced = retry_on_shortage(|| self.journal.sync_directory());
-        synced.map_err(self.journal.sync_error())
+        retry_on_shortage(|| self.journal.sync_directory())
     }
 
     /// Undoes one entry of the *journal*, which lists the changes of the light queues. When the

@@ -1,0 +1,127 @@
+//! Limits the batches that are on lease, in total and for each user. The batches are counted
+//! periodically, so the limit can be exceeded by what is popped between two counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use runtime::sync::RwLock;
+
+use crate::fair_share::user_share;
+
+/// If more batches than this are on lease, no further messages are delivered. This many batches
+/// need about 200 MB.
+const MAX_BATCHES: usize = 2_000_000;
+
+/// The number of batches on lease.
+#[derive(Debug, Default)]
+pub struct PopBatchCounts {
+    total: usize,
+    by_user: BTreeMap<Arc<str>, usize>,
+}
+
+impl PopBatchCounts {
+    /// Adds batches. If `user` is `None`, they count only toward the total.
+    pub fn add(&mut self, user: Option<&Arc<str>>, batches: usize) {
+        self.total += batches;
+        if let Some(user) = user {
+            *self.by_user.entry(Arc::clone(user)).or_default() += batches;
+        }
+    }
+
+    /// The batches of all users together.
+    pub fn total(&self) -> usize {
+        self.total
+    }
+}
+
+/// Says whose pops may get further messages.
+#[derive(Debug)]
+pub struct PopBatchLimit(RwLock<PopBatchLimitState>);
+
+#[derive(Debug)]
+struct PopBatchLimitState {
+    max_batches: usize,
+    is_full: bool,
+    users_over_share: BTreeSet<Arc<str>>,
+}
+
+impl Default for PopBatchLimit {
+    fn default() -> Self {
+        Self(RwLock::new(PopBatchLimitState {
+            max_batches: MAX_BATCHES,
+            is_full: false,
+            users_over_share: BTreeSet::new(),
+        }))
+    }
+}
+
+impl PopBatchLimit {
+    /// Whether a pop of this user may lease further batches.
+    pub fn has_room(&self, user: Option<&str>) -> bool {
+        let state = self.0.read();
+        !state.is_full && user.is_none_or(|user| !state.users_over_share.contains(user))
+    }
+
+    /// Replaces the limit, so that a test can reach it. The next [`Self::update`] applies it.
+    pub fn set_max_batches(&self, max_batches: usize) {
+        self.0.write().max_batches = max_batches;
+    }
+
+    /// Applies a new count. Warns when the limit or a user's share is first exceeded.
+    pub fn update(&self, counts: &PopBatchCounts) {
+        let mut state = self.0.write();
+        let is_full = counts.total > state.max_batches;
+        if is_full && !state.is_full {
+            tracing::warn!(
+                batches = counts.total,
+                "consumers have popped too many messages without acknowledging them; they get no more until they do"
+            );
+        }
+        state.is_full = is_full;
+
+        let previous_users = std::mem::take(&mut state.users_over_share);
+        for (user, &batches) in &counts.by_user {
+            if batches <= user_share(state.max_batches, counts.total - batches) {
+                continue;
+            }
+            if !is_full && !previous_users.contains(user) {
+                tracing::warn!(
+                    user = &**user,
+                    batches,
+                    "a user has popped too many messages without acknowledging them, and gets no more until it does"
+                );
+            }
+            state.users_over_share.insert(Arc::clone(user));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_over_its_share_is_stopped_before_the_others() {
+        let limit = PopBatchLimit::default();
+        limit.set_max_batches(100);
+
+        // Each row has the batches of the users `a` and `b`, and whether `a`, `b` and a client
+        // without a user may pop.
+        for (batches_of_a, batches_of_b, expected) in [
+            (75, 0, [true, true, true]),
+            (76, 0, [false, true, true]),
+            (76, 18, [false, true, true]),
+            (76, 19, [false, false, true]),
+            (101, 0, [false, false, false]),
+            (0, 19, [true, true, true]),
+        ] {
+            let mut counts = PopBatchCounts::default();
+            counts.add(Some(&"a".into()), batches_of_a);
+            counts.add(Some(&"b".into()), batches_of_b);
+            limit.update(&counts);
+
+            let has_room = [Some("a"), Some("b"), None].map(|user| limit.has_room(user));
+            assert_eq!(has_room, expected, "{counts:?}");
+        }
+    }
+}

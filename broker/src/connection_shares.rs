@@ -1,0 +1,100 @@
+//! Shares the broker's connections among its users.
+//!
+//! A connection is accepted before its user is known. So a user's share cannot decide whether a
+//! connection is accepted, but only whether it is *protected* afterwards. An unprotected connection
+//! is served like any other, until the broker closes it to make room for a new one.
+//!
+//! Ordinary users together can protect only a part of the connections. The rest is always free or
+//! can be freed, so brokers and administrators can always connect. Their connections are always
+//! protected. The shares cover all ports and both protocols together, because all ports use the
+//! same file descriptors.
+
+use broker_core::BrokerState;
+use broker_core::shared_limit::{SharePermit, SharedLimit};
+use remoting::Connection;
+
+use crate::authorization::Principal;
+
+/// One in this many connections cannot be protected by ordinary users.
+const CONNECTIONS_PER_UNPROTECTED: usize = 8;
+
+/// The protected connections of ordinary users.
+pub(crate) struct ConnectionShares {
+    max_connections: usize,
+    protected: SharedLimit,
+}
+
+/// Whether a remoting connection counts towards the share of an ordinary user.
+#[derive(Default)]
+pub(crate) enum ConnectionClaim {
+    /// No ordinary user has sent a request on the connection.
+    #[default]
+    Unclaimed,
+    /// An ordinary user uses the connection, but cannot protect it.
+    OverShare,
+    /// The connection is protected, and counts towards its first ordinary user.
+    Held { _permit: SharePermit },
+}
+
+impl ConnectionShares {
+    pub(crate) fn new(broker: &BrokerState) -> Self {
+        let configured = broker.node.settings.raw_config.max_connections;
+        Self {
+            max_connections: usize::try_from(configured).unwrap_or(1),
+            protected: SharedLimit::new(0),
+        }
+    }
+
+    /// Takes one connection from the share of an ordinary user. Returns `None` if the share is used
+    /// up, or if a whitelist has admitted the request without a user.
+    pub(crate) fn try_take(&self, principal: &Principal) -> Option<SharePermit> {
+        let user = principal.user_name()?;
+
+        // The number of descriptors that are left for clients changes as the log grows.
+        let connections = self
+            .max_connections
+            .min(runtime::descriptors::client_limit());
+        let unprotected = connections.div_ceil(CONNECTIONS_PER_UNPROTECTED);
+        self.protected.set_limit(connections - unprotected);
+        self.protected.try_take(Some(user), 1)
+    }
+
+    /// Protects a remoting connection on which `principal` has sent a request, if the principal is
+    /// entitled to that. A link from another broker counts towards the user whose requests it
+    /// forwards.
+    ///
+    /// Returns false if the connection must be closed, because it exceeds its user's share but is
+    /// already protected, for example by a broker's certificate.
+    #[inline]
+    #[must_use]
+    pub(crate) fn protect(
+        &self,
+        connection: &Connection,
+        principal: &Principal,
+        claim: &mut ConnectionClaim,
+    ) -> bool {
+        if matches!(claim, ConnectionClaim::Held { .. }) {
+            return true;
+        }
+
+        // A broker also sends requests of its own over the link of a client. The broker's requests
+        // must not protect a link whose client is over its share.
+        if principal.is_administrator() {
+            if matches!(claim, ConnectionClaim::Unclaimed) {
+                connection.set_identified();
+            }
+            return true;
+        }
+
+        if !connection.uses_reserved_slot()
+            && let Some(permit) = self.try_take(principal)
+        {
+            *claim = ConnectionClaim::Held { _permit: permit };
+            connection.set_identified();
+            return true;
+        }
+
+        *claim = ConnectionClaim::OverShare;
+        principal.user().is_none() || !connection.is_identified()
+    }
+}

@@ -1,0 +1,79 @@
+//! Remembers why open half messages wait, so that a round of checks can skip them without reading
+//! them from the log.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
+
+/// The maximum number of half messages that are remembered. Any further half messages are read from
+/// the log in every round.
+const MAX_REMEMBERED: usize = 1 << 20;
+
+/// Why a half message is not checked yet.
+#[derive(Clone, Copy)]
+pub(super) enum WaitReason {
+    /// The producer has asked not to be checked before this time, in milliseconds since 1970.
+    Immune { until_ms: i64 },
+    /// All producers that could be asked are busy. `producers` is a hash of the producer group and
+    /// the topic, which together determine these producers.
+    Busy { producers: u64 },
+}
+
+struct WaitingHalfMessage {
+    phy_offset: u64,
+    reason: WaitReason,
+}
+
+/// The half messages that waited in the previous round or wait in the current round, by their
+/// offsets in the half queue. A message that a round does not visit is forgotten, so finished
+/// transactions leave nothing behind.
+#[derive(Default)]
+pub(super) struct WaitingHalfMessages {
+    previous_round: HashMap<i64, WaitingHalfMessage>,
+    current_round: HashMap<i64, WaitingHalfMessage>,
+    /// The producers that the current round has found busy.
+    busy_producers: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl WaitingHalfMessages {
+    /// Starts a round. No producers count as busy yet, so the round reads the first message of each
+    /// busy group, and thereby finds out whether the group is still busy.
+    pub(super) fn begin_round(&mut self) {
+        self.previous_round = std::mem::take(&mut self.current_round);
+        self.busy_producers.clear();
+    }
+
+    /// If the message at `offset` waited in the previous round and the reason still holds, lets it
+    /// wait in the current round too, and returns its position in the log.
+    pub(super) fn renew(&mut self, offset: i64, now_ms: i64) -> Option<u64> {
+        let WaitingHalfMessage { phy_offset, reason } = self.previous_round.remove(&offset)?;
+        let still_waits = match reason {
+            WaitReason::Immune { until_ms } => now_ms < until_ms,
+            WaitReason::Busy { producers } => self.busy_producers.contains(&producers),
+        };
+        if !still_waits {
+            return None;
+        }
+
+        self.insert(offset, phy_offset, reason);
+        Some(phy_offset)
+    }
+
+    /// Records that the producers of this group and topic are busy in the current round. Returns
+    /// the reason for which their messages wait.
+    pub(super) fn mark_busy(&mut self, producer_group: &str, topic: &str) -> WaitReason {
+        let producers = self.hasher.hash_one((producer_group, topic));
+        if self.busy_producers.len() < MAX_REMEMBERED {
+            self.busy_producers.insert(producers);
+        }
+        WaitReason::Busy { producers }
+    }
+
+    /// Records that the message at `offset` waits in the current round.
+    pub(super) fn insert(&mut self, offset: i64, phy_offset: u64, reason: WaitReason) {
+        if self.current_round.len() < MAX_REMEMBERED {
+            let message = WaitingHalfMessage { phy_offset, reason };
+            self.current_round.insert(offset, message);
+        }
+    }
+}

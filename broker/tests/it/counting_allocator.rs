@@ -1,0 +1,48 @@
+//! An allocator that counts the bytes that each thread allocates. The crates for this purpose count
+//! all threads together, or replace mimalloc, which the simulations need for their speed.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+
+use mimalloc::MiMalloc;
+
+thread_local! {
+    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The bytes that the current thread has allocated so far, including those that it has freed.
+pub(crate) fn allocated_bytes() -> usize {
+    ALLOCATED_BYTES.get()
+}
+
+fn count(bytes: usize) {
+    ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().wrapping_add(bytes));
+}
+
+pub(crate) struct CountingAllocator;
+
+// SAFETY: each method passes its arguments on to `MiMalloc`, and counting does not allocate.
+unsafe impl GlobalAlloc for CountingAllocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        count(new_size);
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
+        unsafe { MiMalloc.realloc(pointer, layout, new_size) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
+        unsafe { MiMalloc.dealloc(pointer, layout) }
+    }
+}

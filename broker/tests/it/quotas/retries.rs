@@ -1,0 +1,124 @@
+//! Retries and dead letters count in a user's `bytesInPerSecond`.
+
+use harness::request;
+
+use super::*;
+
+const RATE: u64 = 10_000;
+/// The body of the test message. Storing it costs ten seconds of quota.
+const BODY_BYTES: usize = 100_000;
+/// How long one copy delays the next: its cost, less the burst of one second.
+const DELAY: Duration = Duration::from_secs(9);
+
+/// Starts a broker with one message in `T`, and then limits the user `noisy`. Also returns the
+/// message's position in the log.
+async fn with_message() -> (QuotaFixture, String) {
+    let rig = QuotaFixture::start().await;
+    let quiet = rig.remoting("quiet");
+    assert_eq!(quiet.call(send("T", BODY_BYTES)).await.code, SUCCESS);
+    let pulled = quiet.call(pull(0, 0)).await;
+    let record = records(&pulled.body).next().unwrap().unwrap();
+
+    rig.limit("noisy", &[(BytesIn, RATE)]).await;
+    (rig, record.physical_offset.to_string())
+}
+
+fn send_back(position: &str, delay_level: &str) -> RemotingCommand {
+    let fields = [
+        ("group", "g"),
+        ("offset", position),
+        ("delayLevel", delay_level),
+    ];
+    request(request_code::CONSUMER_SEND_MSG_BACK, &fields)
+}
+
+fn charged_copies(rig: &QuotaFixture) -> usize {
+    rig.metric("charged_total", BytesIn) as usize / BODY_BYTES
+}
+
+#[apply(simulated_test!)]
+async fn a_send_back_over_the_quota_is_delayed_and_then_answered() {
+    for delay_level in ["-1", "1"] {
+        let (rig, position) = with_message().await;
+        let noisy = rig.remoting("noisy");
+        let begun = Instant::now();
+        for _ in 0..2 {
+            let response = noisy.call(send_back(&position, delay_level)).await;
+            assert_eq!(response.code, SUCCESS);
+        }
+        assert!(begun.elapsed() >= DELAY, "{:?}", begun.elapsed());
+        assert_eq!(charged_copies(&rig), 2);
+        assert_eq!(rig.metric("refused_requests_total", BytesIn), 0.0);
+
+        // Java's consumer sends a message to the retry topic itself if the send-back fails.
+        assert_eq!(noisy.call(send("%RETRY%g", 1)).await.code, SYSTEM_BUSY);
+        rig.broker.shutdown().await;
+    }
+}
+
+#[apply(simulated_test!)]
+async fn concurrent_send_backs_wait_before_they_are_stored_and_delay_no_other_request() {
+    const SEND_BACKS: usize = 20;
+    let (rig, position) = with_message().await;
+    let noisy = rig.remoting("noisy");
+    let connection = noisy.client.connection(&noisy.address).await.unwrap();
+    let invoke = |_| connection.invoke(send_back(&position, "-1"), DELAY / 2);
+    let responses = join_all((0..SEND_BACKS).map(invoke)).await;
+    let answered = responses.iter().flatten().count();
+    assert!((1..=4).contains(&answered), "{answered}");
+    assert_eq!(rig.stored("%DLQ%g"), answered as i64);
+
+    assert_eq!(noisy.call(pull(0, 0)).await.code, SUCCESS);
+    let quiet = rig.remoting("quiet");
+    assert_eq!(quiet.call(send_back(&position, "-1")).await.code, SUCCESS);
+
+    // A consumer that disconnects keeps its messages, so the waiting copies are not stored.
+    noisy.client.disconnect(&noisy.address);
+    tokio::time::sleep(5 * DELAY).await;
+    assert_eq!(rig.stored("%DLQ%g"), answered as i64 + 1);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_grpc_dead_letter_over_the_quota_is_delayed_and_then_answered() {
+    let (rig, position) = with_message().await;
+    let noisy = rig.remoting("noisy");
+    assert_eq!(noisy.call(send_back(&position, "-1")).await.code, SUCCESS);
+
+    let grpc = rig.grpc("noisy", "a").await;
+    let message = grpc.receive(poll("g2", "T")).await.unwrap().remove(0);
+    let request = ForwardMessageToDeadLetterQueueRequest {
+        group: Some(Resource::named("g2")),
+        topic: Some(Resource::named("T")),
+        receipt_handle: message.system_properties.unwrap().receipt_handle.unwrap(),
+        ..ForwardMessageToDeadLetterQueueRequest::default()
+    };
+    let begun = Instant::now();
+    let response: ForwardMessageToDeadLetterQueueResponse =
+        grpc.call("ForwardMessageToDeadLetterQueue", request).await;
+
+    assert_eq!(response.status.unwrap().code, grpc_code::OK);
+    assert!(begun.elapsed() >= DELAY, "{:?}", begun.elapsed());
+    assert_eq!(charged_copies(&rig), 2);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn expired_pops_are_copied_no_faster_than_the_quota_allows() {
+    let (rig, _) = with_message().await;
+    let noisy = rig.remoting("noisy");
+    let pop = async || {
+        let request = pop_request("g", "T", "1", "5000").with_ext("invisibleTime", "100");
+        noisy.call(request).await.code
+    };
+
+    // The first copy is within the quota. The second waits until the first has been paid for.
+    assert_eq!([pop().await, pop().await], [SUCCESS, SUCCESS]);
+    assert_eq!(pop().await, POLLING_TIMEOUT);
+    assert_eq!(charged_copies(&rig), 1);
+
+    rig.pass(10_000);
+    assert_eq!(pop().await, SUCCESS);
+    assert_eq!(charged_copies(&rig), 2);
+    rig.broker.shutdown().await;
+}

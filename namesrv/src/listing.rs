@@ -1,0 +1,88 @@
+//! Responses that list all topics or a whole KV namespace. Such a response may be large, so it is
+//! built on a blocking thread. The request's connection pauses meanwhile, which limits each
+//! connection to one listing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use protocol::{RemotingCommand, response_code};
+use remoting::Connection;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use crate::route_info::TopicSelection;
+use crate::state::NamesrvState;
+
+/// The number of topics that are examined while the lock of the route table is held once.
+const TOPICS_PER_SLICE: usize = 1_024;
+/// If a listing takes longer than this, its connection checks at this interval whether it is
+/// complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The listing for which a connection's current request waits, if any.
+#[derive(Default)]
+pub(crate) struct PendingListing(Option<oneshot::Receiver<RemotingCommand>>);
+
+impl PendingListing {
+    /// Whether the current request has been deferred by [`Self::start`].
+    pub(crate) fn is_pending(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Starts `build`, and defers the current request. When the request is served again, the caller
+    /// must get its response from [`Self::poll`].
+    pub(crate) fn start(
+        &mut self,
+        state: &Arc<NamesrvState>,
+        connection: &Connection,
+        build: impl FnOnce(&NamesrvState) -> RemotingCommand + Send + 'static,
+    ) {
+        let (response_sender, response) = oneshot::channel();
+        let (end_sender, end_signal) = oneshot::channel();
+        self.0 = Some(response);
+        connection.defer_request_until(end_signal, POLL_INTERVAL);
+
+        let state = Arc::clone(state);
+        runtime::task::spawn(async move {
+            let _listing_guard = state.listing_lock.lock().await;
+            let thread_state = Arc::clone(&state);
+            let building = runtime::task::spawn_blocking(move || {
+                if !response_sender.is_closed() {
+                    let _ = response_sender.send(build(&thread_state));
+                }
+            });
+            let _ = building.await;
+            drop(end_sender);
+        });
+    }
+
+    /// Returns the response if it is complete. Otherwise defers the request again.
+    pub(crate) fn poll(&mut self, connection: &Connection) -> Option<RemotingCommand> {
+        let mut receiver = self.0.take()?;
+        match receiver.try_recv() {
+            Ok(response) => Some(response),
+            Err(TryRecvError::Closed) => Some(RemotingCommand::error(
+                response_code::SYSTEM_ERROR,
+                "the request has failed",
+            )),
+            Err(TryRecvError::Empty) => {
+                self.0 = Some(receiver);
+                connection.defer_request(POLL_INTERVAL);
+                None
+            }
+        }
+    }
+}
+
+/// Returns the names of the selected topics. Brokers can register between two slices of the table.
+pub(crate) fn topic_names(state: &NamesrvState, selection: &TopicSelection) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let mut after = None;
+    loop {
+        let routes = state.routes.read();
+        after = routes.select_topics(selection, after.as_deref(), TOPICS_PER_SLICE, &mut names);
+        if after.is_none() {
+            return names;
+        }
+    }
+}
