@@ -268,9 +268,8 @@ fn pop_queue(
     // committed since the last pop.
     let topic_leases = broker.pop_leases.open(group, queue);
     let mut lease_queues = topic_leases.lock().ok_or(PopAttemptOutcome::TryAgain)?;
-    lease_queues
-        .retry_quota
-        .clone_from(&builder.request.user_quota);
+    let request = builder.request;
+    lease_queues.charge_to(request.user.as_ref(), request.user_quota.as_ref());
     let (reset_offset, committed_offset) = broker
         .metadata
         .offsets

@@ -441,8 +441,7 @@ fn attempt_in_memory(
         return PopAttemptOutcome::NoMessages;
     };
     lease_queues.last_pop_at = Some(broker.node.clock.monotonic());
-    lease_queues.retry_quota.clone_from(&request.user_quota);
-    lease_queues.charge_to(request.user.as_ref());
+    lease_queues.charge_to(request.user.as_ref(), request.user_quota.as_ref());
     let mut builder = PopResultBuilder::new(broker, request, memory);
 
     let order = PopReadOrder::choose_randomly(broker, request);

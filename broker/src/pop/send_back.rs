@@ -58,11 +58,9 @@ impl AccessControlledRequest for SendBackRequest {
     }
 }
 
-/// Whether the messages that `principal` sends back count in a quota.
-pub(crate) fn has_retry_quota(principal: &Principal) -> bool {
-    principal
-        .quota()
-        .is_some_and(|quota| quota.limits_retries())
+/// The quota in which the messages that `principal` sends back count, if any.
+pub(crate) fn retry_quota(principal: &Principal) -> Option<&Arc<QuotaLimiter>> {
+    principal.quota().filter(|quota| quota.limits_retries())
 }
 
 /// Waits until the quota of `principal` allows a message to be sent back, however long that takes.
@@ -75,7 +73,7 @@ pub(crate) async fn wait_for_retry_quota(
     principal: &Principal,
     is_consumer_present: impl FnOnce() -> bool,
 ) -> Option<OwnedSemaphorePermit> {
-    let quota = principal.quota().filter(|quota| quota.limits_retries())?;
+    let quota = retry_quota(principal)?;
     let turn = quota.retry_turn().await;
 
     if is_consumer_present() {

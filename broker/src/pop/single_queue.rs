@@ -57,7 +57,6 @@ impl SingleQueuePopContext<'_, '_> {
         mut self,
         mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
-        lease_queues.charge_to(self.result_builder.request.user.as_ref());
         let records_start = self.result_builder.records.len();
 
         // Decide whether to read new messages, redeliveries or nothing. The call releases the lock,

@@ -70,7 +70,7 @@ use crate::authorization::{Authorizer, Principal};
 use crate::connection_shares::ConnectionClaim;
 use crate::context::BrokerContext;
 use crate::forward::{ClientForwarder, FLAG_FORWARDED, check_target};
-use crate::pop::send_back::{has_retry_quota, wait_for_retry_quota};
+use crate::pop::send_back::{retry_quota, wait_for_retry_quota};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -665,7 +665,15 @@ fn serve_blocking(
 ) {
     let broker = &context.state;
     let waits_for_quota =
-        command.code == code::CONSUMER_SEND_MSG_BACK && has_retry_quota(principal);
+        command.code == code::CONSUMER_SEND_MSG_BACK && retry_quota(principal).is_some();
+    let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
+    let mut refuse_as_busy = || {
+        let refusal = reply_to(request, Err(busy()));
+        if refusal_policy.sends(&refusal) {
+            respond_inline(&refusal, out);
+        }
+    };
+
     let Some(reservation) = reserve_memory(context, principal, route, request, &command) else {
         // The memory may be held by earlier send-backs that wait for the quota. A real send-back
         // is small, whereas a large request might never fit.
@@ -673,12 +681,11 @@ fn serve_blocking(
         if waits_for_quota && is_small {
             return connection.defer_request(BACKPRESSURE_PAUSE);
         }
-        return busy().write(request, out);
+        return refuse_as_busy();
     };
 
     let client_connection = Arc::clone(connection);
     let memory = broker.node.memory.clone();
-    let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
     let job = move || {
         let _reservation = reservation;
         let response = within_budget(&memory, route, serve(&command));
@@ -695,7 +702,7 @@ fn serve_blocking(
             &broker.pools.admin_requests
         };
         if !pool.run_for(principal.user_name(), job) {
-            busy().write(request, out);
+            refuse_as_busy();
         }
         return;
     }

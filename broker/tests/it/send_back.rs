@@ -13,6 +13,7 @@ use harness::{
 };
 use namesrv::NameServer;
 use protocol::message::MessageRecordView;
+use protocol::response_code::SYSTEM_BUSY;
 use protocol::{LanguageCode, RemotingCommand, request_code as code};
 
 use crate::admin::support::{consumer, property};
@@ -184,9 +185,20 @@ async fn a_java_group_member_gets_an_error_response_for_a_failed_send_back() {
         ..failed_message(&rig.admin).await
     };
 
-    let of_lost_message = send_back.with_ext("offset", "16777215");
+    let of_lost_message = send_back.clone().with_ext("offset", "16777215");
     let response = rig.admin.try_send(of_lost_message, PATIENCE).await;
     assert!(response.is_some_and(|response| !response.is_success()));
+
+    // The broker is busy when it has no memory for a request that waits for a thread.
+    let memory = &rig.broker.state.node.memory;
+    let reservations: Vec<_> = [&memory.requests, &memory.request_overflow]
+        .into_iter()
+        .flat_map(|pool| std::iter::from_fn(|| pool.try_reserve_spare(1024)))
+        .collect();
+    let response = rig.admin.try_send(send_back, PATIENCE).await;
+    assert_eq!(response.map(|response| response.code), Some(SYSTEM_BUSY));
+
+    drop(reservations);
     rig.stop().await;
 }
 

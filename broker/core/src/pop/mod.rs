@@ -149,9 +149,11 @@ pub struct GroupTopicPopLeasesInner {
 }
 
 impl GroupTopicPopLeasesInner {
-    /// Counts these leases toward the share of `user`, who is about to pop. If several users
-    /// consume in one group, the leases count for the one who has popped last.
-    pub fn charge_to(&mut self, user: Option<&Arc<str>>) {
+    /// Counts these leases toward the share of `user`, who is about to pop, and their retries toward
+    /// that user's `quota`. If several users consume in one group, the leases count for the one who
+    /// has popped last.
+    pub fn charge_to(&mut self, user: Option<&Arc<str>>, quota: Option<&Arc<QuotaLimiter>>) {
+        self.retry_quota = quota.cloned();
         if user.is_some() && self.user.as_ref() != user {
             self.user = user.cloned();
         }

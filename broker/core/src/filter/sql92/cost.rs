@@ -26,6 +26,7 @@ impl SqlNode {
 struct CostEstimate(FilterCost);
 
 impl CostEstimate {
+    /// Adds the cost of evaluating `node` and all of its operands.
     fn add_node(&mut self, node: &SqlNode) {
         self.0.fixed_steps += NODE_STEPS;
         match node {
