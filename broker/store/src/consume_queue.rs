@@ -677,11 +677,11 @@ impl ConsumeQueueStore {
 
     /// Sets whether the loaded queues of a topic refuse new records.
     pub(crate) fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
-        if let Some(queues) = self.queues_by_topic.read().get(topic) {
-            for slot in queues.values() {
-                if let Some(queue) = slot.wait_if_loading() {
-                    queue.mark(QUEUE_BEING_DELETED, is_blocked);
-                }
+        // A load may hang, so do not hold the lock of the table while waiting for one.
+        let queues = self.queues_by_topic.read().get(topic).cloned();
+        for slot in queues.iter().flat_map(BTreeMap::values) {
+            if let Some(queue) = slot.wait_if_loading() {
+                queue.mark(QUEUE_BEING_DELETED, is_blocked);
             }
         }
     }

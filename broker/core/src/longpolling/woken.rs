@@ -31,7 +31,7 @@ impl WokenPulls {
         self.count <= SLICE_POLLS && !self.has_expensive_pulls
     }
 
-    /// Returns all pulls. The pulls of one queue are returned in the order in which they were woken.
+    /// Returns the pulls. The pulls of one queue are in the order in which they were woken.
     pub fn into_pulls(self) -> impl Iterator<Item = Box<SuspendedPull>> {
         let listed_pulls = self.lists.into_iter().flat_map(BTreeMap::into_values);
         self.pulls.into_iter().chain(listed_pulls)
