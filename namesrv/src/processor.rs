@@ -1,6 +1,7 @@
 //! The name server's request handlers, one for each request code. Most handlers get the decoded
-//! request and respond immediately. A request that writes a file (KV tables, configuration) is
-//! handled on a blocking thread, which sends the response. Long lists are built by [`listing`].
+//! request and respond immediately. A request that writes a file (KV tables, configuration) or
+//! changes many routes is handled on a blocking thread, which sends the response. Long lists are
+//! built by [`listing`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -36,7 +37,7 @@ use crate::external::{self, AddressMapper, ListenerAudience};
 use crate::listing::{self, PendingListing};
 use crate::route_info::{
     BrokerRegistration, BrokerUnregistration, RegisterBrokerResult, RegistrationError,
-    TopicNameRange, TopicSelection,
+    TopicNameRange, TopicSelection, WritePermChange,
 };
 use crate::state::NamesrvState;
 
@@ -46,15 +47,15 @@ const ZONE_MODE: &str = "__ZONE_MODE";
 const CRC_MASK: u32 = 0x7fff_ffff;
 const FAQ: &str = "See https://rocketmq.apache.org/docs/bestPractice/06FAQ for further details.";
 
-/// The limit on the total size of requests that wait to write a file. Further requests are rejected
-/// with `SYSTEM_BUSY`.
+/// The limit on the total size of requests that wait to write a file or to change many routes.
+/// Further requests are rejected with `SYSTEM_BUSY`.
 pub(crate) const MAX_PENDING_WRITE_BYTES: usize = 64 * 1024 * 1024;
 /// Each request counts as at least this many bytes toward `MAX_PENDING_WRITE_BYTES`, however short
 /// it is.
 const MIN_REQUEST_WEIGHT: usize = 4 * 1024;
 
 pub(crate) struct NamesrvRequestProcessor {
-    /// One permit for each byte of the requests that wait to write a file.
+    /// One permit for each byte of the requests that [`MAX_PENDING_WRITE_BYTES`] limits.
     pub(crate) pending_write_permits: Arc<Semaphore>,
     pub(crate) memory: MemoryBudget,
     pub(crate) state: Arc<NamesrvState>,
@@ -282,14 +283,12 @@ impl NamesrvRequestProcessor {
                 success()
             }),
             request::REGISTER_TOPIC_IN_NAMESRV => self.register_topic(command),
-            request::WIPE_WRITE_PERM_OF_BROKER => with_field(command, "brokerName", |name| {
-                let count = self.state.routes.write().wipe_write_perm(name);
-                success().with_ext("wipeTopicCount", count.to_string())
-            }),
-            request::ADD_WRITE_PERM_OF_BROKER => with_field(command, "brokerName", |name| {
-                let count = self.state.routes.write().add_write_perm(name);
-                success().with_ext("addTopicCount", count.to_string())
-            }),
+            request::WIPE_WRITE_PERM_OF_BROKER => {
+                return self.change_write_perm(connection, command, WritePermChange::Wipe);
+            }
+            request::ADD_WRITE_PERM_OF_BROKER => {
+                return self.change_write_perm(connection, command, WritePermChange::Add);
+            }
             request::PUT_KV_CONFIG => return self.put_kv(connection, command),
             request::DELETE_KV_CONFIG => return self.delete_kv(connection, command),
             request::GET_KV_CONFIG => self.get_kv(command),
@@ -627,6 +626,27 @@ impl NamesrvRequestProcessor {
         None
     }
 
+    fn change_write_perm(
+        &self,
+        connection: &Arc<Connection>,
+        command: &RemotingCommand,
+        change: WritePermChange,
+    ) -> Option<RemotingCommand> {
+        let broker_name = match required_field(command, "brokerName") {
+            Ok(name) => name.to_owned(),
+            Err(error) => return Some(invalid_header(error)),
+        };
+        let count_field = match change {
+            WritePermChange::Wipe => "wipeTopicCount",
+            WritePermChange::Add => "addTopicCount",
+        };
+
+        self.respond_blocking(connection, command, move |state| {
+            let topic_count = state.change_write_perm(&broker_name, change);
+            success().with_ext(count_field, topic_count.to_string())
+        })
+    }
+
     fn put_kv(
         &self,
         connection: &Arc<Connection>,
@@ -716,7 +736,7 @@ impl NamesrvRequestProcessor {
         else {
             return Some(RemotingCommand::error(
                 response::SYSTEM_BUSY,
-                "too many requests are waiting to write a file; try again later",
+                "too many changes are waiting; try again later",
             ));
         };
 
@@ -969,13 +989,16 @@ fn invalid_header(error: CustomHeaderError) -> RemotingCommand {
 }
 
 #[cfg(test)]
+mod request_costs;
+
+#[cfg(test)]
 mod tests {
     use config::namesrv::NamesrvConfig;
 
     use super::*;
     use crate::kv_config::KvConfigManager;
 
-    fn processor(directory: &std::path::Path) -> NamesrvRequestProcessor {
+    pub(super) fn processor(directory: &std::path::Path) -> NamesrvRequestProcessor {
         let kv = KvConfigManager::load(&directory.join("kvConfig.json")).unwrap();
         let (state, _waiting) = NamesrvState::new(
             NamesrvConfig::default(),

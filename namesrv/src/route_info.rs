@@ -4,11 +4,14 @@
 //!
 //! Invariants, which tests check with `check_invariants`: every broker group has an address and
 //! belongs to a cluster; every cluster has a group; every topic has a queue, and only on known
-//! groups.
+//! groups. The last invariant holds once [`RouteInfoManager::clean_up_slice`] has no work left.
+//!
+//! The table may have millions of routes. Changes that visit all of them are made in slices, so that
+//! the caller can release its lock in between.
 
 mod queues;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -36,6 +39,8 @@ const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
 const FLAG_UNIT: i32 = 1;
 /// Bit 1 of `TopicSysFlag`: the topic has unit subscriptions.
 const FLAG_UNIT_SUB: i32 = 2;
+/// A slice of a change ends with the topic at which it has visited this many routes.
+pub const ROUTES_PER_SLICE: usize = 4_096;
 
 /// Identifies a connection; newer connections have higher ids.
 ///
@@ -239,6 +244,25 @@ pub struct RouteTableSizes {
     pub routes: usize,
 }
 
+/// A change of the write permission of all routes of a broker group.
+#[derive(Clone, Copy, Debug)]
+pub enum WritePermChange {
+    /// WIPE_WRITE_PERM_OF_BROKER (205): makes the routes read-only.
+    Wipe,
+    /// ADD_WRITE_PERM_OF_BROKER (327): makes the routes readable and writable.
+    Add,
+}
+
+/// The changes that the routes still need after brokers have been unregistered.
+struct RouteCleanup {
+    /// The groups whose routes must be deleted. Route queries already omit these routes.
+    removed_groups: BTreeSet<String>,
+    /// The groups whose routes must be made read-only.
+    masterless_groups: BTreeSet<String>,
+    /// The topic at which the next slice begins.
+    next_topic: String,
+}
+
 #[derive(Default)]
 pub struct RouteInfoManager {
     topics: BTreeMap<Box<str>, TopicQueueDataByBroker>,
@@ -251,6 +275,8 @@ pub struct RouteInfoManager {
     /// its master's last full registration had a writable topic. A group that is removed on purpose
     /// is made read-only first, and so leaves this set.
     expected_broker_groups: BTreeSet<String>,
+    /// The unfinished cleanups, oldest first.
+    cleanups: VecDeque<RouteCleanup>,
 }
 
 /// The maximum number of missing broker groups that the name server remembers. A group is missing
@@ -276,6 +302,12 @@ impl RouteInfoManager {
         }
         self.check_admission(&registration, &key, options)?;
 
+        // If the group has just lost a broker, the cleanup must not change the routes that this
+        // registration sets.
+        while self.awaits_cleanup(&registration.broker_name) {
+            self.clean_up_slice();
+        }
+
         // A route holds the queues of one topic in one broker group, and the number of routes is
         // limited. Count the routes before `join_group`. The reason is that `route_count` derives
         // the count from the `Arc` references to each group's name, and `join` will hold one more
@@ -289,7 +321,9 @@ impl RouteInfoManager {
         // Only one member defines a group's routes: the master or, if there is none, the prime
         // slave (the one with the lowest id).
         if is_master || join.is_prime_slave {
-            if options.delete_topic_with_registration {
+            if options.delete_topic_with_registration
+                && self.has_unlisted_routes(&registration, &join)
+            {
                 self.delete_unlisted_topics(&registration);
             }
             let has_omitted_topics =
@@ -625,6 +659,20 @@ impl RouteInfoManager {
         });
     }
 
+    /// Whether the registering broker's group has a route whose topic the registration does not
+    /// list. This check does not visit the topics of other groups.
+    fn has_unlisted_routes(&self, registration: &BrokerRegistration, join: &GroupJoin) -> bool {
+        let has_route = |topic: &&String| {
+            let queues = self.topics.get(topic.as_str());
+            queues.is_some_and(|queues| queues.contains(&registration.broker_name))
+        };
+        let listed_count = registration.topics.keys().filter(has_route).count();
+
+        // Besides the routes, the group itself and `join` refer to the group's name.
+        let route_count = Arc::strong_count(&join.broker_name) - 2;
+        route_count > listed_count
+    }
+
     /// Removes the broker's queues from the topics that its registration no longer lists, and
     /// deletes the topics that are left without queues.
     ///
@@ -680,7 +728,8 @@ impl RouteInfoManager {
         }
     }
 
-    /// Removes a batch of brokers, and updates their routes in a single pass over the topics.
+    /// Removes a batch of brokers, and begins to update their routes in a single pass over the
+    /// topics. The caller must then call [`Self::clean_up_slice`] until it returns false.
     ///
     /// Returns a notification for each remaining group that has lost its member with the lowest id.
     pub fn unregister(&mut self, batch: &[BrokerUnregistration]) -> Vec<MinBrokerIdChange> {
@@ -746,7 +795,7 @@ impl RouteInfoManager {
         }
     }
 
-    /// Updates the routes after brokers have been unregistered. Deletes the routes of
+    /// Begins to update the routes after brokers have been unregistered. Deletes the routes of
     /// `removed_groups`. `shrunk_groups` are the groups that have lost a member but still exist.
     /// Such a group is made read-only if it has no master and has `enableActingMaster` set.
     fn update_routes_after_departures(
@@ -754,28 +803,86 @@ impl RouteInfoManager {
         removed_groups: &BTreeSet<&str>,
         shrunk_groups: BTreeSet<&str>,
     ) {
-        let masterless_groups: BTreeSet<&str> = shrunk_groups
+        let masterless_groups: BTreeSet<String> = shrunk_groups
             .into_iter()
             .filter(|name| {
                 self.broker_groups.get(*name).is_some_and(|group| {
                     group.enable_acting_master && !group.addr_by_broker_id.contains_key(&MASTER_ID)
                 })
             })
+            .map(str::to_owned)
             .collect();
         if removed_groups.is_empty() && masterless_groups.is_empty() {
             return;
         }
 
-        self.topics.retain(|_, queues| {
-            for name in &masterless_groups {
-                if let Some(queue) = queues.get_mut(name) {
+        self.remove_mappings(|_, broker| removed_groups.contains(broker));
+        self.cleanups.push_back(RouteCleanup {
+            removed_groups: removed_groups.iter().map(ToString::to_string).collect(),
+            masterless_groups,
+            next_topic: String::new(),
+        });
+        self.clean_up_slice();
+    }
+
+    /// Updates one slice of the routes of unregistered brokers. Returns whether work is left.
+    pub fn clean_up_slice(&mut self) -> bool {
+        let Some(mut cleanup) = self.cleanups.pop_front() else {
+            return false;
+        };
+
+        let next_topic = self.change_slice(&cleanup.next_topic, |queues| {
+            queues.retain(|name| !cleanup.removed_groups.contains(name));
+            for queue in queues.iter_mut() {
+                if cleanup.masterless_groups.contains(&*queue.broker_name) {
                     queue.perm &= !PERM_WRITE;
                 }
             }
-            queues.retain(|name| !removed_groups.contains(name));
-            !queues.is_empty()
         });
-        self.remove_mappings(|_, broker| removed_groups.contains(broker));
+        if let Some(next_topic) = next_topic {
+            cleanup.next_topic = next_topic;
+            self.cleanups.push_front(cleanup);
+        }
+        !self.cleanups.is_empty()
+    }
+
+    /// Whether an unfinished cleanup changes the routes of this broker group.
+    fn awaits_cleanup(&self, broker_name: &str) -> bool {
+        self.cleanups.iter().any(|cleanup| {
+            cleanup.removed_groups.contains(broker_name)
+                || cleanup.masterless_groups.contains(broker_name)
+        })
+    }
+
+    /// Applies `change` to one slice of the topics, beginning at `first_topic`, and deletes the
+    /// topics that are left without queues. Returns the topic at which the next slice begins, or
+    /// `None` if no topic is left.
+    fn change_slice(
+        &mut self,
+        first_topic: &str,
+        mut change: impl FnMut(&mut TopicQueueDataByBroker),
+    ) -> Option<String> {
+        let mut route_count = 0;
+        let mut emptied_topics = Vec::new();
+        let mut next_topic = None;
+
+        let range = (Bound::Included(first_topic), Bound::Unbounded);
+        for (topic, queues) in self.topics.range_mut::<str, _>(range) {
+            if route_count >= ROUTES_PER_SLICE {
+                next_topic = Some(topic.to_string());
+                break;
+            }
+            route_count += queues.iter().count();
+            change(queues);
+            if queues.is_empty() {
+                emptied_topics.push(topic.clone());
+            }
+        }
+
+        for topic in emptied_topics {
+            self.topics.remove(&topic);
+        }
+        next_topic
     }
 
     /// Builds the notification that a group's lowest broker id has changed, or returns `None` if
@@ -860,18 +967,16 @@ impl RouteInfoManager {
         options: RouteInfoManagerOptions,
     ) -> Option<TopicRouteData> {
         let queues = self.topics.get(topic)?;
-        let mut route = TopicRouteData {
-            queue_datas: queues.iter().map(QueueData::from).collect(),
-            ..TopicRouteData::default()
-        };
+        let mut route = TopicRouteData::default();
 
-        // The topic has one entry in `queues` for each broker group. Add each group's filter
-        // servers and addresses.
+        // The topic has one entry in `queues` for each broker group. Add each group's queues, filter
+        // servers and addresses. Omit a removed group whose routes have not been deleted yet.
         for queue in queues.iter() {
             let name = &*queue.broker_name;
             let Some(group) = self.broker_groups.get(name) else {
                 continue;
             };
+            route.queue_datas.push(QueueData::from(queue));
 
             for addr in group.addr_by_broker_id.values() {
                 let key = BrokerAddrInfo::new(&group.cluster, addr);
@@ -1058,35 +1163,36 @@ impl RouteInfoManager {
         Ok(())
     }
 
-    /// WIPE_WRITE_PERM_OF_BROKER (205): makes all routes of a broker group read-only. Returns the
-    /// number of the group's topics. As in upstream, this number includes topics that were already
-    /// read-only.
-    pub fn wipe_write_perm(&mut self, broker_name: &str) -> usize {
-        self.expected_broker_groups.remove(broker_name);
-        self.change_permissions(broker_name, |perm| perm & !PERM_WRITE)
-    }
-
-    /// ADD_WRITE_PERM_OF_BROKER (327): makes all routes of a broker group readable and writable.
-    /// Returns the number of its topics.
-    pub fn add_write_perm(&mut self, broker_name: &str) -> usize {
-        self.change_permissions(broker_name, |_| PERM_READ_WRITE)
-    }
-
-    fn change_permissions(&mut self, broker_name: &str, change: impl Fn(i32) -> i32) -> usize {
-        let mut count = 0;
-        for queue in self
-            .topics
-            .values_mut()
-            .filter_map(|queues| queues.get_mut(broker_name))
-        {
-            queue.perm = change(queue.perm);
-            count += 1;
+    /// Changes the write permission of a broker group's routes in one slice of the topics, beginning
+    /// at `first_topic`. Returns the topic at which the next slice begins, or `None` if no topic is
+    /// left.
+    ///
+    /// Adds the number of the group's topics in the slice to `topic_count`. As in upstream, this
+    /// number includes topics that already had the requested permission.
+    pub fn change_write_perm_slice(
+        &mut self,
+        broker_name: &str,
+        change: WritePermChange,
+        first_topic: &str,
+        topic_count: &mut usize,
+    ) -> Option<String> {
+        if matches!(change, WritePermChange::Wipe) {
+            self.expected_broker_groups.remove(broker_name);
         }
-        count
+
+        self.change_slice(first_topic, |queues| {
+            if let Some(queue) = queues.get_mut(broker_name) {
+                queue.perm = match change {
+                    WritePermChange::Wipe => queue.perm & !PERM_WRITE,
+                    WritePermChange::Add => PERM_READ_WRITE,
+                };
+                *topic_count += 1;
+            }
+        })
     }
 
     /// The groups that had writable topics, but no longer have a registered broker.
-    /// [`Self::wipe_write_perm`] removes a group from this list.
+    /// [`WritePermChange::Wipe`] removes a group from this list.
     pub fn missing_broker_groups(&self) -> Vec<String> {
         self.expected_broker_groups
             .iter()

@@ -22,6 +22,7 @@ use crate::metrics::NamesrvMetrics;
 use crate::route_info::{
     BrokerRegistration, BrokerUnregistration, ConnectionId, MinBrokerIdChange,
     RegisterBrokerResult, RegistrationError, RouteInfoManager, RouteInfoManagerOptions,
+    WritePermChange,
 };
 
 /// The time from the name server's start until its first scan for brokers that have fallen silent,
@@ -34,8 +35,10 @@ const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 pub(crate) struct NamesrvState {
     pub(crate) config: ArcSwap<NamesrvConfig>,
     /// The route table. Its lock is held for one look-up, one registration or one slice of a
-    /// listing, but not while a response is encoded.
+    /// listing or of a change, but not while a response is encoded.
     pub(crate) routes: RwLock<RouteInfoManager>,
+    /// Held during [`Self::change_write_perm`], so that the slices of two changes do not alternate.
+    write_perm_lock: Mutex<()>,
     /// The KV tables. Readers take no lock, so they never wait while the file is written.
     pub(crate) kv: ArcSwap<KvConfigManager>,
     kv_change_lock: Mutex<()>,
@@ -67,6 +70,7 @@ impl NamesrvState {
         let state = Self {
             config: ArcSwap::from_pointee(config),
             routes: RwLock::default(),
+            write_perm_lock: Mutex::default(),
             kv: ArcSwap::from_pointee(kv),
             kv_change_lock: Mutex::default(),
             listing_lock: tokio::sync::Mutex::default(),
@@ -124,6 +128,20 @@ impl NamesrvState {
         Ok(result)
     }
 
+    /// Changes the write permission of all routes of a broker group, and returns the number of the
+    /// group's topics. Blocks.
+    pub(crate) fn change_write_perm(&self, broker_name: &str, change: WritePermChange) -> usize {
+        let _change_guard = self.write_perm_lock.lock();
+        let mut topic_count = 0;
+        let mut next_topic = Some(String::new());
+        while let Some(topic) = next_topic {
+            let mut routes = self.routes.write();
+            next_topic =
+                routes.change_write_perm_slice(broker_name, change, &topic, &mut topic_count);
+        }
+        topic_count
+    }
+
     /// Queues an unregistration. Returns `false` if the queue is full.
     pub(crate) fn queue_unregistration(&self, unregistration: BrokerUnregistration) -> bool {
         self.unregistration_queue.try_send(unregistration).is_ok()
@@ -138,7 +156,8 @@ impl NamesrvState {
         }
 
         // Queue the unregistrations. If the queue is full, apply the remaining unregistrations
-        // right away, so that no dead broker stays in the routes.
+        // right away, so that no dead broker stays in the routes. The task that empties the queue
+        // finishes their cleanup.
         let overflow: Vec<_> = brokers
             .into_iter()
             .filter(|broker| !self.queue_unregistration(broker.clone()))
@@ -160,6 +179,13 @@ impl NamesrvState {
 
         let notices = self.routes.write().unregister(batch);
         self.notify_min_broker_id_changed(notices);
+    }
+
+    /// Finishes updating the routes of unregistered brokers. Other tasks run between the slices.
+    async fn clean_up_routes(&self) {
+        while self.routes.write().clean_up_slice() {
+            tokio::task::yield_now().await;
+        }
     }
 
     fn notify_min_broker_id_changed(&self, notices: impl IntoIterator<Item = MinBrokerIdChange>) {
@@ -246,6 +272,7 @@ impl NamesrvState {
             }
             self.unregister(&batch);
             batch.clear();
+            self.clean_up_routes().await;
         }
     }
 
@@ -258,6 +285,7 @@ impl NamesrvState {
             .is_some()
         {
             self.expire(self.now_ms());
+            self.clean_up_routes().await;
             pause =
                 Duration::from_millis(self.config.load().scan_not_active_broker_interval.max(1));
         }
@@ -349,7 +377,7 @@ mod tests {
     use protocol::body::TopicConfig;
 
     use super::*;
-    use crate::route_info::DEFAULT_BROKER_EXPIRED_MS;
+    use crate::route_info::{DEFAULT_BROKER_EXPIRED_MS, ROUTES_PER_SLICE};
 
     fn state() -> (
         Arc<NamesrvState>,
@@ -367,15 +395,20 @@ mod tests {
     }
 
     fn register(state: &NamesrvState, name: &str) -> Arc<Connection> {
+        register_topics(state, name, 2)
+    }
+
+    fn register_topics(state: &NamesrvState, name: &str, topic_count: usize) -> Arc<Connection> {
         let address = "127.0.0.1:1".parse().unwrap();
         let connection = Connection::detached(address, address);
         let registration = BrokerRegistration {
             cluster: "c".to_owned(),
             broker_name: name.to_owned(),
             broker_addr: format!("{name}:1"),
-            topics: ["T", "U"]
-                .map(|t| (t.to_owned(), TopicConfig::new(t, 4, 6)))
-                .into(),
+            topics: (0..topic_count)
+                .map(|number| format!("T{number}"))
+                .map(|topic| (topic.clone(), TopicConfig::new(&topic, 4, 6)))
+                .collect(),
             connection: connection.id(),
             ..BrokerRegistration::default()
         };
@@ -416,10 +449,21 @@ mod tests {
         assert!(state.broker_connections.lock().is_empty());
     }
 
+    #[test]
+    fn a_change_of_permissions_reaches_the_topics_of_all_slices() {
+        let (state, _waiting, _directory) = state();
+        let topic_count = 2 * ROUTES_PER_SLICE + 1;
+        register_topics(&state, "b", topic_count);
+        assert_eq!(
+            state.change_write_perm("b", WritePermChange::Wipe),
+            topic_count
+        );
+    }
+
     #[tokio::test]
     async fn unregistrations_are_applied_by_their_task_until_shutdown() {
         let (state, waiting, _directory) = state();
-        let connection = register(&state, "b");
+        let connection = register_topics(&state, "b", 2 * ROUTES_PER_SLICE + 1);
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(state.clone().run_unregistrations(waiting, shutdown.clone()));
         state.connection_closed(connection.id());
@@ -428,5 +472,6 @@ mod tests {
         }
         shutdown.cancel();
         task.await.unwrap();
+        assert_eq!(state.routes.read().sizes().topics, 0);
     }
 }

@@ -70,4 +70,8 @@ impl TopicQueueDataByBroker {
     pub(super) fn iter(&self) -> impl Iterator<Item = &BrokerQueueData> {
         self.0.iter()
     }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut BrokerQueueData> {
+        self.0.iter_mut()
+    }
 }

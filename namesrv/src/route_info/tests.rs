@@ -109,6 +109,21 @@ fn perm(routes: &RouteInfoManager, topic: &str) -> i32 {
 }
 
 impl RouteInfoManager {
+    fn wipe_write_perm(&mut self, broker_name: &str) -> usize {
+        self.change_write_perm_of_few_topics(broker_name, WritePermChange::Wipe)
+    }
+
+    fn add_write_perm(&mut self, broker_name: &str) -> usize {
+        self.change_write_perm_of_few_topics(broker_name, WritePermChange::Add)
+    }
+
+    fn change_write_perm_of_few_topics(&mut self, name: &str, change: WritePermChange) -> usize {
+        let mut topic_count = 0;
+        let next_topic = self.change_write_perm_slice(name, change, "", &mut topic_count);
+        assert_eq!(next_topic, None);
+        topic_count
+    }
+
     /// Lists topics in slices of two.
     fn topics(&self, selection: &TopicSelection) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
@@ -828,4 +843,60 @@ fn limits_reject_new_brokers_and_routes_but_keep_known_ones() {
     assert_eq!(routes.register_topic("T", queues.clone(), limits), Ok(()));
     routes.delete_topic("T", None);
     assert_eq!(routes.register_topic("A", queues, limits), Ok(()));
+}
+
+/// Builds a broker whose routes take three slices. The last of its topics is `Z`.
+fn large_broker(name: &str, id: i64, addr: &str) -> TestBroker {
+    let numbers = 0..2 * ROUTES_PER_SLICE;
+    let topics: Vec<String> = numbers.map(|number| format!("T{number}")).collect();
+    let names: Vec<&str> = topics.iter().map(String::as_str).chain(["Z"]).collect();
+    broker(name, id, addr, &names)
+}
+
+#[test]
+fn a_change_of_permissions_visits_one_slice_of_the_routes_at_a_time() {
+    let mut routes = RouteInfoManager::default();
+    large_broker("b", 0, "1:1").into(&mut routes).unwrap();
+
+    let mut count = 0;
+    let next_topic = routes.change_write_perm_slice("b", WritePermChange::Wipe, "", &mut count);
+    assert!(next_topic.is_some());
+    assert_eq!(count, ROUTES_PER_SLICE);
+}
+
+#[test]
+fn a_removed_group_leaves_the_routes_at_once_and_the_table_in_slices() {
+    let mut routes = RouteInfoManager::default();
+    large_broker("b", 0, "1:1")
+        .connection(1)
+        .into(&mut routes)
+        .unwrap();
+    broker("other", 0, "2:1", &["Z"]).into(&mut routes).unwrap();
+
+    routes.unregister(&routes.registered_by(1));
+    assert!(routes.sizes().topics > ROUTES_PER_SLICE);
+    assert!(route(&routes, "T999").is_none());
+    assert_eq!(route(&routes, "Z").unwrap().queue_datas.len(), 1);
+
+    while routes.clean_up_slice() {}
+    routes.check_invariants();
+    assert_eq!(routes.sizes().topics, 2);
+}
+
+#[test]
+fn a_master_that_returns_during_a_cleanup_keeps_its_new_routes() {
+    for has_slave in [false, true] {
+        let mut routes = RouteInfoManager::default();
+        let master = || large_broker("b", 0, "1:1").acting().connection(1);
+        master().into(&mut routes).unwrap();
+        if has_slave {
+            let slave = broker("b", 1, "2:1", &["Z"]).acting();
+            slave.into(&mut routes).unwrap();
+        }
+
+        routes.unregister(&routes.registered_by(1));
+        master().into(&mut routes).unwrap();
+        while routes.clean_up_slice() {}
+        assert_eq!(perm(&routes, "Z"), 6);
+    }
 }
