@@ -127,7 +127,7 @@ impl ReadyMarking {
             return false;
         };
         self.group = group.clone();
-        self.client_ids = members.subscriber_ids(name).to_vec();
+        self.client_ids = members.subscriber_ids(name).iter().cloned().collect();
         if let Some(wildcard) = &mut members.wildcard_ready_topics
             && wildcard.ready.insert(name)
         {

@@ -17,11 +17,13 @@
 //! added a little later, in slices.
 
 mod arrivals;
+mod subscribers;
 #[cfg(test)]
 mod tests;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::time::Duration;
@@ -29,10 +31,10 @@ use std::time::Duration;
 use protocol::lite::{LiteSubscriptionAction, parse_queue_name};
 use runtime::sync::Mutex;
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
 use store::{Clock, DispatchedMessage, StepBudget};
 
 use self::arrivals::DeferredLiteArrivals;
+use self::subscribers::{LiteSubscribers, NO_SUBSCRIBERS};
 use self::usage::{LiteClientUsage, LiteUsageByUser};
 use crate::fair_share::user_share;
 use crate::longpolling::{ARRIVAL_STEPS, PullRequestHoldService};
@@ -43,6 +45,9 @@ const MAX_CLIENTS: usize = 100_000;
 /// The maximum number of lite topic names in one state log row. A longer list takes several rows,
 /// so that it can be split between records of the state log.
 const NAMES_PER_ROW: usize = 32;
+/// [`LiteSubscriptionTable::remove_clients`] releases the table's lock each time that it has handled
+/// this many clients and subscriptions.
+const REMOVAL_SLICE_ENTRIES: usize = 1_024;
 
 /// Identifies a client that consumes lite topics: by its parent topic, its consumer group and its
 /// client id.
@@ -56,7 +61,25 @@ pub struct LiteClientKey<'a> {
     pub client_id: &'a str,
 }
 
+/// The parent topic, the consumer group and the client id of a [`LiteClientKey`]. The default value
+/// sorts before all clients.
+type OwnedLiteClientKey = [String; 3];
+
+impl<'a> From<&'a OwnedLiteClientKey> for LiteClientKey<'a> {
+    fn from([parent_topic, group, client_id]: &'a OwnedLiteClientKey) -> Self {
+        Self {
+            parent_topic,
+            group,
+            client_id,
+        }
+    }
+}
+
 impl LiteClientKey<'_> {
+    fn to_owned_key(self) -> OwnedLiteClientKey {
+        [self.parent_topic, self.group, self.client_id].map(str::to_owned)
+    }
+
     /// The pseudo topic name under which the client's pops are suspended. No real topic has such a
     /// name.
     pub fn waiting_name(&self, is_wildcard: bool) -> String {
@@ -328,7 +351,7 @@ struct WildcardReadyLiteTopics {
 struct LiteConsumerGroup {
     clients: BTreeMap<Arc<str>, LiteClientState>,
     /// The clients that subscribe to each lite topic.
-    client_ids_by_lite_topic: HashMap<Arc<str>, SmallVec<[Arc<str>; 1]>>,
+    client_ids_by_lite_topic: HashMap<Arc<str>, LiteSubscribers>,
     wildcard_ready_topics: Option<WildcardReadyLiteTopics>,
 }
 
@@ -346,7 +369,7 @@ impl LiteConsumerGroup {
         let Some((name, ids)) = self.client_ids_by_lite_topic.get_key_value(name) else {
             return;
         };
-        for id in ids {
+        for id in ids.iter() {
             let client = self.clients.get_mut(id);
             if client.is_some_and(|client| client.ready.insert(name)) {
                 wake(id);
@@ -355,11 +378,10 @@ impl LiteConsumerGroup {
     }
 
     /// The clients that have subscribed to a lite topic by its name.
-    fn subscriber_ids(&self, name: &str) -> &[Arc<str>] {
-        match self.client_ids_by_lite_topic.get(name) {
-            Some(ids) => ids.as_slice(),
-            None => &[],
-        }
+    fn subscriber_ids(&self, name: &str) -> &LiteSubscribers {
+        self.client_ids_by_lite_topic
+            .get(name)
+            .unwrap_or(&NO_SUBSCRIBERS)
     }
 }
 
@@ -400,20 +422,77 @@ impl TableInner {
     }
 
     fn all_clients(&self) -> impl Iterator<Item = (LiteClientKey<'_>, &LiteClientState)> {
-        self.groups_by_parent_topic
-            .iter()
-            .flat_map(|(parent_topic, groups)| {
-                groups.iter().flat_map(move |(group, members)| {
-                    members.clients.iter().map(move |(client_id, state)| {
-                        let key = LiteClientKey {
-                            parent_topic,
-                            group,
-                            client_id,
-                        };
-                        (key, state)
-                    })
+        self.clients_from(LiteClientKey {
+            parent_topic: "",
+            group: "",
+            client_id: "",
+        })
+    }
+
+    /// The clients whose keys do not sort before `start`, in ascending order.
+    fn clients_from<'a>(
+        &'a self,
+        start: LiteClientKey<'a>,
+    ) -> impl Iterator<Item = (LiteClientKey<'a>, &'a LiteClientState)> {
+        let from = |name: &'a str| (Bound::Included(name), Bound::Unbounded);
+
+        let parents = self
+            .groups_by_parent_topic
+            .range::<str, _>(from(start.parent_topic));
+        parents.flat_map(move |(parent_topic, groups)| {
+            let is_first_parent = **parent_topic == *start.parent_topic;
+            let first_group = if is_first_parent { start.group } else { "" };
+
+            let groups = groups.range::<str, _>(from(first_group));
+            groups.flat_map(move |(group, members)| {
+                let is_first_group = is_first_parent && **group == *start.group;
+                let first_id = if is_first_group { start.client_id } else { "" };
+
+                let clients = members.clients.range::<str, _>(from(first_id));
+                clients.map(move |(client_id, state)| {
+                    let key = LiteClientKey {
+                        parent_topic,
+                        group,
+                        client_id,
+                    };
+                    (key, state)
                 })
             })
+        })
+    }
+
+    /// Does one slice of [`LiteSubscriptionTable::remove_clients`], beginning at the client `start`.
+    /// Returns the client at which the next slice begins, or `None` if no client is left.
+    fn remove_slice(
+        &mut self,
+        start: LiteClientKey<'_>,
+        is_gone: impl Fn(LiteClientKey<'_>, &LiteClientState) -> bool,
+    ) -> Option<OwnedLiteClientKey> {
+        let mut rows = Vec::new();
+        let mut removed_keys = Vec::new();
+        let mut entry_count = 0;
+        let mut next_start = None;
+        for (key, client) in self.clients_from(start) {
+            if entry_count >= REMOVAL_SLICE_ENTRIES {
+                next_start = Some(key.to_owned_key());
+                break;
+            }
+
+            entry_count += 1;
+            if is_gone(key, client) {
+                entry_count += client.tracked_topic_count();
+                let names = client.tracked_topics();
+                let ended = LiteSubscriberStatus::Ended;
+                rows.extend(LiteSubscriptionRow::for_topics(key, ended, names));
+                removed_keys.push(key.to_owned_key());
+            }
+        }
+
+        self.apply_and_queue_for_log(rows);
+        for key in &removed_keys {
+            self.remove_client_if_empty(key.into());
+        }
+        next_start
     }
 
     /// Adds the client if it is missing.
@@ -524,13 +603,13 @@ impl TableInner {
                     self.subscription_count += 1;
                     client.ready.insert(&name);
                     let subscriber_ids = group.client_ids_by_lite_topic.entry(name).or_default();
-                    subscriber_ids.push(Arc::clone(&client_id));
+                    subscriber_ids.insert(Arc::clone(&client_id));
                 }
             } else if client.subscribed_topics.remove(&name) {
                 self.subscription_count -= 1;
                 client.ready.remove(&name);
                 let subscriber_ids = group.client_ids_by_lite_topic.get_mut(&name)?;
-                subscriber_ids.retain(|other| *other != client_id);
+                subscriber_ids.remove(&client_id);
                 if subscriber_ids.is_empty() {
                     group.client_ids_by_lite_topic.remove(&name);
                 }
@@ -851,30 +930,20 @@ impl LiteSubscriptionTable {
 
     /// Ends all subscriptions of the clients for which `is_gone` returns true. `is_gone` receives a
     /// client's key and the time since the client's last request. Call this only on a master.
+    ///
+    /// This method visits all clients, so it must not run on the event loop. It works in slices,
+    /// because the thread that writes the log needs the table's lock.
     pub fn remove_clients(&self, is_gone: impl Fn(LiteClientKey<'_>, Duration) -> bool) {
+        runtime::blocking::debug_assert_may_block();
         let now = self.clock.monotonic();
-        self.update(|table| {
-            let mut rows = Vec::new();
-            let mut removed_keys = Vec::new();
-            for (key, client) in table.all_clients() {
-                if is_gone(key, now.saturating_sub(client.last_access_at)) {
-                    let names = client.tracked_topics();
-                    let ended = LiteSubscriberStatus::Ended;
-                    rows.extend(LiteSubscriptionRow::for_topics(key, ended, names));
-                    removed_keys
-                        .push([key.parent_topic, key.group, key.client_id].map(str::to_owned));
-                }
-            }
+        let is_client_gone = |key: LiteClientKey<'_>, client: &LiteClientState| {
+            is_gone(key, now.saturating_sub(client.last_access_at))
+        };
 
-            table.apply_and_queue_for_log(rows);
-            for [parent_topic, group, client_id] in &removed_keys {
-                table.remove_client_if_empty(LiteClientKey {
-                    parent_topic,
-                    group,
-                    client_id,
-                });
-            }
-        });
+        let mut next_start = Some(OwnedLiteClientKey::default());
+        while let Some(start) = next_start {
+            next_start = self.update(|table| table.remove_slice((&start).into(), is_client_gone));
+        }
     }
 
     /// Marks the lite topics of newly dispatched messages as *ready*, so that the next pop checks

@@ -300,3 +300,41 @@ fn one_user_cannot_use_up_the_client_quota() {
     );
     assert!(pop(0, "first").is_ok() && pop(MAX_CLIENTS, "second").is_ok());
 }
+
+#[test]
+fn clients_are_removed_in_slices_that_visit_each_client_once() {
+    let table = table();
+    let rules = LiteSubscriptionRules {
+        broker_quota: usize::MAX,
+        ..RULES
+    };
+    let names = BTreeSet::from(["a".to_owned()]);
+    let clients_per_group = REMOVAL_SLICE_ENTRIES / 3;
+    for (parent_topic, group) in [("P", "G"), ("P", "H"), ("Q", "G"), ("Q", "H")] {
+        for number in 0..clients_per_group {
+            let key = LiteClientKey {
+                parent_topic,
+                group,
+                client_id: &number.to_string(),
+            };
+            let change = table.change(key, PartialAdd, &names, rules, |_| true, 7);
+            change.unwrap();
+        }
+    }
+    let client_count = 4 * clients_per_group;
+
+    let visits = std::cell::Cell::new(0);
+    table.remove_clients(|_, _| {
+        visits.set(visits.get() + 1);
+        false
+    });
+    assert_eq!(visits.get(), client_count);
+
+    // A client and its subscription are two entries of a slice.
+    let start = OwnedLiteClientKey::default();
+    table.update(|table| table.remove_slice((&start).into(), |_, _| true));
+    assert_eq!(table.len(), client_count - REMOVAL_SLICE_ENTRIES / 2);
+
+    table.remove_clients(|_, _| true);
+    assert!(table.table.lock().groups_by_parent_topic.is_empty());
+}
