@@ -543,6 +543,7 @@ impl Broker {
     fn spawn_periodic_tasks(&self) {
         self.spawn(maintain_polls(Arc::clone(&self.state), self.stop.clone()));
         self.spawn(run_housekeeping(Arc::clone(&self.state), self.stop.clone()));
+        self.spawn(run_table_scans(Arc::clone(&self.state), self.stop.clone()));
     }
 
     /// Shuts the broker down in these steps:
@@ -703,12 +704,11 @@ async fn maintain_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
     }
 }
 
-/// Does the small periodic work once per [`TICK`], until `stop` is cancelled: updates the
-/// statistics, answers overdue sends, trims memory and expires clients.
+/// Does the small periodic work once per [`TICK`], until `stop` is cancelled: answers overdue
+/// sends and trims memory.
 async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    let mut last_client_expiry = Instant::now();
 
     loop {
         tokio::select! {
@@ -718,10 +718,6 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
         let now = Instant::now();
         let config = broker.node.config();
 
-        let clock = &broker.node.clock;
-        let today = local_day(clock.now_ms());
-        broker.node.stats.tick(clock.monotonic(), today);
-
         time_out_overdue_sends(&broker, now, config.sync_flush_timeout.into());
         release_long_held_responses(&broker, now);
 
@@ -729,10 +725,32 @@ async fn run_housekeeping(broker: Arc<BrokerState>, stop: CancellationToken) {
         if broker.node.memory.has_calmed_down() {
             runtime::task::spawn_blocking(memory::allocator::trim);
         }
-        if now - last_client_expiry >= EXPIRE_CLIENTS_INTERVAL {
-            last_client_expiry = now;
-            processor::client_manage::expire_clients(&broker);
+    }
+}
+
+/// Updates the statistics and expires clients, until `stop` is cancelled. This work grows with the
+/// number of topics, groups and clients, so it runs on a thread that may block.
+async fn run_table_scans(broker: Arc<BrokerState>, stop: CancellationToken) {
+    let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let mut last_client_expiry = Instant::now();
+
+    while stop.run_until_cancelled(tick.tick()).await.is_some() {
+        let is_expiry_due = last_client_expiry.elapsed() >= EXPIRE_CLIENTS_INTERVAL;
+        if is_expiry_due {
+            last_client_expiry = Instant::now();
         }
+
+        let broker = Arc::clone(&broker);
+        let scans = runtime::task::spawn_blocking(move || {
+            let clock = &broker.node.clock;
+            let today = local_day(clock.now_ms());
+            broker.node.stats.tick(clock.monotonic(), today);
+            if is_expiry_due {
+                processor::client_manage::expire_clients(&broker);
+            }
+        });
+        let _ = scans.await;
     }
 }
 

@@ -132,9 +132,8 @@ impl GrpcGateway {
         // If the call changes the client's subscriptions, register the new subscriptions as a
         // heartbeat would.
         let filter = filter_of(request.filter_expression.as_ref());
-        let has_subscription_changed = session.add_subscription((&subject, filter), is_push)?;
-        if has_subscription_changed {
-            Box::pin(session.heartbeat(&caller.principal)).await?;
+        if let Some(membership) = session.missing_membership((&subject, filter), is_push) {
+            Box::pin(session.heartbeat(&caller.principal, Some(membership))).await?;
         }
 
         // Lite topics are always consumed in order.

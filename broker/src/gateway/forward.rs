@@ -125,7 +125,7 @@ impl GrpcGateway {
         // When the client first sends to this topic, register the client as a producer of the
         // topic, so that it can get transaction checks.
         if session.add_publication(principal, &topic_name) {
-            session.register(principal)?;
+            session.register_publication(principal, &topic_name)?;
         }
 
         let header = SendMessageRequestHeader {

@@ -47,10 +47,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
 use self::route::EndpointResolver;
-use self::session::{ConsumerGroupAclRequest, GrpcSession, TICK};
+use self::session::{ConsumerGroupAclRequest, GroupMembership, GrpcSession, TICK};
 use self::trace::{ClientTracer, MessageTracer};
 use crate::append::group_commit::GroupCommit;
 use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Principal};
+use crate::blocking::run_on;
 use crate::connection_shares::ConnectionShares;
 use crate::context::BrokerContext;
 use crate::forward::{GroupLinkPool, GroupLinks};
@@ -205,7 +206,10 @@ pub(crate) async fn serve(
     // Do the periodic work of the sessions once per `TICK`, until `stop` is cancelled.
     let ticking = async {
         while tokio::time::timeout(TICK, stop.cancelled()).await.is_err() {
-            gateway.tick();
+            if gateway.sessions.read().len > 0 {
+                let gateway = Arc::clone(&gateway);
+                let _ = runtime::task::spawn_blocking(move || gateway.tick()).await;
+            }
         }
 
         // The gateway is shutting down. A client holds a *lease* on each batch of messages that it
@@ -430,7 +434,8 @@ impl GrpcGateway {
         error
     }
 
-    /// Does the periodic work of all sessions, and removes the closed ones.
+    /// Does the periodic work of all sessions, and removes the closed ones. The work grows with the
+    /// number of sessions and of their leases, so it needs a thread that may block.
     fn tick(&self) {
         let sessions_to_tick = self.sessions.read().all_sessions();
         sessions_to_tick.iter().for_each(|session| session.tick());
@@ -504,7 +509,7 @@ impl GrpcGateway {
         for topic in topics {
             session.add_publication(principal, &topic_of(Some(topic))?);
         }
-        session.heartbeat(principal).await?;
+        session.heartbeat(principal, None).await?;
 
         let config = self.broker.node.config();
         let publishing = reply.publishing.insert(Publishing::default());
@@ -547,8 +552,9 @@ impl GrpcGateway {
             topic_filters.push((authorization, filter_of(entry.expression.as_ref())));
         }
         let client_type = reply.client_type.unwrap_or_default();
-        session.join_group(&group_authorization, client_type, &topic_filters)?;
-        session.heartbeat(principal).await?;
+        let membership =
+            GroupMembership::reported(&group_authorization, client_type, &topic_filters);
+        session.heartbeat(principal, Some(membership)).await?;
 
         // Tell the consumer how to consume in this group.
         let group_settings = reply.subscription.insert(Subscription::default());
@@ -753,13 +759,14 @@ impl grpc::MessagingService for GrpcGateway {
         let registering = async {
             self.qualify_with_namespace(&caller, &mut request)?;
             let session = self.session(&caller)?;
+            let mut membership = None;
             if let Some(group) = request.group.filter(|group| !group.name.is_empty()) {
                 let group = caller
                     .principal
                     .authorize(ConsumerGroupAclRequest(group.name))?;
-                session.join_group(&group, request.client_type, &[])?;
+                membership = Some(GroupMembership::reported(&group, request.client_type, &[]));
             }
-            session.heartbeat(&caller.principal).await?;
+            session.heartbeat(&caller.principal, membership).await?;
             Ok(HeartbeatResponse::default())
         };
         answer(registering.await)
@@ -772,10 +779,19 @@ impl grpc::MessagingService for GrpcGateway {
     ) -> NotifyClientTerminationResponse {
         if let Some(session) = caller.session {
             session.close();
-            session.end_lite_subscriptions();
-            // The session is closed now, so this call shortens its leases. Other consumers then
-            // soon get the messages that this client has not processed.
-            session.renew_or_shorten_leases();
+
+            let release = move |_: &Arc<BrokerState>| {
+                session.end_lite_subscriptions();
+                // The session is closed now, so this call shortens its leases. Other consumers then
+                // soon get the messages that this client has not processed.
+                session.renew_or_shorten_leases();
+                Ok(())
+            };
+
+            // If the pool is busy, the next tick shortens the leases, and the lite subscriptions
+            // expire later.
+            let pool = &self.broker.pools.table_scans;
+            let _ = run_on(pool, &self.broker, caller.principal.user_name(), release).await;
         }
         answer(Ok(NotifyClientTerminationResponse::default()))
     }

@@ -881,7 +881,7 @@ fn append(
         // Otherwise the broker could not ask the client about its open transactions until the next
         // heartbeat.
         if session.add_publication(principal, &topic_name) {
-            session.register(principal)?;
+            session.register_publication(principal, &topic_name)?;
         }
 
         // The epoch changes whenever appended messages may have been lost. Read it before the

@@ -1,6 +1,9 @@
 //! The session of a gRPC client. The session registers the client in its producer and consumer
 //! groups, as a remoting connection does. That lets `mqadmin` list the client, and lets the broker
 //! send it transaction checks. The session also renews the leases of a push consumer.
+//!
+//! A gRPC heartbeat is tiny, but it registers all topics that the session has accumulated. A session
+//! with many topics or long filters is therefore registered on another thread.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -36,6 +39,7 @@ use super::delivery;
 use crate::authorization::{
     AccessControlledRequest, AclResources, Authorized, Principal, group_resource, publish_resource,
 };
+use crate::blocking::run_on;
 use crate::forward::{ClientForwarder, GroupLinkPool, GroupLinks};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::{PopResult, ValidatedPopRequest, leases};
@@ -74,6 +78,10 @@ const MAX_TOPICS: usize = 10_000;
 const MAX_TAGS: usize = broker_core::filter::MAX_TAG_EXPRESSION_BYTES / "a||".len() + 1;
 /// A transaction check up to this size is queued for a client without a memory reservation.
 const SMALL_CHECK_BYTES: usize = 1024;
+/// A session is registered on the event loop only if its topics and filters have at most this size.
+const INLINE_REGISTRATION_BYTES: usize = 16 << 10;
+/// The size with which each topic counts toward [`INLINE_REGISTRATION_BYTES`], besides its filter.
+const TOPIC_REGISTRATION_BYTES: usize = 128;
 
 /// Sends commands to a client's telemetry stream.
 pub(super) type TelemetrySender = Sender<Result<TelemetryCommand, GrpcError>>;
@@ -85,9 +93,46 @@ pub(super) type AuthorizedSubscription<'a> = (
     (&'a str, &'a str),
 );
 
+/// A consumer group that a client is authorized to join, and subscriptions to add to those that the
+/// client already has.
+pub(super) struct GroupMembership {
+    group: String,
+    is_push_consumer: bool,
+    is_lite_consumer: bool,
+    /// Each topic, with the type and the text of its filter.
+    filters: Vec<(String, (String, String))>,
+}
+
+impl GroupMembership {
+    /// The membership that a client has reported in its settings or in a heartbeat. `kind` is the
+    /// client's [`client_type`].
+    pub(super) fn reported(
+        group: &Authorized<ConsumerGroupAclRequest>,
+        kind: i32,
+        subscriptions: &[AuthorizedSubscription<'_>],
+    ) -> Self {
+        Self {
+            group: group.0.clone(),
+            is_push_consumer: is_push_consumer(kind),
+            is_lite_consumer: matches!(
+                kind,
+                client_type::LITE_PUSH_CONSUMER | client_type::LITE_SIMPLE_CONSUMER
+            ),
+            filters: subscriptions.iter().map(owned_filter).collect(),
+        }
+    }
+}
+
+fn owned_filter(
+    (request, (kind, expression)): &AuthorizedSubscription<'_>,
+) -> (String, (String, String)) {
+    let filter = ((*kind).to_owned(), (*expression).to_owned());
+    (request.topic.to_string(), filter)
+}
+
 /// The topics that a client publishes to and consumes, as learned from its settings and its calls.
 /// The memory for this data is charged to the broker's registration memory.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct PubSubSettings {
     consumer_group: String,
     is_push_consumer: bool,
@@ -102,6 +147,39 @@ impl PubSubSettings {
     fn filters(&self) -> impl Iterator<Item = (&str, (&str, &str))> {
         let entries = self.filters_by_topic.iter();
         entries.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
+    }
+
+    /// Whether these settings can be registered on the event loop after `membership` has been added
+    /// to them. Examines only as many topics as it needs to decide.
+    fn is_small(&self, membership: Option<&GroupMembership>) -> bool {
+        let new_filters = membership.iter().flat_map(|membership| &membership.filters);
+        let filter_sizes = new_filters
+            .map(|(_, filter)| filter)
+            .chain(self.filters_by_topic.values())
+            .map(|(_, text)| TOPIC_REGISTRATION_BYTES + text.len());
+
+        let mut total_bytes = self.publishing_topics.len() * TOPIC_REGISTRATION_BYTES;
+        for bytes in filter_sizes {
+            if total_bytes > INLINE_REGISTRATION_BYTES {
+                break;
+            }
+            total_bytes += bytes;
+        }
+        total_bytes <= INLINE_REGISTRATION_BYTES
+    }
+
+    /// Adds `membership`. Once there are [`MAX_TOPICS`] topics, further topics are ignored.
+    fn add_membership(&mut self, membership: GroupMembership) {
+        self.consumer_group = membership.group;
+        self.is_push_consumer = membership.is_push_consumer;
+        self.is_lite_consumer |= membership.is_lite_consumer;
+
+        let filters = &mut self.filters_by_topic;
+        for (topic, filter) in membership.filters {
+            if filters.len() < MAX_TOPICS || filters.contains_key(&topic) {
+                filters.insert(topic, filter);
+            }
+        }
     }
 
     /// The heartbeat that a remoting client with these settings would send.
@@ -210,8 +288,8 @@ pub(super) struct GrpcSession {
     client_version: i32,
     namespace: OnceLock<Namespace>,
     /// Whether the session is still open. This flag is cleared only while
-    /// [`Self::pub_sub_settings`] is locked. Registrations check the flag under the same lock, so
-    /// the client cannot be registered after its session has closed.
+    /// [`Self::pub_sub_settings`] is locked. A registration ends by checking the flag under the same
+    /// lock, and undoes itself if the session has closed.
     is_open: AtomicBool,
     /// Bytes of the client's send requests that await their response.
     pub(super) in_flight_bytes: AtomicUsize,
@@ -238,7 +316,10 @@ pub(super) struct GrpcSession {
     liveness: Mutex<GrpcClientLiveness>,
     /// Counts the bytes of the transaction checks that the client has not read yet.
     unsent_checks: MemoryPool,
+    /// The event loop needs this lock, so a registration works on a copy of the settings.
     pub_sub_settings: Mutex<PubSubSettings>,
+    /// Held during [`Self::register_all`], so that concurrent calls lose none of their subscriptions.
+    registration_lock: Arc<tokio::sync::Mutex<()>>,
     auto_renew_consumer_id: PopAutoRenewConsumerId,
     /// Batches that a push consumer has just received, oldest first. The consumer has not been
     /// logged as the holder of their leases yet.
@@ -345,6 +426,7 @@ impl GrpcSession {
             liveness: Mutex::default(),
             unsent_checks: MemoryPool::new(broker.node.memory.responses.limit()),
             pub_sub_settings: Mutex::default(),
+            registration_lock: Arc::default(),
             auto_renew_consumer_id: holder_of(call.access_key(), call.client_id()),
             batches_awaiting_first_renewal: Mutex::default(),
             auto_renewed_batches: Mutex::default(),
@@ -477,100 +559,52 @@ impl GrpcSession {
         has_room && topics.insert(topic.to_owned())
     }
 
-    /// Records that the client consumes a topic. Returns whether that changed its subscriptions or
-    /// its group.
-    pub(super) fn add_subscription(
+    /// Returns the membership that a receive call implies, or `None` if that would change neither
+    /// the client's subscriptions nor its group.
+    pub(super) fn missing_membership(
         &self,
         subscription: AuthorizedSubscription<'_>,
-        is_push: bool,
-    ) -> Result<bool, RequestError> {
+        is_push_consumer: bool,
+    ) -> Option<GroupMembership> {
         let (request, (kind, expression)) = subscription;
-        let mut settings = self.pub_sub_settings.lock();
+        let settings = self.pub_sub_settings.lock();
 
         let old_filter = settings.filters_by_topic.get(&*request.topic);
         let has_same_filter = old_filter.is_some_and(|(k, e)| k == kind && e == expression);
         let is_unchanged = has_same_filter && settings.consumer_group == *request.group;
         let is_full = old_filter.is_none() && settings.filters_by_topic.len() >= MAX_TOPICS;
         if is_full || is_unchanged {
-            return Ok(false);
+            return None;
         }
 
-        self.admit(&mut settings, &request.group, is_push, &[subscription])?;
-        Ok(true)
+        Some(GroupMembership {
+            group: request.group.to_string(),
+            is_push_consumer,
+            is_lite_consumer: false,
+            filters: vec![owned_filter(&subscription)],
+        })
     }
 
-    /// Records that the client belongs to a group and consumes these topics. `kind` is its
-    /// [`client_type`].
-    pub(super) fn join_group(
-        &self,
-        group: &Authorized<ConsumerGroupAclRequest>,
-        kind: i32,
-        subscriptions: &[AuthorizedSubscription<'_>],
-    ) -> Result<(), RequestError> {
-        let mut settings = self.pub_sub_settings.lock();
-        self.admit(
-            &mut settings,
-            &group.0,
-            is_push_consumer(kind),
-            subscriptions,
-        )?;
-        settings.is_lite_consumer |= matches!(
-            kind,
-            client_type::LITE_PUSH_CONSUMER | client_type::LITE_SIMPLE_CONSUMER
-        );
-        Ok(())
-    }
-
-    /// Records in `settings` that the session's client consumes for `group`, and adds the
-    /// subscriptions in `added`. Each subscription is a topic with its filter. The memory for the
-    /// subscriptions is reserved first.
-    ///
-    /// Once the session has [`MAX_TOPICS`] topics, further topics are ignored. If the session is
-    /// closed, nothing changes. Fails without a change if the broker's memory budget for client
-    /// registrations has no room.
-    fn admit(
-        &self,
-        settings: &mut PubSubSettings,
-        group: &str,
-        is_push: bool,
-        added: &[AuthorizedSubscription<'_>],
-    ) -> Result<(), RequestError> {
-        if !self.is_open() {
-            return Ok(());
-        }
-
-        // Merge the new filters into a copy of the existing filters, because `settings` must not
-        // change until the memory is granted.
-        let mut merged_filters: BTreeMap<_, _> = settings.filters().collect();
-        let mut changed_filters = Vec::new();
-        for (request, filter) in added {
-            let topic = &*request.topic;
-            let has_room = merged_filters.len() < MAX_TOPICS || merged_filters.contains_key(topic);
-            if !has_room {
-                continue;
-            }
-            let previous_filter = merged_filters.insert(topic, *filter);
-            if previous_filter != Some(*filter) {
-                changed_filters.push((topic, *filter));
-            }
-        }
+    /// Adds `membership` to the session's settings. Fails without a change if the broker's memory
+    /// budget for client registrations has no room.
+    fn admit(&self, membership: GroupMembership) -> Result<(), RequestError> {
+        let mut new_settings = self.pub_sub_settings.lock().clone();
+        new_settings.add_membership(membership);
 
         let registration_memory = &self.broker.clients.registration_memory;
         if !registration_memory.admit_session(
             self.id,
             self.principal.user_name(),
-            group,
-            merged_filters.into_iter().map(subscription),
+            &new_settings.consumer_group,
+            new_settings.filters().map(subscription),
         ) {
             return Err(client_manage::no_room());
         }
 
-        for (topic, (kind, expression)) in changed_filters {
-            let filter = (kind.to_owned(), expression.to_owned());
-            settings.filters_by_topic.insert(topic.to_owned(), filter);
-        }
-        settings.consumer_group = group.to_owned();
-        settings.is_push_consumer = is_push;
+        // A send request may have added a topic since the settings were copied.
+        let mut settings = self.pub_sub_settings.lock();
+        new_settings.publishing_topics = std::mem::take(&mut settings.publishing_topics);
+        *settings = new_settings;
         Ok(())
     }
 
@@ -580,13 +614,13 @@ impl GrpcSession {
 
     /// Removes the lite subscriptions of a client that has announced its shutdown. Only a master
     /// can remove them. On any other broker this does nothing, and the subscriptions expire later.
+    /// Blocks.
     pub(super) fn end_lite_subscriptions(&self) {
-        let settings = self.pub_sub_settings.lock();
-        if settings.is_lite_consumer && self.broker.node.is_master() {
-            let client = (&*settings.consumer_group, &*self.client_id);
+        if self.is_lite_consumer() && self.broker.node.is_master() {
+            let group = self.pub_sub_settings.lock().consumer_group.clone();
             self.broker
                 .lite_subscriptions
-                .remove_clients(|key, _| (key.group, key.client_id) == client);
+                .remove_clients(|key, _| key.group == group && key.client_id == &*self.client_id);
         }
     }
 
@@ -595,12 +629,29 @@ impl GrpcSession {
         !settings.is_push_consumer && !settings.consumer_group.is_empty()
     }
 
-    /// Registers the client, and waits until the name servers know the retry topic of its group.
+    /// Adds `membership` to the client's settings, registers the client, and waits until the name
+    /// servers know the retry topic of its group.
     pub(super) async fn heartbeat(
         self: &Arc<Self>,
         principal: &Principal,
+        membership: Option<GroupMembership>,
     ) -> Result<(), RequestError> {
-        self.register(principal)?;
+        let registration_guard = Arc::clone(&self.registration_lock).lock_owned().await;
+        let is_small = self.pub_sub_settings.lock().is_small(membership.as_ref());
+
+        let session = Arc::clone(self);
+        let owned_principal = principal.clone();
+        let register = move |_: &Arc<BrokerState>| {
+            let _registration_guard = registration_guard;
+            session.register_all(&owned_principal, membership)
+        };
+        if is_small {
+            register(&self.broker)?;
+        } else {
+            let pool = &self.broker.pools.table_scans;
+            run_on(pool, &self.broker, principal.user_name(), register).await?;
+        }
+
         if !self.broker.is_metadata_published() {
             // Ignore a failure to publish the metadata, because the next heartbeat then creates the
             // retry topic again.
@@ -612,15 +663,63 @@ impl GrpcSession {
         Ok(())
     }
 
-    /// Registers the client in its producer and consumer groups. A remoting client does the same
-    /// with the heartbeat that it sends every 30 s.
-    pub(super) fn register(self: &Arc<Self>, principal: &Principal) -> Result<(), RequestError> {
-        let settings = self.pub_sub_settings.lock();
-        let heartbeat = principal.authorize(settings.heartbeat(&self.client_id))?;
+    /// Adds `membership` to the client's settings, and registers the client in all its producer and
+    /// consumer groups. A remoting client does the same with the heartbeat that it sends every 30 s.
+    fn register_all(
+        self: &Arc<Self>,
+        principal: &Principal,
+        membership: Option<GroupMembership>,
+    ) -> Result<(), RequestError> {
+        self.register_unless_closed(|| {
+            if let Some(membership) = membership {
+                self.admit(membership)?;
+            }
+            let settings = self.pub_sub_settings.lock().clone();
+            self.register(principal, &settings)
+        })
+    }
+
+    /// Registers the client as a producer of `topic`, after [`Self::add_publication`] has added
+    /// that topic.
+    pub(super) fn register_publication(
+        self: &Arc<Self>,
+        principal: &Principal,
+        topic: &str,
+    ) -> Result<(), RequestError> {
+        let settings = PubSubSettings {
+            publishing_topics: BTreeSet::from([topic.to_owned()]),
+            ..PubSubSettings::default()
+        };
+        self.register_unless_closed(|| self.register(principal, &settings))
+    }
+
+    /// Calls `register` if the session is open. If the session closes during that call, removes the
+    /// client from the broker's tables again.
+    fn register_unless_closed(
+        &self,
+        register: impl FnOnce() -> Result<(), RequestError>,
+    ) -> Result<(), RequestError> {
         if !self.is_open() {
             return Ok(());
         }
+        let result = register();
 
+        let settings = self.pub_sub_settings.lock();
+        let has_closed = !self.is_open();
+        drop(settings);
+        if has_closed {
+            client_manage::remove_client(&self.broker, self.id);
+        }
+        result
+    }
+
+    /// Registers the client in the producer and consumer groups of `settings`.
+    fn register(
+        self: &Arc<Self>,
+        principal: &Principal,
+        settings: &PubSubSettings,
+    ) -> Result<(), RequestError> {
+        let heartbeat = principal.authorize(settings.heartbeat(&self.client_id))?;
         let info = ClientChannelInfo {
             connection_id: self.id,
             user: principal.user().map(Arc::from),

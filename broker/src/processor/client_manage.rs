@@ -26,8 +26,12 @@ pub(crate) const MAX_NAME_BYTES: usize = 1_024;
 /// The maximum number of consumer groups for which one heartbeat creates the settings or the retry
 /// topic. The client joins any further new groups with its next heartbeats.
 const MAX_NEW_GROUPS_PER_HEARTBEAT: usize = 500;
-/// The members of a larger consumer group are notified from another thread.
+/// The members of a larger consumer group are notified from another thread. So are the members of
+/// all groups if one event changes more groups than this.
 const MAX_INLINE_NOTIFICATIONS: usize = 16;
+/// If the registrations of a closed connection take more memory than this, another thread removes
+/// them. The size is that of about 200 group memberships.
+const INLINE_REMOVAL_BYTES: usize = 64 << 10;
 
 /// HEART_BEAT (34).
 ///
@@ -115,13 +119,17 @@ pub(crate) fn register(
     };
 
     let mut outcome = Ok(());
+    let mut changed_groups = Vec::new();
     for consumer in consumers_to_register(broker, heartbeat, &mut outcome) {
         if !memory_ledger.admit_consumer(connection_id, user, consumer) {
             outcome = Err(no_room());
-        } else if let Err(error) = register_consumer(broker, consumer, info.clone()) {
+        } else if let Err(error) =
+            register_consumer(broker, consumer, info.clone(), &mut changed_groups)
+        {
             outcome = Err(error);
         }
     }
+    notify_groups(broker, changed_groups);
 
     for producer in &heartbeat.producer_data_set {
         let group = &producer.group_name;
@@ -186,8 +194,8 @@ pub(crate) fn no_room() -> RequestError {
     RequestError::new(response_code::SYSTEM_BUSY, remark)
 }
 
-/// Adds a consumer to its group, and creates the group's retry topic. Notifies the group's members
-/// if they must rebalance.
+/// Adds a consumer to its group, and creates the group's retry topic. Adds the group to
+/// `changed_groups` if its members must rebalance.
 ///
 /// Fails only if the broker's memory limit for clients leaves no room for one of the consumer's
 /// subscriptions. If the group does not exist and cannot be created, the consumer is ignored.
@@ -195,6 +203,7 @@ fn register_consumer(
     broker: &Arc<BrokerState>,
     consumer: &ConsumerData,
     client_info: ClientChannelInfo,
+    changed_groups: &mut Vec<String>,
 ) -> Result<(), RequestError> {
     let config = broker.node.config();
     let Some(group) = broker
@@ -234,8 +243,8 @@ fn register_consumer(
             .offsets
             .clear_active_topics(&consumer.group_name);
     }
-    if registration.needs_rebalance && group.notify_consumer_ids_changed_enable {
-        notify_members(broker, &consumer.group_name);
+    if registration.needs_rebalance {
+        changed_groups.push(consumer.group_name.clone());
     }
     if !registration.has_stored_all_subscriptions {
         return Err(no_room());
@@ -309,32 +318,39 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
     broker.suspended_polls.remove_connection(connection);
     broker.suspended_polls.wake_pops_of_connection(connection);
     broker.node.connection_closed();
-    broker.clients.connections.remove(connection);
-    broker
-        .clients
-        .registration_memory
-        .connection_closed(connection);
-    broker.clients.producers.connection_closed(connection);
-    for group in broker.clients.consumers.connection_closed(connection) {
-        if should_notify_members(broker, &group) {
-            notify_members(broker, &group);
+
+    let clients = &broker.clients;
+    if clients.registration_memory.bytes_of(connection) > INLINE_REMOVAL_BYTES {
+        // Send nothing more to the client while its removal waits for a thread.
+        clients.connections.remove(connection);
+        let state = Arc::clone(broker);
+        let removal = move || remove_client(&state, connection);
+        if broker.pools.table_scans.run(removal) {
+            return;
         }
     }
+    remove_client(broker, connection);
+}
+
+/// Removes a connection or gRPC session from the tables of clients, and notifies the consumer groups
+/// that it leaves.
+pub(crate) fn remove_client(broker: &Arc<BrokerState>, connection: u64) {
+    let clients = &broker.clients;
+    clients.connections.remove(connection);
+    clients.registration_memory.connection_closed(connection);
+    clients.producers.connection_closed(connection);
+    notify_groups(broker, clients.consumers.connection_closed(connection));
 }
 
 /// Removes clients that sent no heartbeat for `channelExpiredTimeout` and closes their connections.
-/// Also removes expired queue locks. Called every 10 s.
+/// Also removes expired queue locks. Called every 10 s, on a thread that may block.
 pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     let now = broker.node.clock.monotonic();
     let timeout = u64::try_from(broker.node.config().channel_expired_timeout).unwrap_or(0);
     let heartbeat_cutoff = now.saturating_sub(Duration::from_millis(timeout));
     let (changed_groups, expired_consumers) = broker.clients.consumers.expire(heartbeat_cutoff);
 
-    for group in changed_groups {
-        if should_notify_members(broker, &group) {
-            notify_members(broker, &group);
-        }
-    }
+    notify_groups(broker, changed_groups);
     for connection_id in expired_consumers
         .into_iter()
         .chain(broker.clients.producers.expire(heartbeat_cutoff))
@@ -346,6 +362,27 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
     // members must not expire locks, because they cannot tell which locks are still in use.
     if broker.node.is_master() || !broker.node.elects_master() {
         broker.clients.locks.remove_expired(now);
+    }
+}
+
+/// Notifies the members of consumer groups whose membership has changed, unless a group's settings
+/// turn that off.
+fn notify_groups(broker: &Arc<BrokerState>, groups: Vec<String>) {
+    let is_few = groups.len() <= MAX_INLINE_NOTIFICATIONS;
+    let state = Arc::clone(broker);
+    let notify = move || {
+        for group in groups {
+            if should_notify_members(&state, &group) {
+                notify_members(&state, &group);
+            }
+        }
+    };
+
+    if is_few {
+        notify();
+    } else {
+        // If the pool is busy, the members notice the change at their next periodic rebalance.
+        let _ = broker.pools.table_scans.run(notify);
     }
 }
 

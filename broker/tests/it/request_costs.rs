@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use ::grpc::message::{Resource, Settings, Subscription, SubscriptionEntry};
 use broker_core::BrokerState;
 use broker_core::client::ClientChannelInfo;
 use harness::{RecordingClient, TestBroker, eventually, free_port};
@@ -239,6 +240,77 @@ async fn no_request_costs_more_on_the_event_loop_when_the_broker_has_more_state(
         let small_costs = meter.measure_all().await;
         meter.add_state(32..1_024);
         let large_costs = meter.measure_all().await;
+        assert_growth_within(&small_costs, &large_costs, 1, TOLERANCE_BYTES);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_grpc_call_costs_more_on_the_event_loop_when_its_session_has_more_topics() {
+    const TOLERANCE_BYTES: usize = 4 << 10;
+
+    Meter::run(async |meter| {
+        let measure_at = async |topic_count: usize| {
+            let mut costs = Costs::new();
+            for _ in 0..ROUNDS {
+                for method in grpc_methods() {
+                    // Some methods end the session, so each gets a new one.
+                    let client = meter.grpc_client().await;
+                    let settings = settings_with_topics(topic_count);
+                    let _telemetry = client.start(settings).await;
+                    let call = call_grpc(&client, method, "T", 1);
+                    meter.measure(&mut costs, method, call).await;
+                }
+            }
+            costs
+        };
+
+        let small_costs = measure_at(130).await;
+        let large_costs = measure_at(520).await;
+        assert_growth_within(&small_costs, &large_costs, 1, TOLERANCE_BYTES);
+    })
+    .await;
+}
+
+/// The settings of a gRPC consumer that subscribes to this many topics.
+fn settings_with_topics(topic_count: usize) -> Settings {
+    let entry = |number| SubscriptionEntry {
+        topic: Some(Resource::named(&format!("topic-{number}"))),
+        expression: None,
+    };
+    Settings {
+        subscription: Some(Subscription {
+            group: Some(Resource::named(GROUP)),
+            subscriptions: (0..topic_count).map(entry).collect(),
+            ..Subscription::default()
+        }),
+        ..Settings::default()
+    }
+}
+
+#[tokio::test]
+async fn closing_costs_no_more_on_the_event_loop_when_the_connection_has_more_groups() {
+    const TOLERANCE_BYTES: usize = 4 << 10;
+
+    Meter::run(async |meter| {
+        let consumers = &meter.broker.clients.consumers;
+        let measure_at = async |group_count: usize| {
+            let mut costs = Costs::new();
+            for _ in 0..ROUNDS {
+                let client = meter.client();
+                let groups = (0..group_count).map(|number| consumer(&format!("G{number}")));
+                assert!(client.send(heartbeat_request(groups)).await.is_success());
+                let closing = async {
+                    client.remoting.shutdown().await;
+                    eventually("the consumer has left", async || consumers.count() == 0).await;
+                };
+                meter.measure(&mut costs, "closing", closing).await;
+            }
+            costs
+        };
+
+        let small_costs = measure_at(150).await;
+        let large_costs = measure_at(450).await;
         assert_growth_within(&small_costs, &large_costs, 1, TOLERANCE_BYTES);
     })
     .await;

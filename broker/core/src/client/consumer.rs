@@ -228,11 +228,14 @@ impl ConsumerManager {
 
     /// All groups by name.
     pub fn all(&self) -> BTreeMap<String, Arc<ConsumerGroup>> {
-        self.groups
+        // Sort the groups only after the lock has been released.
+        let groups: Vec<_> = self
+            .groups
             .read()
             .iter()
             .map(|(name, group)| (name.to_string(), Arc::clone(group)))
-            .collect()
+            .collect();
+        groups.into_iter().collect()
     }
 
     /// Finds the groups in which the client on `connection` is a member twice: once through this

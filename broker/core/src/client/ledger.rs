@@ -203,6 +203,13 @@ impl ClientRegistrationMemoryTracker {
         true
     }
 
+    /// The memory accounted for all registrations of a connection, in bytes.
+    pub fn bytes_of(&self, connection: u64) -> usize {
+        let accounts = self.accounts.lock();
+        let account = accounts.get(&connection);
+        account.map_or(0, |account| account.memory.amount())
+    }
+
     /// Releases the memory accounted for one registration.
     pub fn release(&self, connection: u64, registration: &ConnectionRegistrationItem) {
         if let Some(account) = self.accounts.lock().get_mut(&connection)

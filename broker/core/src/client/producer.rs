@@ -94,19 +94,26 @@ impl ProducerManager {
     /// Removes clients whose last heartbeat was before `oldest`. Returns their connections, which
     /// must be closed.
     pub fn expire(&self, oldest: Duration) -> Vec<u64> {
-        let mut tables = self.tables.write();
         let mut expired_memberships = Vec::new();
-        for (group, members) in &tables.channels_by_group {
+        for (group, members) in &self.tables.read().channels_by_group {
             for info in members.values().filter(|info| info.is_expired(oldest)) {
-                tracing::warn!(group, client = %info.client_id, peer = %info.peer, "removed a producer that sends no heartbeats");
                 expired_memberships.push((group.clone(), info.connection_id));
             }
         }
 
+        // Take the lock for one membership at a time, because heartbeats need it too. A membership
+        // may therefore have been renewed since the search.
         let mut connections = Vec::new();
         for (group, connection) in expired_memberships {
-            tables.remove_member(&group, connection);
-            connections.push(connection);
+            let mut tables = self.tables.write();
+            let members = tables.channels_by_group.get(&group);
+            if let Some(info) = members.and_then(|members| members.get(&connection))
+                && info.is_expired(oldest)
+            {
+                tracing::warn!(group, client = %info.client_id, peer = %info.peer, "removed a producer that sends no heartbeats");
+                tables.remove_member(&group, connection);
+                connections.push(connection);
+            }
         }
         connections
     }

@@ -33,6 +33,8 @@ const MAX_LOCKS_PER_GROUP: usize = 65_536;
 const MAX_NAME_BYTES: usize = 2048;
 /// The estimated overhead of a lock, excluding its names.
 const LOCK_BYTES: usize = 192;
+/// The number of expired locks that are deleted while the table's mutex is held once.
+const EXPIRY_SLICE_LOCKS: usize = 4_096;
 
 #[derive(Debug)]
 pub struct RebalanceLockManager {
@@ -253,12 +255,21 @@ impl RebalanceLockManager {
 
     /// Deletes expired locks, so that old groups use no memory.
     pub fn remove_expired(&self, now: Duration) {
+        while self.remove_expired_slice(now) == EXPIRY_SLICE_LOCKS {}
+    }
+
+    /// Deletes up to [`EXPIRY_SLICE_LOCKS`] expired locks, and returns their number.
+    fn remove_expired_slice(&self, now: Duration) -> usize {
+        let mut removed_count = 0;
         self.locks_by_group.lock().retain(|group, locks| {
-            for (queue, _) in locks.extract_if(|_, lock| lock.is_expired(now)) {
+            let expired_locks = locks.extract_if(|_, lock| lock.is_expired(now));
+            for (queue, _) in expired_locks.take(EXPIRY_SLICE_LOCKS - removed_count) {
                 self.note_change(group, &queue);
+                removed_count += 1;
             }
             !locks.is_empty()
         });
+        removed_count
     }
 
     /// Returns the grant count to pass to [`Self::confirm_grants`], or `None` if all grants are
@@ -496,6 +507,19 @@ mod tests {
         assert!(locks.is_locked("G", ms(100_000)));
         locks.remove_expired(ms(110_001));
         assert!(!locks.is_locked("G", ms(0)));
+    }
+
+    #[test]
+    fn many_expired_locks_are_removed_in_slices() {
+        let locks = RebalanceLockManager::default();
+        let queues: Vec<_> = (0..).take(EXPIRY_SLICE_LOCKS - 1).map(queue).collect();
+        for group in ["G", "H", "I"] {
+            locks.try_lock_batch(None, group, &queues, "c", ms(0));
+        }
+
+        assert_eq!(locks.remove_expired_slice(ms(100_000)), EXPIRY_SLICE_LOCKS);
+        locks.remove_expired(ms(100_000));
+        assert_eq!(locks.memory().used(), 0);
     }
 
     #[test]
