@@ -65,6 +65,9 @@ const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
 /// How rarely a pop reads the retry topics first: once in this many pops. All other pops read the
 /// retry topics last (upstream `popFromRetryProbability` 20).
 const RETRIES_FIRST_ONE_IN: u16 = 5;
+/// The number of queues that a request examines before it lets other tasks run. A topic and each of
+/// its retry topics can have 65,536 queues.
+const QUEUES_PER_SLICE: usize = 128;
 /// A message that could not be sent to its consumer can be redelivered after this time.
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
@@ -156,6 +159,8 @@ pub(crate) enum PopAttemptOutcome {
     /// No message was popped, but another attempt may find one: some messages were not examined
     /// yet, or the state has changed during this attempt.
     TryAgain,
+    /// No message was found in one slice of the queues. The pass must be continued.
+    MoreQueues(QueuePass),
     /// This queue must be read from disk.
     NeedsDisk(PopQueueId),
     /// The attempt has reached a cold queue, which must be loaded first.
@@ -164,6 +169,16 @@ pub(crate) enum PopAttemptOutcome {
     /// in bytes.
     NeedsMemory(usize),
     Refused(RequestError),
+}
+
+/// The progress of a pass over the queues, which is made in slices of [`QUEUES_PER_SLICE`] queues.
+#[derive(Debug)]
+pub(crate) struct QueuePass {
+    order: PopReadOrder,
+    /// The number of queues that the earlier slices have visited, in all topics together.
+    visited_count: usize,
+    /// Whether one of those queues has messages that were not examined.
+    has_unscanned_messages: bool,
 }
 
 /// Why a pop ends without messages.
@@ -206,6 +221,7 @@ pub(crate) async fn pop(
     let mut quota_slots = None;
     let mut has_wait_expired = false;
     let mut has_loaded_queues = false;
+    let mut unfinished_pass = None;
 
     loop {
         if !broker.node.is_master() {
@@ -222,7 +238,13 @@ pub(crate) async fn pop(
         // Try the messages in memory first, and read from disk only if a queue requires that.
         let outcome = {
             let mut memory = granted_memory.take();
-            match attempt_in_memory(broker, request, &mut memory, has_loaded_queues) {
+            let pass = unfinished_pass.take();
+            match attempt_in_memory(broker, request, pass, &mut memory, has_loaded_queues) {
+                // A later slice may need the memory for which this pop has waited.
+                outcome @ PopAttemptOutcome::MoreQueues(_) => {
+                    granted_memory = memory;
+                    outcome
+                }
                 PopAttemptOutcome::NeedsDisk(queue) => {
                     attempt_on_blocking_thread(broker, request, queue, memory).await
                 }
@@ -237,6 +259,12 @@ pub(crate) async fn pop(
                 return Err(EmptyPopReason::NoMessages);
             }
             PopAttemptOutcome::NoMessages => {}
+            // Finish the pass even after the deadline, or the last queues might never be read.
+            PopAttemptOutcome::MoreQueues(pass) => {
+                unfinished_pass = Some(pass);
+                tokio::task::yield_now().await;
+                continue;
+            }
             PopAttemptOutcome::NeedsQueues => {
                 let loading = Box::pin(load_source_queues(broker, request));
                 tokio::time::timeout_at(search_deadline, loading)
@@ -389,10 +417,11 @@ pub(crate) fn attempt(
         return PopAttemptOutcome::TryAgain;
     }
     let has_loaded_queues = false;
-    attempt_in_memory(broker, request, &mut None, has_loaded_queues)
+    attempt_in_memory(broker, request, None, &mut None, has_loaded_queues)
 }
 
-/// Makes one pass over the queues, and pops the messages that are in memory.
+/// Visits one slice of the queues, and pops the messages that are in memory. Continues
+/// `unfinished_pass` if it is set, and otherwise begins a new pass over the queues.
 ///
 /// `memory` holds the memory that has been reserved for the response so far. If messages are
 /// popped, the reservation moves from `memory` into the result.
@@ -402,6 +431,7 @@ pub(crate) fn attempt(
 fn attempt_in_memory(
     broker: &Arc<BrokerState>,
     request: &ValidatedPopRequest,
+    unfinished_pass: Option<QueuePass>,
     memory: &mut Option<MemoryReservation>,
     has_loaded_queues: bool,
 ) -> PopAttemptOutcome {
@@ -445,7 +475,16 @@ fn attempt_in_memory(
     lease_queues.charge_to(request.user.as_ref());
     let mut builder = PopResultBuilder::new(broker, request, memory);
 
-    let order = PopReadOrder::choose_randomly(broker, request);
+    let pass = unfinished_pass.unwrap_or_else(|| QueuePass {
+        order: PopReadOrder::choose_randomly(broker, request),
+        visited_count: 0,
+        has_unscanned_messages: false,
+    });
+    builder.has_unscanned_messages = pass.has_unscanned_messages;
+    let order = pass.order;
+    let mut queues_to_skip = pass.visited_count;
+    let mut queues_left_in_slice = QUEUES_PER_SLICE;
+
     'sources: for (topic_kind, topic) in source_topics(broker, request, order.retries_first) {
         // If the request names a queue, visit only that queue of the requested topic. The retry
         // topics are always visited in full.
@@ -455,10 +494,28 @@ fn attempt_in_memory(
             _ => (order.random_first_id, queue_count),
         };
 
-        for index in 0..queues_to_visit {
+        let indexes = 0..queues_to_visit;
+        let skipped_count = queues_to_skip.min(indexes.len());
+        queues_to_skip -= skipped_count;
+
+        for index in indexes.skip(skipped_count) {
             if builder.is_full() {
                 break 'sources;
             }
+
+            // At the end of the slice, deliver what it has provided, or else continue later.
+            if queues_left_in_slice == 0 {
+                if builder.batches.is_empty() {
+                    return PopAttemptOutcome::MoreQueues(QueuePass {
+                        order,
+                        visited_count: pass.visited_count + QUEUES_PER_SLICE,
+                        has_unscanned_messages: builder.has_unscanned_messages,
+                    });
+                }
+                builder.has_unscanned_messages = true;
+                break 'sources;
+            }
+            queues_left_in_slice -= 1;
 
             let id = if order.is_by_priority {
                 queue_id_with_priority_rank(broker, index, queue_count)
@@ -520,6 +577,7 @@ fn reads_by_priority(broker: &BrokerState, request: &ValidatedPopRequest, random
 }
 
 /// The order in which one pop attempt visits the topics and their queues.
+#[derive(Clone, Copy, Debug)]
 struct PopReadOrder {
     /// A random number that selects the first queue to visit, modulo the number of queues. The
     /// other queues follow in round-robin order. Not used if the queues are visited by priority.
@@ -1282,29 +1340,45 @@ fn append_leases(
 
 /// Whether a pop would find a message now. An ordered queue is skipped while another consumer holds
 /// messages from it.
-fn has_message(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> bool {
+async fn has_message(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) -> bool {
+    for (topic_kind, topic) in source_topics(broker, request, false) {
+        let ids = match request.queue_id {
+            Some(id) if topic_kind == PopSourceTopicKind::Topic => id..id + 1,
+            _ => 0..topic.config.read_queue_nums,
+        };
+        for first_id in ids.clone().step_by(QUEUES_PER_SLICE) {
+            if first_id != ids.start {
+                tokio::task::yield_now().await;
+            }
+            let slice = (first_id..ids.end).take(QUEUES_PER_SLICE);
+            let queue_ids = slice.map(|id| PopQueueId { topic_kind, id });
+            if any_queue_has_message(broker, request, &topic, queue_ids) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Whether a pop would find a message in one of these queues of `topic`.
+fn any_queue_has_message(
+    broker: &BrokerState,
+    request: &ValidatedPopRequest,
+    topic: &Topic,
+    mut queue_ids: impl Iterator<Item = PopQueueId>,
+) -> bool {
     let topic_leases = broker.pop_leases.find(&request.group, request.topic.name());
     let lease_queues = topic_leases
         .as_ref()
         .and_then(|topic_leases| topic_leases.lock());
     let now = broker.node.clock.now_ms();
 
-    for (topic_kind, topic) in source_topics(broker, request, false) {
-        let ids = match request.queue_id {
-            Some(id) if topic_kind == PopSourceTopicKind::Topic => id..id + 1,
-            _ => 0..topic.config.read_queue_nums,
-        };
-        for id in ids {
-            let queue_id = PopQueueId { topic_kind, id };
-            let leases = lease_queues
-                .as_ref()
-                .and_then(|locked| locked.queues.get(&queue_id));
-            if queue_has_message(broker, request, &topic, queue_id, leases, now) {
-                return true;
-            }
-        }
-    }
-    false
+    queue_ids.any(|queue_id| {
+        let leases = lease_queues
+            .as_ref()
+            .and_then(|locked| locked.queues.get(&queue_id));
+        queue_has_message(broker, request, topic, queue_id, leases, now)
+    })
 }
 
 /// Whether a pop would find a message in one queue of `topic`. `leases` are the group's leases in
@@ -1407,7 +1481,7 @@ pub(crate) async fn wait_for_message(
         let Some(waiter) = register_waiter(broker, request) else {
             return MessageWaitOutcome::TooManyWaiting;
         };
-        if has_message(broker, request) {
+        if has_message(broker, request).await {
             return MessageWaitOutcome::Available;
         }
 
@@ -1416,7 +1490,7 @@ pub(crate) async fn wait_for_message(
             return MessageWaitOutcome::TooManyWaiting;
         };
         if !waiter.woken_before(deadline).await {
-            return if has_message(broker, request) {
+            return if has_message(broker, request).await {
                 MessageWaitOutcome::Available
             } else {
                 MessageWaitOutcome::TimedOut

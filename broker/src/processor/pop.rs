@@ -131,6 +131,7 @@ pub(super) fn pop(
         }
         PopAttemptOutcome::NoMessages
         | PopAttemptOutcome::TryAgain
+        | PopAttemptOutcome::MoreQueues(_)
         | PopAttemptOutcome::NeedsQueues
         | PopAttemptOutcome::NeedsDisk(_)
         | PopAttemptOutcome::NeedsMemory(_) => {

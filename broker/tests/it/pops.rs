@@ -1283,3 +1283,42 @@ async fn groups_whose_retry_topics_would_have_one_name_get_only_their_own_retrie
 
     rig.stop().await;
 }
+
+#[tokio::test]
+async fn a_topic_with_many_queues_is_searched_in_slices_that_miss_no_queue() {
+    const QUEUES: i32 = 300;
+    let rig = TestBroker::start().await;
+    rig.admin.create_topic("T", QUEUES).await;
+    rig.admin.create_group("G").await;
+
+    // A pop stores the group's first offset in each queue that it visits.
+    assert!(pop(&rig.admin, "G", "32", "0").await.is_empty());
+    let offsets = &rig.broker.state.metadata.offsets;
+    assert!((0..QUEUES).all(|id| offsets.query("G", "T", id).is_some()));
+
+    let has_message = async || {
+        let fields = [
+            ("consumerGroup", "G"),
+            ("topic", "T"),
+            ("queueId", "-1"),
+            ("pollTime", "0"),
+            ("bornTime", "0"),
+        ];
+        let response = rig.admin.ok(code::NOTIFICATION, &fields).await;
+        response.ext("hasMsg") == Some("true")
+    };
+    assert!(!has_message().await);
+    for queue_id in [0, 127, 128, QUEUES - 1] {
+        rig.admin.produce("T", queue_id, "single", "").await;
+        assert!(has_message().await, "{queue_id}");
+        assert_eq!(pop(&rig.admin, "G", "32", "0").await.len(), 1, "{queue_id}");
+    }
+
+    // No slice reaches all three of these queues, so one pop does not return all their messages.
+    for queue_id in [0, 100, 200] {
+        rig.admin.produce("T", queue_id, "spread", "").await;
+    }
+    let popped_count = pop(&rig.admin, "G", "32", "0").await.len();
+    assert!((1..3).contains(&popped_count), "{popped_count}");
+    rig.stop().await;
+}
