@@ -64,6 +64,10 @@ const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
 const RESPONSE_MEMORY_SHARES: usize = 8;
 /// The upper limit of that share, for brokers with a large memory budget.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
+/// Once this many shares of the memory for responses are in use, only producers that have read
+/// their earlier checks are asked. Checks for gRPC producers may fill only half of that memory, so a
+/// few producers that read nothing would otherwise leave no room for the others.
+const SHARES_FOR_SLOW_PRODUCERS: usize = 2;
 
 /// How long to wait until copies of half messages are on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -862,8 +866,13 @@ impl TransactionCheckService {
                     )
                 });
 
-        let memory_share = self.state.node.memory.responses.limit() / RESPONSE_MEMORY_SHARES;
-        let max_unsent_bytes = memory_share.clamp(1, MAX_UNSENT_BYTES);
+        let pool = &self.state.node.memory.responses;
+        let memory_share = pool.limit() / RESPONSE_MEMORY_SHARES;
+        let max_unsent_bytes = if pool.used() < SHARES_FOR_SLOW_PRODUCERS * memory_share {
+            memory_share.min(MAX_UNSENT_BYTES)
+        } else {
+            memory::SMALL_BYTES
+        };
         let message_bytes = half.record.body.len() + half.record.properties.len();
 
         // Take the first connected producer that has room for the check request.

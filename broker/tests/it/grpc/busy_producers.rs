@@ -94,3 +94,51 @@ async fn a_round_reads_one_half_message_of_a_busy_group_and_counts_no_check() {
     assert!(command.recover_orphaned_transaction_command.is_some());
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn producers_that_read_no_checks_leave_memory_for_the_checks_of_others() {
+    let port = free_port();
+    let rig = TestBroker::start_with(|config| {
+        config.grpc_server_port = port;
+        config.memory_budget_bytes = 16 << 20;
+        config.max_message_size = BODY_BYTES as i32;
+        config.mapped_file_size_commit_log = 16 << 20;
+        config.transaction_check_interval = 20;
+        config.transaction_time_out = 0;
+        config.transaction_check_max = i32::MAX;
+    })
+    .await;
+    let state = &rig.broker.state;
+    rig.admin.create_topic("T", 1).await;
+
+    let frozen_groups = ["A", "B", "C", "D", "E", "F"];
+    let mut frozen_streams = Vec::new();
+    for group in frozen_groups {
+        let client = GrpcTestClient::connect(port, group).await;
+        frozen_streams.push((client.start(producer(group)).await, client));
+        begin_transaction(&rig, group, BODY_BYTES).await;
+    }
+
+    // Each round copies the transaction of an absent producer, and each transaction that it checks.
+    // So the frozen producers have all become busy once rounds append only small messages.
+    begin_transaction(&rig, "absent", 1).await;
+    let half_queue_end = || state.store.max_offset(TRANS_HALF_TOPIC, 0);
+    eventually("the frozen producers are busy", async || {
+        let first_offset = half_queue_end();
+        let first_position = state.store.appended_offset();
+        eventually("more rounds", async || {
+            half_queue_end() > first_offset + ROUNDS
+        })
+        .await;
+        state.store.appended_offset() - first_position < BODY_BYTES as u64
+    })
+    .await;
+
+    let client = GrpcTestClient::connect(port, "reader").await;
+    let (_reports, mut commands, _) = client.start(producer("X")).await;
+    begin_transaction(&rig, "X", BODY_BYTES).await;
+    let command = tokio::time::timeout(harness::TIMEOUT, commands.message()).await;
+    let command = command.expect("no check has arrived").unwrap().unwrap();
+    assert!(command.recover_orphaned_transaction_command.is_some());
+    rig.stop().await;
+}
