@@ -12,6 +12,7 @@ use remoting::{IgnoredNamespaceLog, SignInThrottle};
 use crate::append::group_commit::GroupCommit;
 use crate::connection_shares::ConnectionShares;
 use crate::forward::GroupLinkPool;
+use crate::pop::waiting_send_backs::WaitingSendBacks;
 use crate::replication::dledger::service::DLedgerHandle;
 use crate::replication::ha;
 use crate::watchdog::EventLoopStall;
@@ -26,6 +27,7 @@ pub(crate) struct BrokerContext {
     /// Slows down failed sign-ins. It is shared by all ports and both protocols.
     pub(crate) sign_in_throttle: Arc<SignInThrottle>,
     pub(crate) ignored_namespaces: Arc<IgnoredNamespaceLog>,
+    pub(crate) waiting_send_backs: WaitingSendBacks,
     pub(crate) group_links: Arc<GroupLinkPool>,
     pub(crate) connection_shares: Arc<ConnectionShares>,
     /// The memory of users' requests that wait for a thread or run on a task of their own.
@@ -46,6 +48,7 @@ impl BrokerContext {
             group_commit: GroupCommit::new(state),
             sign_in_throttle: Arc::default(),
             ignored_namespaces: Arc::default(),
+            waiting_send_backs: WaitingSendBacks::default(),
             group_links: GroupLinkPool::new(state),
             connection_shares: Arc::new(ConnectionShares::new(state)),
             waiting_request_bytes: SharedLimit::new(waiting_bytes),

@@ -16,6 +16,7 @@ pub(crate) mod retries;
 pub(crate) mod revive;
 pub(crate) mod send_back;
 mod single_queue;
+pub(crate) mod waiting_send_backs;
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -71,6 +71,7 @@ use crate::connection_shares::ConnectionClaim;
 use crate::context::BrokerContext;
 use crate::forward::{ClientForwarder, FLAG_FORWARDED, check_target};
 use crate::pop::send_back::{has_retry_quota, wait_for_retry_quota};
+use crate::pop::waiting_send_backs::{SendBackKey, WaitingSendBack};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
@@ -679,6 +680,8 @@ fn serve_blocking(
     let client_connection = Arc::clone(connection);
     let memory = broker.node.memory.clone();
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
+    let send_back_key =
+        waits_for_quota.then(|| SendBackKey::new(connection.id(), principal.user_name(), &command));
     let job = move || {
         let _reservation = reservation;
         let response = within_budget(&memory, route, serve(&command));
@@ -688,7 +691,7 @@ fn serve_blocking(
         }
     };
 
-    if !waits_for_quota {
+    let Some(send_back_key) = send_back_key else {
         let pool = if route.is_table_scan {
             &broker.pools.table_scans
         } else {
@@ -698,15 +701,47 @@ fn serve_blocking(
             busy().write(request, out);
         }
         return;
+    };
+
+    let refused_connection = Arc::clone(connection);
+    let reply_key = request.reply_key();
+    let refuse = move || {
+        let refusal = reply_to(&reply_key, Err(busy()));
+        if refusal_policy.sends(&refusal) {
+            refused_connection.send(&refusal);
+        }
+    };
+    let send_back = WaitingSendBack {
+        serve: Box::new(job),
+        refuse: Box::new(refuse),
+    };
+    serve_within_retry_quota(context, connection, principal, send_back_key, send_back);
+}
+
+/// Serves a send-back once its user's quota allows that. If the request repeats a send-back that is
+/// still waiting, it takes the place of that one.
+fn serve_within_retry_quota(
+    context: &BrokerContext,
+    connection: &Arc<Connection>,
+    principal: &Principal,
+    key: SendBackKey,
+    send_back: WaitingSendBack,
+) {
+    if let Some(replaced) = context.waiting_send_backs.insert(key.clone(), send_back) {
+        return (replaced.refuse)();
     }
 
-    let broker = Arc::clone(broker);
+    let waiting_send_backs = context.waiting_send_backs.clone();
+    let broker = Arc::clone(&context.state);
     let connection = Arc::clone(connection);
     let principal = principal.clone();
-    let reply_key = request.reply_key();
     runtime::task::spawn(async move {
-        // A consumer whose connection has closed keeps the message, so no copy is needed.
         let turn = wait_for_retry_quota(&broker, &principal, || connection.is_open()).await;
+        let Some(WaitingSendBack { serve, refuse }) = waiting_send_backs.take(&key) else {
+            return;
+        };
+
+        // A consumer whose connection has closed keeps the message, so no copy is needed.
         if !connection.is_open() {
             return;
         }
@@ -714,13 +749,10 @@ fn serve_blocking(
         let pool = &broker.pools.admin_requests;
         let is_accepted = pool.run_for(principal.user_name(), move || {
             let _turn = turn;
-            job();
+            serve();
         });
         if !is_accepted {
-            let refusal = reply_to(&reply_key, Err(busy()));
-            if refusal_policy.sends(&refusal) {
-                connection.send(&refusal);
-            }
+            refuse();
         }
     });
 }

@@ -62,8 +62,9 @@ async fn concurrent_send_backs_wait_before_they_are_stored_and_delay_no_other_re
     let (rig, position) = with_message().await;
     let noisy = rig.remoting("noisy");
     let connection = noisy.client.connection(&noisy.address).await.unwrap();
-    let invoke = |_| connection.invoke(send_back(&position, "-1"), DELAY / 2);
-    let responses = join_all((0..SEND_BACKS).map(invoke)).await;
+    // The delay levels differ, so that no request repeats another.
+    let invoke = |level| connection.invoke(send_back(&position, &format!("-{level}")), DELAY / 2);
+    let responses = join_all((1..=SEND_BACKS).map(invoke)).await;
     let answered = responses.iter().flatten().count();
     assert!((1..=4).contains(&answered), "{answered}");
     assert_eq!(rig.stored("%DLQ%g"), answered as i64);
@@ -76,6 +77,25 @@ async fn concurrent_send_backs_wait_before_they_are_stored_and_delay_no_other_re
     noisy.client.disconnect(&noisy.address);
     tokio::time::sleep(5 * DELAY).await;
     assert_eq!(rig.stored("%DLQ%g"), answered as i64 + 1);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_repeated_send_back_replaces_the_waiting_one() {
+    let (rig, position) = with_message().await;
+    let noisy = rig.remoting("noisy");
+    assert_eq!(noisy.call(send_back(&position, "-1")).await.code, SUCCESS);
+
+    // The consumer times out three times before it gets a response.
+    let connection = noisy.client.connection(&noisy.address).await.unwrap();
+    let invoke = |timeout| connection.invoke(send_back(&position, "-1"), timeout);
+    for _ in 0..3 {
+        assert!(invoke(DELAY / 4).await.is_err());
+    }
+    assert_eq!(invoke(DELAY).await.unwrap().code, SUCCESS);
+
+    tokio::time::sleep(5 * DELAY).await;
+    assert_eq!(rig.stored("%DLQ%g"), 2);
     rig.broker.shutdown().await;
 }
 
