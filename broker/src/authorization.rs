@@ -28,6 +28,7 @@ use broker_core::metadata::topic::{
 use broker_core::quota::QuotaLimiter;
 use broker_core::state::BrokerMetadata;
 use bytes::Bytes;
+use memory::MemoryBudget;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::message::{MessageRecordView, property};
 use protocol::{RemotingCommand, lite, request_code, response_code};
@@ -350,6 +351,7 @@ impl Authorizer {
             protocol,
             user: user.map(Arc::from),
             is_administrator: OnceLock::new(),
+            memory: OnceLock::new(),
             last_permitted: Mutex::default(),
             quota: self.quota_of(user),
             quota_generation: AtomicU64::new(0),
@@ -460,6 +462,8 @@ struct AuthenticatedIdentity {
     user: Option<Arc<str>>,
     /// Caches the result of [`Principal::is_administrator`].
     is_administrator: OnceLock<bool>,
+    /// Caches the result of [`Principal::user_memory`].
+    memory: OnceLock<Option<Arc<MemoryBudget>>>,
     /// Caches the last permission that was granted. While a producer keeps sending to one topic,
     /// this avoids searching the user's policies for each send.
     last_permitted: Mutex<Option<CachedPermission>>,
@@ -542,6 +546,28 @@ impl Principal {
     /// Like [`Self::user`], for callers that keep the name.
     pub(crate) fn user_name(&self) -> Option<&Arc<str>> {
         self.identity.as_ref()?.user.as_ref()
+    }
+
+    /// The user's share of the broker's memory budget. `None` for an administrator, and if there is
+    /// no user.
+    #[inline]
+    pub(crate) fn user_memory(&self, broker: &BrokerState) -> Option<&Arc<MemoryBudget>> {
+        let find_share = || {
+            let user = self.user_name().filter(|_| !self.is_administrator())?;
+            Some(broker.node.memory.for_user(user))
+        };
+        self.identity
+            .as_ref()?
+            .memory
+            .get_or_init(find_share)
+            .as_ref()
+    }
+
+    /// The budget to which this principal's requests are charged: the user's share if there is one,
+    /// and otherwise the whole budget.
+    #[inline]
+    pub(crate) fn memory<'a>(&'a self, broker: &'a BrokerState) -> &'a MemoryBudget {
+        broker.node.memory_or_whole(self.user_memory(broker))
     }
 
     /// Whether this is a super user, such as a broker, or an administrator of `plain_acl.yml`.

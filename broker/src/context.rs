@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 
 use broker_core::BrokerState;
 use broker_core::node::BrokerLifecyclePhase;
-use broker_core::shared_limit::SharedLimit;
 use remoting::http::HealthProbeFailure;
 use remoting::{IgnoredNamespaceLog, SignInThrottle};
 
@@ -28,18 +27,10 @@ pub(crate) struct BrokerContext {
     pub(crate) ignored_namespaces: Arc<IgnoredNamespaceLog>,
     pub(crate) group_links: Arc<GroupLinkPool>,
     pub(crate) connection_shares: Arc<ConnectionShares>,
-    /// The memory of users' requests that wait for a thread or run on a task of their own.
-    pub(crate) waiting_request_bytes: SharedLimit,
-    /// The memory of the decoded bodies of users' waiting requests.
-    pub(crate) waiting_decoded_bytes: SharedLimit,
 }
 
 impl BrokerContext {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Arc<Self> {
-        // Waiting requests of ordinary users may fill half of each of these two pools.
-        let memory = &state.node.memory;
-        let waiting_bytes = memory.requests.limit() / 2 + memory.request_overflow.limit() / 2;
-
         Arc::new(Self {
             state: Arc::clone(state),
             dledger: OnceLock::new(),
@@ -48,8 +39,6 @@ impl BrokerContext {
             ignored_namespaces: Arc::default(),
             group_links: GroupLinkPool::new(state),
             connection_shares: Arc::new(ConnectionShares::new(state)),
-            waiting_request_bytes: SharedLimit::new(waiting_bytes),
-            waiting_decoded_bytes: SharedLimit::new(memory.decoded_requests.limit()),
         })
     }
 

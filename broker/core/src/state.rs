@@ -262,9 +262,6 @@ pub struct ClientManagers {
     pub forwarding: RequestForwardingState,
 }
 
-/// Size of [`SlowRequestResourcePools::throttled_oneway_sends`].
-const THROTTLED_ONEWAY_BYTES: usize = 4 << 20;
-
 /// Threads and memory for requests that are not served on their connection's task.
 pub struct SlowRequestResourcePools {
     /// The threads that read messages from disk for pulls.
@@ -280,13 +277,11 @@ pub struct SlowRequestResourcePools {
     pub table_scans: BlockingPool,
     /// One permit for each pull that waits for memory.
     pub waiting_pull_permits: SharedLimit,
-    /// Memory for oneway sends that wait for a quota. Such sends may wait for hours, so they have
-    /// their own memory pool.
-    pub throttled_oneway_sends: memory::MemoryPool,
     /// The record buffers of the large responses that are being sent. Responses with the same
-    /// records share a buffer. The key has two parts: the memory address of the queue that holds
-    /// the records, and the queue offset after the last record.
-    pub shared_response_buffers: SendBufferInterner<(usize, i64)>,
+    /// records share a buffer. The key has three parts: the id of the memory pool that the buffer
+    /// is charged to, the memory address of the queue that holds the records, and the queue offset
+    /// after the last record.
+    pub shared_response_buffers: SendBufferInterner<(usize, usize, i64)>,
 }
 
 impl SlowRequestResourcePools {
@@ -298,7 +293,6 @@ impl SlowRequestResourcePools {
             queue_loads: BlockingPool::new(QUEUE_LOADERS),
             table_scans: BlockingPool::new(TABLE_SCANNERS),
             waiting_pull_permits: SharedLimit::new(MAX_PULLS_WAITING_FOR_MEMORY),
-            throttled_oneway_sends: memory::MemoryPool::new(THROTTLED_ONEWAY_BYTES),
             shared_response_buffers: SendBufferInterner::default(),
         }
     }

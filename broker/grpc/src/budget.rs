@@ -45,7 +45,9 @@ const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The memory accounting that all calls of one connection share.
 pub(crate) struct ConnectionBudget {
-    memory: MemoryBudget,
+    whole_memory: MemoryBudget,
+    /// The share of the first user who has made a call on the connection, if that user has one.
+    pub(crate) user_memory: OnceLock<Arc<MemoryBudget>>,
     /// Size limit for one request message.
     pub(crate) max_request_bytes: usize,
     waiting_call_permits: Semaphore,
@@ -62,7 +64,8 @@ type SentBytesCounter = AtomicUsize;
 impl ConnectionBudget {
     pub(crate) fn new(memory: MemoryBudget, max_request_bytes: usize) -> Self {
         Self {
-            memory,
+            whole_memory: memory,
+            user_memory: OnceLock::new(),
             max_request_bytes,
             waiting_call_permits: Semaphore::new(MAX_WAITING_CALLS as usize),
             monitored_responses: Mutex::default(),
@@ -71,10 +74,17 @@ impl ConnectionBudget {
         }
     }
 
+    /// The budget to which the connection's calls are charged.
+    fn memory(&self) -> &MemoryBudget {
+        self.user_memory
+            .get()
+            .map_or(&self.whole_memory, Arc::as_ref)
+    }
+
     /// Waits for memory for a request message. Returns `None` if the call cannot wait, because too
     /// many calls are already waiting, on this connection or in the whole process.
     pub(crate) async fn reserve_request(&self, bytes: usize) -> Option<MemoryReservation> {
-        let requests = &self.memory.requests;
+        let requests = &self.memory().requests;
         if let Some(memory) = requests.try_reserve(bytes) {
             return Some(memory);
         }
@@ -83,7 +93,7 @@ impl ConnectionBudget {
         // While the call waits, HTTP/2 buffers up to one window of the client's data, so reserve
         // memory for that window too.
         let _window = self
-            .memory
+            .memory()
             .pre_admission_requests
             .try_reserve(CALL_WINDOW as usize)?;
         Some(requests.reserve(bytes).await)
@@ -92,12 +102,12 @@ impl ConnectionBudget {
     /// Waits for memory for the decoded form of a request. Returns `None` if too many calls of this
     /// connection are already waiting.
     pub(crate) async fn reserve_decoded(&self, bytes: usize) -> Option<DecodeReservation> {
-        if let Some(memory) = self.memory.try_reserve_decoded(bytes) {
+        if let Some(memory) = self.memory().try_reserve_decoded(bytes) {
             return Some(memory);
         }
 
         let _permit = self.waiting_call_permits.try_acquire().ok()?;
-        Some(self.memory.decoded_requests.reserve(bytes).await.into())
+        Some(self.memory().decoded_requests.reserve(bytes).await.into())
     }
 
     /// Wraps a response body. If `may_be_long` is set, the body's chunks are counted in the memory
@@ -115,7 +125,7 @@ impl ConnectionBudget {
             self.has_monitored_responses.store(true, Relaxed);
 
             ResponseTracker {
-                pool: self.memory.responses.clone(),
+                pool: self.memory().responses.clone(),
                 sent_bytes,
                 chunk_remainder: Bytes::new(),
                 backpressure_sleep: None,
@@ -165,8 +175,8 @@ impl ConnectionBudget {
                 .store(!responses.is_empty(), Relaxed);
 
             // A stalled peer is tolerated as long as the pool has memory left for other responses.
-            if is_stalled && self.memory.responses.is_exhausted() {
-                self.memory.responses.count_eviction();
+            if is_stalled && self.memory().responses.is_exhausted() {
+                self.memory().responses.count_eviction();
                 return Poll::Ready(());
             }
         }
@@ -312,7 +322,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_reader_keeps_its_connection_and_one_that_stalls_does_not() {
         let connection = connection();
-        let pool = &connection.memory.responses;
+        let pool = &connection.memory().responses;
         let mut slow = response(&connection);
         let mut bytes = 0;
         while !slow.is_end_stream() {
@@ -342,7 +352,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn nothing_is_encoded_while_the_pool_is_overdrawn() {
         let connection = connection();
-        let others = connection.memory.responses.charge(64 * MIB);
+        let others = connection.memory().responses.charge(64 * MIB);
         let mut body = response(&connection);
         assert!(body.frame().now_or_never().is_none());
         drop(others);
@@ -352,7 +362,7 @@ mod tests {
     #[test]
     fn waiting_calls_are_limited_by_the_memory_for_their_windows() {
         let connection = connection();
-        let others = connection.memory.requests.charge(3 * MIB);
+        let others = connection.memory().requests.charge(3 * MIB);
         let mut waiting = Vec::new();
         for _ in 0..MIB / CALL_WINDOW as usize {
             let mut call = Box::pin(connection.reserve_request(MIB));

@@ -331,6 +331,11 @@ async fn handle_call<S: MessagingService>(
     {
         budget.protection.get_or_init(|| protection);
     }
+    if budget.user_memory.get().is_none()
+        && let Some(memory) = service.user_memory(&caller)
+    {
+        budget.user_memory.get_or_init(|| memory);
+    }
 
     /// Dispatches on the gRPC method. Each argument pairs the name of a method that has a single
     /// response with the function of `service` that serves the method.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
+use memory::MemoryBudget;
 
 use crate::budget::GrpcConnectionProtection;
 use crate::message::*;
@@ -180,6 +181,9 @@ pub trait MessagingService: Send + Sync + 'static {
     /// Decides whether the caller's connection is protected from being closed to make room for a
     /// new connection. The server asks at each call until the result is `Some`.
     fn protect_connection(&self, from: &Self::Caller) -> Option<GrpcConnectionProtection>;
+    /// Returns the caller's share of the memory budget, to which the connection is then charged.
+    /// The server asks at each call until the result is `Some`.
+    fn user_memory(&self, from: &Self::Caller) -> Option<Arc<MemoryBudget>>;
     fn query_route(&self, from: Self::Caller, request: QueryRouteRequest) -> impl Future<Output = QueryRouteResponse> + Send;
     fn query_assignment(&self, from: Self::Caller, request: QueryAssignmentRequest) -> impl Future<Output = QueryAssignmentResponse> + Send;
     fn heartbeat(&self, from: Self::Caller, request: HeartbeatRequest) -> impl Future<Output = HeartbeatResponse> + Send;

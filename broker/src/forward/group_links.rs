@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use memory::MemoryBudget;
 use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -58,13 +59,19 @@ pub(crate) struct GroupLinks {
     /// The pool that limits dedicated links. It is set only if these links belong to a single
     /// client.
     pool: Option<Arc<GroupLinkPool>>,
+    /// The share of the memory budget that the client's user has, if any.
+    user_memory: Option<Arc<MemoryBudget>>,
 }
 
 impl GroupLinks {
-    pub(crate) fn for_client(pool: &Arc<GroupLinkPool>) -> Self {
+    pub(crate) fn for_client(
+        pool: &Arc<GroupLinkPool>,
+        user_memory: Option<Arc<MemoryBudget>>,
+    ) -> Self {
         Self {
             links: Mutex::default(),
             pool: Some(Arc::clone(pool)),
+            user_memory,
         }
     }
 
@@ -133,7 +140,8 @@ impl GroupLinks {
         // that is older than any real term. That way, if the broker at `address` is no longer
         // master, that broker forwards the requests to the newer master.
         const OLDEST_TERM: u64 = 0;
-        let new_link = |address| MasterLink::new(broker, group, OLDEST_TERM, address);
+        let memory = broker.node.memory_or_whole(self.user_memory.as_ref());
+        let new_link = |address| MasterLink::new(broker, memory, group, OLDEST_TERM, address);
 
         let Some(pool) = &self.pool else {
             return new_link(address);

@@ -25,7 +25,7 @@ use broker_core::BrokerState;
 use broker_core::node::role::{ReplicaRole, RoleState};
 use broker_core::node::{BrokerLifecyclePhase, MAX_FORWARDING_STALL};
 use futures::FutureExt as _;
-use memory::ConnectionLimit;
+use memory::{ConnectionLimit, MemoryBudget};
 use protocol::body::{HeartbeatData, ProducerData, TopicRouteData};
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::server::RemotingRequestView;
@@ -162,6 +162,9 @@ pub(crate) type MasterRequestHandler = Box<dyn Fn(&Arc<Connection>, RemotingComm
 pub(crate) trait ForwardedRequestOrigin {
     /// The client's id in the broker's client tables.
     fn id(&self) -> u64;
+
+    /// The budget to which the master's responses to this client are charged.
+    fn memory(&self) -> &MemoryBudget;
 
     /// Creates the handler for the requests that the master sends to this client.
     fn request_handler(&self) -> MasterRequestHandler;
@@ -629,14 +632,20 @@ pub(crate) struct MasterLink {
 }
 
 impl MasterLink {
-    fn new(broker: &BrokerState, group: &str, term: u64, address: String) -> Arc<Self> {
+    fn new(
+        broker: &BrokerState,
+        memory: &MemoryBudget,
+        group: &str,
+        term: u64,
+        address: String,
+    ) -> Arc<Self> {
         let own_cluster = || broker.node.settings.raw_config.broker_cluster_name.clone();
         Arc::new(Self {
             broker_name: group.to_owned(),
             cluster: (group == broker.node.name()).then(own_cluster),
             master_term: term,
             address,
-            client: broker.node.forwarding_client(),
+            client: broker.node.forwarding_client(memory),
             connect_outcome: OnceLock::new(),
             in_flight_requests: AtomicUsize::new(0),
             unread_oneway_bytes: AtomicUsize::new(0),
@@ -656,7 +665,7 @@ impl MasterLink {
         term: u64,
         address: String,
     ) -> Arc<Self> {
-        let link = Self::new(broker, broker.node.name(), term, address);
+        let link = Self::new(broker, client.memory(), broker.node.name(), term, address);
         let handler = client.request_handler();
         link.client.set_handler(move |master, request| {
             handler(master, request);

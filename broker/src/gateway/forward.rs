@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use broker_core::client::GrpcClientSession as _;
 use grpc::code;
 use grpc::message::{Message, SendResultEntry, Status, message_type};
+use memory::MemoryBudget;
 use protocol::header::{NotifyUnsubscribeLiteRequestHeader, SendMessageRequestHeader};
 use protocol::message::MessageId;
 use protocol::placement::OrderTopicQueueCounts;
@@ -26,6 +27,10 @@ use crate::request_error::RequestError;
 impl ForwardedRequestOrigin for Arc<GrpcSession> {
     fn id(&self) -> u64 {
         GrpcSession::id(self)
+    }
+
+    fn memory(&self) -> &MemoryBudget {
+        GrpcSession::memory(self)
     }
 
     fn request_handler(&self) -> MasterRequestHandler {

@@ -169,7 +169,10 @@ impl GrpcGateway {
         // Count the waiting request in the memory budget. Reserve twice its size, because a request
         // that goes to another broker is copied once.
         let bytes = 2 * request.encoded_len() + caller.call.excess_bytes();
-        let memory = self.broker.node.memory.reserve_for_poll(bytes);
+        let memory = caller
+            .principal
+            .memory(&self.broker)
+            .reserve_for_poll(bytes);
         let _memory = memory.ok_or_else(no_memory_for_poll)?;
 
         let lite_simple_session = caller.session.as_ref().filter(|session| {

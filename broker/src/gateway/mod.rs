@@ -37,6 +37,7 @@ use grpc::{
     GrpcAuthenticationError, GrpcCallContext, GrpcConnectionProtection, GrpcError,
     GrpcRequestStream, GrpcResponseChunkStream, GrpcServerLimits, code,
 };
+use memory::MemoryBudget;
 use protocol::namespace::Namespace;
 use protocol::request_code;
 use remoting::signature::SigningKey;
@@ -649,6 +650,10 @@ impl grpc::MessagingService for GrpcGateway {
         Some(Box::new(permit))
     }
 
+    fn user_memory(&self, caller: &GrpcCaller) -> Option<Arc<MemoryBudget>> {
+        caller.principal.user_memory(&self.broker).cloned()
+    }
+
     /// Tells a client which queues a topic has, and at which endpoints it can reach them.
     async fn query_route(
         &self,
@@ -922,10 +927,9 @@ impl grpc::MessagingService for GrpcGateway {
 
         // The call's headers stay in memory until the stream ends, so they are charged to the
         // broker's memory budget.
-        let header_memory = self
-            .broker
-            .node
-            .memory
+        let header_memory = caller
+            .principal
+            .memory(&self.broker)
             .reserve_for_poll(caller.call.excess_bytes())
             .ok_or_else(|| {
                 GrpcError::resource_exhausted("no memory for the headers of this call")

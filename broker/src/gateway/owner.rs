@@ -154,7 +154,7 @@ impl GrpcGateway {
         queues: &OrderTopicQueueCounts,
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
-        let _memory = self.reserve_for_wait(&messages)?;
+        let _memory = Self::reserve_for_wait(session, &messages)?;
         let link = session
             .other_master_connections
             .get(&self.broker, topic, owner)

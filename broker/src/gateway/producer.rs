@@ -232,10 +232,7 @@ impl GrpcGateway {
             let topic_name = topic.map_or("", |topic| &*topic.name);
             refuse_waiting_send(&self.broker, Some(&caller.principal), topic_name)
         };
-        let reserve_memory = || {
-            self.reserve_for_throttling(session, &messages)
-                .ok_or_else(refuse)
-        };
+        let reserve_memory = || Self::reserve_for_throttling(session, &messages).ok_or_else(refuse);
 
         // Wait for the client's earlier sends to the topic. Memory for the messages is reserved
         // only if the call has to wait.
@@ -284,7 +281,6 @@ impl GrpcGateway {
     /// most [`MAX_THROTTLED_BYTES`] for each client. A client's first waiting call may exceed that
     /// limit.
     fn reserve_for_throttling<'a>(
-        &self,
         session: &'a GrpcSession,
         messages: &[Message],
     ) -> Option<(InFlightBytesGuard<'a>, MemoryReservation)> {
@@ -295,7 +291,7 @@ impl GrpcGateway {
             return None;
         }
 
-        let requests = &self.broker.node.memory.requests;
+        let requests = &session.memory().requests;
         let memory = requests.try_reserve_spare(uncounted_bytes(messages, encoded_bytes))?;
         let bytes_guard = InFlightBytesGuard::count(&session.throttled_bytes, bytes);
         Some((bytes_guard, memory))
@@ -325,7 +321,7 @@ impl GrpcGateway {
         // for the messages that it holds during the wait.
         let may_wait_for_master = !is_serving_master(broker);
         let _memory = may_wait_for_master
-            .then(|| self.reserve_for_wait(&messages))
+            .then(|| Self::reserve_for_wait(session, &messages))
             .transpose()?;
 
         // Wait for a master if necessary. `link` is `None` if this broker is the master.
@@ -445,7 +441,7 @@ impl GrpcGateway {
         session: &GrpcSession,
         messages: &[Message],
     ) -> Result<(), RequestError> {
-        let _memory = self.reserve_for_wait(messages)?;
+        let _memory = Self::reserve_for_wait(session, messages)?;
         let _order_guard = session.queue_load_lock.lock().await;
 
         let topics = &self.broker.metadata.topics;
@@ -517,12 +513,16 @@ impl GrpcGateway {
     /// Reserves memory for messages that wait for another broker.
     #[cold]
     pub(super) fn reserve_for_wait(
-        &self,
+        session: &GrpcSession,
         messages: &[Message],
     ) -> Result<MemoryReservation, RequestError> {
-        let requests = &self.broker.node.memory.requests;
-        let bytes = uncounted_bytes(messages, encoded_len(messages));
-        requests.try_reserve(bytes).ok_or_else(busy)
+        let requests = &session.memory().requests;
+        let encoded_bytes = encoded_len(messages);
+        let bytes = uncounted_bytes(messages, encoded_bytes);
+        let counted_bytes = size_of_val(messages) + encoded_bytes - bytes;
+        requests
+            .try_reserve_more(bytes, counted_bytes)
+            .ok_or_else(busy)
     }
 
     /// Forwards messages to the master over `link`, without waiting for each response before the

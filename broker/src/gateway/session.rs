@@ -21,7 +21,7 @@ use futures::channel::mpsc::Sender;
 use grpc::message::{NotifyUnsubscribeLiteCommand, Status, TelemetryCommand, client_type};
 use grpc::{GrpcCallContext, GrpcError, WeakGrpcConnection};
 use md5::{Digest as _, Md5};
-use memory::{MemoryPool, MemoryReservation};
+use memory::{MemoryBudget, MemoryPool, MemoryReservation};
 use protocol::body::{
     ConsumeFromWhere, ConsumeType, ConsumerData, HeartbeatData, MessageModel, ProducerData,
     SubscriptionData,
@@ -323,6 +323,7 @@ impl GrpcSession {
         group_links: &Arc<GroupLinkPool>,
     ) -> Self {
         broker.node.connection_opened();
+        let user_memory = principal.user_memory(broker).cloned();
         Self {
             broker: Arc::clone(broker),
             id: Connection::next_id(),
@@ -340,7 +341,7 @@ impl GrpcSession {
             throttle_queues: Mutex::default(),
             queue_load_lock: tokio::sync::Mutex::default(),
             lite_subscription_lock: tokio::sync::Mutex::default(),
-            other_master_connections: GroupLinks::for_client(group_links),
+            other_master_connections: GroupLinks::for_client(group_links, user_memory),
             receive_round_robin_counter: AtomicUsize::new(0),
             liveness: Mutex::default(),
             unsent_checks: MemoryPool::new(broker.node.memory.responses.limit()),
@@ -357,6 +358,11 @@ impl GrpcSession {
 
     pub(super) fn principal(&self) -> &Principal {
         &self.principal
+    }
+
+    /// The budget to which the client's memory is charged.
+    pub(super) fn memory(&self) -> &MemoryBudget {
+        self.principal.memory(&self.broker)
     }
 
     /// Sets the namespace that is stripped from the topic names in commands to the client. Only the
@@ -422,7 +428,7 @@ impl GrpcSession {
     /// fit into the spare memory, and would then never be checked. So the reservation is at most a
     /// quarter of the pool, and the caller grows it to the full size.
     fn reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
-        let pool = &self.broker.node.memory.responses;
+        let pool = &self.memory().responses;
         pool.try_reserve_spare(bytes.min(pool.limit() / 4))
     }
 

@@ -35,7 +35,7 @@ use broker_core::pop::{
 };
 use broker_core::quota::{QuotaLimiter, RequestQuotaLimiters};
 use bytes::BytesMut;
-use memory::{LongPollReservation, MemoryReservation, SMALL_BYTES};
+use memory::{LongPollReservation, MemoryBudget, MemoryReservation, SMALL_BYTES};
 use protocol::message::records;
 use smallvec::SmallVec;
 use store::{
@@ -90,6 +90,8 @@ pub(crate) struct ValidatedPopRequest {
     pub(crate) connection_id: u64,
     /// The consumer's user, if access control is on.
     pub(crate) user: Option<Arc<str>>,
+    /// The share of the memory budget that the consumer's user has, if any.
+    pub(crate) user_memory: Option<Arc<MemoryBudget>>,
     /// The quota of the consumer's user.
     pub(crate) user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer's group.
@@ -99,6 +101,12 @@ pub(crate) struct ValidatedPopRequest {
 }
 
 impl ValidatedPopRequest {
+    /// The budget to which the pop's filter and response are charged.
+    #[inline]
+    pub(crate) fn memory<'a>(&'a self, broker: &'a BrokerState) -> &'a MemoryBudget {
+        broker.node.memory_or_whole(self.user_memory.as_ref())
+    }
+
     fn quotas(&self) -> RequestQuotaLimiters<'_> {
         self.topic
             .quotas(self.user_quota.as_ref())
@@ -248,7 +256,7 @@ pub(crate) async fn pop(
             PopAttemptOutcome::NeedsMemory(bytes) => {
                 // Wait until the memory budget has room for the response, and repeat the attempt
                 // with that reservation.
-                let reserving = broker.node.memory.responses.reserve(bytes);
+                let reserving = request.memory(broker).responses.reserve(bytes);
                 let reservation = tokio::time::timeout_at(search_deadline, reserving).await;
                 granted_memory = Some(reservation.map_err(|_| EmptyPopReason::NoMessages)?);
                 continue;
@@ -845,7 +853,7 @@ impl<'a> PopResultBuilder<'a> {
         request: &'a ValidatedPopRequest,
         memory: &'a mut Option<MemoryReservation>,
     ) -> Self {
-        let is_under_pressure = broker.node.memory.responses.is_under_pressure();
+        let is_under_pressure = request.memory(broker).responses.is_under_pressure();
         Self {
             broker,
             request,
@@ -876,7 +884,7 @@ impl<'a> PopResultBuilder<'a> {
     /// Grows the memory reservation to cover `bytes` of records. Returns false if the budget has no
     /// room.
     fn reserve(&mut self, bytes: usize) -> bool {
-        let pool = &self.broker.node.memory.responses;
+        let pool = &self.request.memory(self.broker).responses;
         bytes <= SMALL_BYTES
             || self
                 .memory

@@ -104,7 +104,7 @@ pub(crate) fn set_filter(
     if !expression.is_empty() {
         pop.filter =
             subscription::of_request(broker, config, kind, Some(expression))?.exact(expression);
-        let memory = pop.filter.reserve(&broker.node.memory);
+        let memory = pop.filter.reserve(pop.memory(broker));
         pop.filter_memory = memory.ok_or_else(no_memory_for_poll)?;
     }
     Ok(())
@@ -166,6 +166,7 @@ pub(crate) fn validate_common(
         invisible_ms: 0,
         filter: SubscriptionFilter::All,
         filter_memory: LongPollReservation::default(),
+        user_memory: request.principal().user_memory(broker).cloned(),
         new_group_starts_from_last: false,
         order_attempt_id,
         connection_id: 0,

@@ -221,7 +221,8 @@ impl SingleQueuePopContext<'_, '_> {
             let request = self
                 .result_builder
                 .store_request(topic, queue, draft.next_offset);
-            let needed_bytes = pull::bytes_to_reserve(broker, &request);
+            let pool = &self.result_builder.request.memory(broker).responses;
+            let needed_bytes = pull::bytes_to_reserve(broker, pool, &request);
             self.reserve(needed_bytes.unwrap_or(0))?;
         }
 

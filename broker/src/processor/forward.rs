@@ -7,7 +7,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::node::role::ReplicaRole;
 use bytes::BytesMut;
-use memory::{MemoryReservation, SMALL_BYTES};
+use memory::{MemoryBudget, MemoryReservation, SMALL_BYTES};
 use protocol::header::{ChangeInvisibleTimeResponseHeader, PopMessageResponseHeader};
 use protocol::message::pull_sys_flag;
 use protocol::pull::PullHeader;
@@ -36,6 +36,10 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 impl ForwardedRequestOrigin for Arc<Connection> {
     fn id(&self) -> u64 {
         Connection::id(self)
+    }
+
+    fn memory(&self) -> &MemoryBudget {
+        Connection::memory(self)
     }
 
     fn request_handler(&self) -> MasterRequestHandler {
@@ -174,7 +178,7 @@ fn forward_or_defer(
     }
 
     let bytes_to_reserve = request.frame_len.max(MIN_REQUEST_WEIGHT);
-    if let Some(memory) = reserve(broker, connection, bytes_to_reserve) {
+    if let Some(memory) = reserve(connection, bytes_to_reserve) {
         forward(broker, connection, principal, link, request, memory);
         return Ok(());
     }
@@ -194,15 +198,12 @@ fn forward_or_defer(
 /// Such a request may wait for a long time, so it normally takes only spare memory. Memory is spare
 /// while the pool stays at most half full. A large send may never fit into the spare memory. It may
 /// therefore take any free memory, provided that its connection has no request in flight.
-pub(super) fn reserve(
-    broker: &BrokerState,
-    connection: &Connection,
-    bytes: usize,
-) -> Option<MemoryReservation> {
-    let pool = &broker.node.memory.requests;
+pub(super) fn reserve(connection: &Connection, bytes: usize) -> Option<MemoryReservation> {
+    let pool = &connection.memory().requests;
     let is_lone_large_request = bytes > SMALL_BYTES && connection.in_flight() == 0;
     match pool.try_reserve_spare(bytes) {
-        None if is_lone_large_request => pool.try_reserve(bytes),
+        // The connection's read buffer holds the same amount until the request has been copied.
+        None if is_lone_large_request => pool.try_reserve_more(bytes, bytes),
         reservation => reservation,
     }
 }

@@ -46,7 +46,6 @@ use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
 use broker_core::metadata::topic::{Topic, TopicTable};
 use broker_core::quota::ConnectionQuotaPermits;
-use broker_core::shared_limit::SharePermit;
 use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
 use memory::{
@@ -189,6 +188,9 @@ impl RequestDispatcher {
             connection.close();
             return Err(busy());
         }
+        if let Some(memory) = principal.user_memory(&self.broker_context.state) {
+            connection.set_user_memory(memory);
+        }
         Ok(principal)
     }
 
@@ -262,7 +264,7 @@ impl RequestDispatcher {
         // Each of the following steps may decode the body, so reserve the memory for that first.
         let _decoding_memory;
         if may_have_json_body(&request) {
-            let memory = &self.broker_context.state.node.memory;
+            let memory = principal.memory(&self.broker_context.state);
             let decoding_bytes = json::decoding_bytes(request.body);
             match memory.try_reserve_for_decoding(decoding_bytes) {
                 Some(reservation) => _decoding_memory = reservation,
@@ -299,7 +301,7 @@ impl RequestDispatcher {
                 Interception::Handled => return,
                 Interception::RetryOnewaySendAfter(delay) => {
                     let waiting_sends = &mut local.throttled_sends;
-                    return waiting_sends.defer(broker, connection, request, delay);
+                    return waiting_sends.defer(connection, request, delay);
                 }
             }
         }
@@ -510,7 +512,10 @@ fn dispatch(
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
             let response = strip_namespace(serve(broker, &command));
-            let reply = reply_to(request, within_budget(&broker.node.memory, route, response));
+            let reply = reply_to(
+                request,
+                within_budget(principal.memory(broker), route, response),
+            );
             respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
         RequestCodeHandler::InlineWithConnection(serve) => {
@@ -677,7 +682,7 @@ fn serve_blocking(
     };
 
     let client_connection = Arc::clone(connection);
-    let memory = broker.node.memory.clone();
+    let memory = principal.memory(broker).clone();
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);
     let job = move || {
         let _reservation = reservation;
@@ -738,11 +743,7 @@ fn reserve_memory(
     route: &RequestDispatchEntry,
     request: &RemotingRequestView<'_>,
     command: &RemotingCommand,
-) -> Option<(
-    MemoryReservation,
-    DecodeReservation,
-    Option<[SharePermit; 2]>,
-)> {
+) -> Option<(MemoryReservation, DecodeReservation)> {
     let ext_field_bytes = EXT_FIELD_BYTES * command.ext_fields.len();
     let weight = (request.frame_len + ext_field_bytes).max(MIN_REQUEST_WEIGHT);
 
@@ -752,14 +753,8 @@ fn reserve_memory(
     } else {
         0
     };
-    let shares = match principal.user_name() {
-        Some(user) if !principal.is_administrator() => {
-            Some(take_shares(context, user, weight, decoded_bytes)?)
-        }
-        _ => None,
-    };
 
-    let memory = &context.state.node.memory;
+    let memory = principal.memory(&context.state);
     let frame_memory = memory.requests.try_reserve_spare(weight).or_else(|| {
         if route.may_use_reserve() {
             memory.request_overflow.try_reserve(weight)
@@ -769,31 +764,7 @@ fn reserve_memory(
     })?;
 
     let decoded_memory = memory.try_reserve_decoded(decoded_bytes)?;
-    Some((frame_memory, decoded_memory, shares))
-}
-
-/// Charges a waiting request to its user's shares of the memory for frames and for decoded bodies.
-/// Returns `None` if the request exceeds one of these shares.
-fn take_shares(
-    context: &BrokerContext,
-    user: &Arc<str>,
-    frame_bytes: usize,
-    decoded_bytes: usize,
-) -> Option<[SharePermit; 2]> {
-    let user = Some(user);
-    let frame_share = context.waiting_request_bytes.try_take(user, frame_bytes)?;
-
-    // Small bodies are not counted. A user's only body may be larger than the share, because
-    // otherwise that request could never be served.
-    let decoded_limit = &context.waiting_decoded_bytes;
-    let decoded_share = if decoded_bytes <= SMALL_BYTES {
-        decoded_limit.empty_permit(user)
-    } else if decoded_limit.held_by(user) == 0 {
-        decoded_limit.charge(user, decoded_bytes)
-    } else {
-        decoded_limit.try_take(user, decoded_bytes)?
-    };
-    Some([frame_share, decoded_share])
+    Some((frame_memory, decoded_memory))
 }
 
 /// Replaces a large response with a "busy" error if there is no memory for it. Only read-only

@@ -83,7 +83,7 @@ pub(super) fn pop(
     // pause. A connection without waiting responses may continue, because a small response needs no
     // room in the budget.
     let has_waiting_responses = connection.in_flight() > 0 || !local.pending_acks.is_empty();
-    if has_waiting_responses && broker.node.memory.responses.is_exhausted() {
+    if has_waiting_responses && principal.memory(broker).responses.is_exhausted() {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     }
 
@@ -343,7 +343,7 @@ fn pop_response(
 
     // The frame counts against the memory budget for responses until it is sent. Use the memory
     // that the pop has reserved, or charge the budget now if the pop has no reservation.
-    let charge = || broker.node.memory.responses.charge(frame.len());
+    let charge = || pop_request.memory(broker).responses.charge(frame.len());
     popped.memory.unwrap_or_else(charge).attach(frame)
 }
 
@@ -585,7 +585,11 @@ pub(super) fn change_leases(
     // wait in a task of its own. A waiting request counts against the memory budget. If the budget
     // has no room, the connection delivers the request to this function again after a pause.
     let request_bytes = (request.frame_len + lease_request.heap_bytes()).max(MIN_REQUEST_WEIGHT);
-    let Some(reservation) = broker.node.memory.requests.try_reserve_spare(request_bytes) else {
+    let Some(reservation) = principal
+        .memory(broker)
+        .requests
+        .try_reserve_spare(request_bytes)
+    else {
         return connection.defer_request(BACKPRESSURE_PAUSE);
     };
 

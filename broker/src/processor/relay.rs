@@ -212,7 +212,7 @@ pub(crate) async fn get_consumer_status(
             RemotingCommand::request(request_code::GET_CONSUMER_STATUS_FROM_CLIENT)
                 .with_ext("topic", topic)
                 .with_ext("group", group);
-        let memory = broker.node.memory.clone();
+        let memory = principal.memory(&broker).clone();
         let query = async move { query_status(&memory, &connection, status_request).await };
         calls.push((member.client_id, runtime::task::spawn(query)));
     }

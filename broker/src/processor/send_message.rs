@@ -101,9 +101,7 @@ pub(super) fn send(
         // A quota makes the send wait. Do not put the configuration and the topic table back into
         // `local`, because they may change during the wait.
         Err(SendNotAppendedReason::Deferred(delay)) => {
-            return local
-                .throttled_sends
-                .defer(broker, connection, request, delay);
+            return local.throttled_sends.defer(connection, request, delay);
         }
         Err(SendNotAppendedReason::Refused(error)) => {
             let Err(refusal) =

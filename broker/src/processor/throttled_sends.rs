@@ -227,7 +227,7 @@ impl ThrottledSends {
         };
 
         let reason = WaitReason::BehindEarlierSends;
-        let is_queued = throttled_sends.try_enqueue(broker, connection, &topic, &request, reason);
+        let is_queued = throttled_sends.try_enqueue(connection, &topic, &request, reason);
         if is_queued {
             return;
         }
@@ -251,7 +251,6 @@ impl ThrottledSends {
     #[cold]
     pub(super) fn defer(
         &mut self,
-        broker: &BrokerState,
         connection: &Connection,
         request: &RemotingRequestView<'_>,
         delay: Duration,
@@ -259,7 +258,6 @@ impl ThrottledSends {
         if !self.current_send.is_queued
             && let Ok(header) = SendHeader::parse(&request.header)
             && self.try_enqueue(
-                broker,
                 connection,
                 &header.topic,
                 request,
@@ -278,7 +276,6 @@ impl ThrottledSends {
     /// delay that the quota has imposed.
     fn try_enqueue(
         &mut self,
-        broker: &BrokerState,
         connection: &Connection,
         topic: &str,
         request: &RemotingRequestView<'_>,
@@ -301,9 +298,12 @@ impl ThrottledSends {
 
         // Reserve the send's memory. Oneway sends have a memory pool of their own.
         let memory = if is_oneway {
-            broker.pools.throttled_oneway_sends.try_reserve(weight)
+            connection
+                .memory()
+                .throttled_oneway_sends
+                .try_reserve(weight)
         } else {
-            forward::reserve(broker, connection, weight)
+            forward::reserve(connection, weight)
         };
         let Some(memory) = memory else {
             return false;

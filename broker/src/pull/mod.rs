@@ -24,7 +24,7 @@ use broker_core::metadata::subscription::is_system_group;
 use broker_core::node::role::ReplicaRole;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
-use memory::{LARGE_BYTES, MemoryReservation, SMALL_BYTES};
+use memory::{LARGE_BYTES, MemoryPool, MemoryReservation, SMALL_BYTES};
 use protocol::constants::MASTER_ID;
 use protocol::namespace::Namespace;
 use protocol::pull::{OutgoingPullResponseHeader, encode_pull_response};
@@ -348,7 +348,7 @@ fn wait_for_room(
         let acquire_room = async {
             let _permit = waiting_permit?; // No permit: too many pulls are waiting.
             let turn = connection.response_turn().await?;
-            let memory = broker.node.memory.responses.reserve(bytes).await;
+            let memory = response_pool(&broker, &job).reserve(bytes).await;
             Some(ResponseRoom {
                 large_response_permit: turn,
                 memory,
@@ -368,12 +368,21 @@ fn wait_for_room(
     });
 }
 
+/// The memory pool to which the response to `job` is charged.
+#[inline]
+fn response_pool<'a>(broker: &'a BrokerState, job: &'a ValidatedPullRequest) -> &'a MemoryPool {
+    &broker
+        .node
+        .memory_or_whole(job.user_memory.as_ref())
+        .responses
+}
+
 /// Builds the store request for a pull. Under memory pressure, the request asks for so few bytes
 /// that the response needs no memory reservation. If the first message alone is larger than that,
 /// only that message is read.
 fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> GetMessageRequest<'j> {
     let mut request = job.request();
-    if broker.node.memory.responses.is_under_pressure() {
+    if response_pool(broker, job).is_under_pressure() {
         request.max_bytes = request.max_bytes.min(SMALL_BYTES);
     }
     request
@@ -387,10 +396,11 @@ fn store_request<'j>(broker: &BrokerState, job: &'j ValidatedPullRequest) -> Get
 /// filter makes its size unknown. May read from disk.
 pub(crate) fn bytes_to_reserve(
     broker: &BrokerState,
+    pool: &MemoryPool,
     request: &GetMessageRequest<'_>,
 ) -> Option<usize> {
     let is_unfiltered = matches!(request.filter, MessageFilter::All);
-    if !is_unfiltered || !broker.node.memory.responses.is_under_pressure() {
+    if !is_unfiltered || !pool.is_under_pressure() {
         return None;
     }
 
@@ -457,7 +467,7 @@ fn read_blocking(
         return throttle(broker, connection, job);
     }
     if room.is_none()
-        && let Some(bytes) = bytes_to_reserve(broker, &job.request())
+        && let Some(bytes) = bytes_to_reserve(broker, response_pool(broker, &job), &job.request())
     {
         return wait_for_room(broker, connection, job, bytes);
     }
@@ -804,7 +814,8 @@ fn finish_or_send_response(
     }
     let bytes = draft.records_len();
 
-    if is_small_response(broker, connection, bytes) && room.is_none() {
+    let memory_pool = response_pool(broker, &job);
+    if is_small_response(memory_pool, connection, bytes) && room.is_none() {
         let header = record_delivery_and_build_header(broker, &job, result, bytes);
         return draft.finish(&header);
     }
@@ -821,13 +832,14 @@ fn finish_or_send_response(
 
     // Look for a buffer that already holds the same records. Responses with identical records end
     // at the same offset of the same queue, so the queue and that offset form the key. The queue is
-    // identified by its address in memory.
+    // identified by its address in memory. Users do not share buffers, because a user who does not
+    // read would keep another user's memory occupied.
     let shared_buffers = &broker.pools.shared_response_buffers;
-    let records_key = (Arc::as_ptr(&job.queue) as usize, result.next_begin_offset);
+    let queue_address = Arc::as_ptr(&job.queue) as usize;
+    let records_key = (memory_pool.id(), queue_address, result.next_begin_offset);
     let identical_records = shared_buffers.find(&records_key, &draft.out[draft.records_start..]);
 
     // Reuse the records of an identical response. Otherwise these records need memory of their own.
-    let memory_pool = &broker.node.memory.responses;
     let records = if let Some(records) = identical_records {
         draft.discard();
         records
@@ -848,8 +860,8 @@ fn finish_or_send_response(
 /// memory pressure, the size limit is lower. If there is memory pressure and the connection is
 /// congested, only an empty response counts as small.
 #[inline]
-fn is_small_response(broker: &BrokerState, connection: &Connection, bytes: usize) -> bool {
-    if broker.node.memory.responses.is_under_pressure() {
+fn is_small_response(pool: &MemoryPool, connection: &Connection, bytes: usize) -> bool {
+    if pool.is_under_pressure() {
         bytes == 0 || (bytes <= SMALL_BYTES && !connection.is_congested())
     } else {
         bytes <= LARGE_BYTES

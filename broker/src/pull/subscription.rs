@@ -162,12 +162,13 @@ pub(crate) fn check(
             .filter(|bytes| *bytes > 0)
             .unwrap_or(usize::MAX),
         filter_memory: filter
-            .reserve(&broker.node.memory)
+            .reserve(principal.memory(broker))
             .ok_or_else(no_memory_for_poll)?,
         filter,
         suspend_timeout,
         suggested_broker_ids,
         user: principal.user_name().cloned(),
+        user_memory: principal.user_memory(broker).cloned(),
         user_quota: None,
         group_quota: broker.metadata.groups.quota(&group_config),
         quota_permits: None,

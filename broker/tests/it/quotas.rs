@@ -461,8 +461,9 @@ async fn oneway_sends_apply_backpressure_to_their_connection_and_none_is_lost() 
         let oneway = noisy.client.oneway(&noisy.address, send("T", length));
         oneway.await.unwrap();
     }
-    let pool = &rig.broker.state.pools.throttled_oneway_sends;
-    eventually("a full pool", async || pool.try_reserve(LARGE).is_none()).await;
+    let pool = &rig.broker.state.node.memory.throttled_oneway_sends;
+    eventually("a send waits", async || pool.used() > LARGE).await;
+    let _others = pool.charge(pool.limit());
 
     // The pool for throttled one-way sends is now full. The broker charges the next send to its
     // quota first, and only then finds that the pool has no room for the send.
@@ -482,6 +483,33 @@ async fn oneway_sends_apply_backpressure_to_their_connection_and_none_is_lost() 
         [r#"name="T""#, r#"name="U""#].map(charged),
         [Some(33.0), Some(26.0)]
     );
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_memory_for_throttled_oneway_sends() {
+    const BYTES: usize = 100 << 10;
+    let rig = QuotaFixture::start().await;
+    let noisy = rig.remoting("noisy");
+    let quiet = rig.remoting("quiet");
+    for (client, topic) in [(&noisy, "T"), (&quiet, "U")] {
+        rig.limit(topic, &[(MessagesIn, 10)]).await;
+        assert_eq!(client.call(batch(topic, 25)).await.code, SUCCESS);
+    }
+
+    let memory = &rig.broker.state.node.memory;
+    let shares = ["noisy", "quiet"].map(|user| memory.for_user(&user.into()));
+    let [noisy_pool, quiet_pool] = shares.each_ref().map(|share| &share.throttled_oneway_sends);
+    for _ in 0..memory.throttled_oneway_sends.limit() / BYTES {
+        let oneway = noisy.client.oneway(&noisy.address, send("T", BYTES));
+        oneway.await.unwrap();
+    }
+    eventually("a full share", async || noisy_pool.is_under_pressure()).await;
+
+    // The other user's send is set aside, instead of pausing its connection.
+    let oneway = quiet.client.oneway(&quiet.address, send("U", BYTES));
+    oneway.await.unwrap();
+    eventually("the send waits", async || quiet_pool.used() > BYTES).await;
     rig.broker.shutdown().await;
 }
 

@@ -25,6 +25,7 @@ use crate::support::TestClient;
 use crate::users::{acl, admin, secured, user};
 
 mod enumeration;
+mod memory_pools;
 
 const PASSWORD: &str = "secret-1";
 const USERS: [&str; 4] = ["noisy", "quiet", "third", "fourth"];

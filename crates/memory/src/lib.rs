@@ -6,6 +6,9 @@
 //! response never waits for memory that requests hold, and an administrator's request waits for
 //! neither ordinary requests nor responses.
 //!
+//! Each user gets a share of every pool. [`MemoryBudget::for_user`] returns a budget that consists
+//! of these shares, and that is used like the whole budget.
+//!
 //! Buffers of up to [`SMALL_BYTES`] are not counted. Small messages therefore have no accounting
 //! overhead, and small requests are read even when the pools are full.
 
@@ -20,7 +23,12 @@ mod polls;
 mod pool;
 mod shared;
 
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
+
+use runtime::sync::Mutex;
 
 pub use connections::{ClientPorts, ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
 pub use decoding::{DECODING_RETRY_DELAY, DecodeReservation};
@@ -49,6 +57,15 @@ pub const MIN_PROGRESS_BYTES: usize = 256 * 1024;
 const LIMIT_PER_BUDGET: u64 = 4;
 /// The minimum budget. With less, a pool could not hold one message of upstream's maximum size.
 const MIN_BUDGET_BYTES: usize = 16 << 20;
+/// The size of [`MemoryBudget::throttled_oneway_sends`].
+const THROTTLED_ONEWAY_BYTES: usize = 4 << 20;
+
+/// Someone who has a share of the budget.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum ShareOwner {
+    User(Arc<str>),
+    Address(IpAddr),
+}
 
 /// The memory pools of one process. Clones of a budget share the same pools.
 #[derive(Clone, Debug)]
@@ -73,8 +90,13 @@ pub struct MemoryBudget {
     /// The pool for the decoded form of requests that may wait, such as gRPC calls. This pool comes
     /// on top of the budget, and its size is 1/4 of the budget.
     pub decoded_requests: MemoryPool,
+    /// The pool for oneway sends that wait for a quota, which may take hours. This pool comes on top
+    /// of the budget, and has a fixed size.
+    pub throttled_oneway_sends: MemoryPool,
     /// The ports whose clients share this budget, and the file descriptors of the process.
     pub client_ports: ClientPorts,
+    /// The shares of this budget. Unused shares are removed before the table has to grow.
+    shares: Arc<Mutex<HashMap<ShareOwner, Arc<MemoryBudget>>>>,
 }
 
 impl MemoryBudget {
@@ -89,8 +111,51 @@ impl MemoryBudget {
             long_polls: eighths(2),
             decoding: eighths(1),
             decoded_requests: eighths(2),
+            throttled_oneway_sends: MemoryPool::new(THROTTLED_ONEWAY_BYTES),
             client_ports: ClientPorts::default(),
+            shares: Arc::default(),
         }
+    }
+
+    /// Returns the share of this budget that all requests of `user` use. This takes a lock, so keep
+    /// the result instead of calling this for each request.
+    pub fn for_user(&self, user: &Arc<str>) -> Arc<Self> {
+        self.share_of(ShareOwner::User(Arc::clone(user)))
+    }
+
+    /// Like [`MemoryBudget::for_user`], for the peers at `address` that have not authenticated yet.
+    pub fn for_address(&self, address: IpAddr) -> Arc<Self> {
+        self.share_of(ShareOwner::Address(address.to_canonical()))
+    }
+
+    fn share_of(&self, owner: ShareOwner) -> Arc<Self> {
+        let mut shares = self.shares.lock();
+        if let Some(share) = shares.get(&owner) {
+            return Arc::clone(share);
+        }
+
+        // A reservation can outlive its owner's connections, and must still count for that owner.
+        if shares.len() == shares.capacity() {
+            shares.retain(|_, share| {
+                Arc::strong_count(share) > 1
+                    || share.pools().iter().any(|(_, pool)| pool.is_in_use())
+            });
+        }
+
+        let share = Arc::new(Self {
+            requests: self.requests.new_share(),
+            responses: self.responses.new_share(),
+            pre_admission_requests: self.pre_admission_requests.new_share(),
+            request_overflow: self.request_overflow.new_share(),
+            long_polls: self.long_polls.new_share(),
+            decoding: self.decoding.new_share(),
+            decoded_requests: self.decoded_requests.new_share(),
+            throttled_oneway_sends: self.throttled_oneway_sends.new_share(),
+            client_ports: self.client_ports.clone(),
+            shares: Arc::default(),
+        });
+        shares.insert(owner, Arc::clone(&share));
+        share
     }
 
     /// Creates a budget that never runs out. It is meant for outgoing connections, where this
@@ -107,7 +172,7 @@ impl MemoryBudget {
     }
 
     /// Returns each pool with the name that it has in the metrics.
-    pub fn pools(&self) -> [(&'static str, &MemoryPool); 7] {
+    pub fn pools(&self) -> [(&'static str, &MemoryPool); 8] {
         [
             ("requests", &self.requests),
             ("responses", &self.responses),
@@ -116,6 +181,7 @@ impl MemoryBudget {
             ("polls", &self.long_polls),
             ("decoding", &self.decoding),
             ("decoded", &self.decoded_requests),
+            ("oneway", &self.throttled_oneway_sends),
         ]
     }
 
@@ -187,6 +253,7 @@ mod tests {
                 - budget.long_polls.limit()
                 - budget.decoding.limit()
                 - budget.decoded_requests.limit()
+                - THROTTLED_ONEWAY_BYTES
         };
         assert_eq!(
             [32 << 20, 256 << 20, 4 << 30].map(total),
@@ -217,5 +284,17 @@ mod tests {
         assert!(peer.is_stalled(true, at(2)));
         assert!(!peer.is_stalled(false, at(3)));
         assert!(!peer.is_stalled(true, at(4)));
+    }
+
+    #[test]
+    fn a_user_keeps_its_share_while_it_holds_memory_and_unused_shares_are_forgotten() {
+        let budget = MemoryBudget::new(8_000);
+        let _held = budget.for_user(&"a".into()).requests.charge(100);
+        for host in 0..=u8::MAX {
+            budget.for_address([10, 0, 0, host].into());
+        }
+
+        assert_eq!(budget.for_user(&"a".into()).requests.used(), 100);
+        assert!(budget.shares.lock().len() < 16);
     }
 }

@@ -1,6 +1,7 @@
 //! Accounts for the memory that polls hold. A poll is a pull, a pop or a gRPC receive call, and may
 //! wait for minutes.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use runtime::sync::Mutex;
@@ -36,12 +37,13 @@ impl MemoryBudget {
     }
 }
 
-/// Memory that several polls share. It is counted against the budget only once, for as long as any
-/// of the polls holds a reservation.
+/// Memory that several polls share. It is counted only once for each user, for as long as any of
+/// the user's polls holds a reservation. So no user's polls keep another user's share occupied.
 #[derive(Debug)]
 pub struct SharedLongPollReservation {
     bytes: usize,
-    reservation: Mutex<Weak<MemoryReservation>>,
+    /// The reservation in each pool or share, by the id of that pool.
+    reservations: Mutex<BTreeMap<usize, Weak<MemoryReservation>>>,
 }
 
 impl SharedLongPollReservation {
@@ -49,7 +51,7 @@ impl SharedLongPollReservation {
     pub fn new(bytes: usize) -> Self {
         Self {
             bytes,
-            reservation: Mutex::default(),
+            reservations: Mutex::default(),
         }
     }
 
@@ -58,23 +60,23 @@ impl SharedLongPollReservation {
         self.bytes
     }
 
-    /// Like [`MemoryBudget::reserve_for_poll`]. The budget must be the same in all calls.
+    /// Like [`MemoryBudget::reserve_for_poll`].
     pub fn reserve(&self, budget: &MemoryBudget) -> Option<LongPollReservation> {
         if self.bytes <= SMALL_POLL_BYTES {
             return Some(LongPollReservation::default());
         }
 
-        let mut shared = self.reservation.lock();
-        if let Some(memory) = shared.upgrade() {
+        let pool_id = budget.long_polls.id();
+        let mut reservations = self.reservations.lock();
+        if let Some(memory) = reservations.get(&pool_id).and_then(Weak::upgrade) {
             return Some(LongPollReservation(Some(memory)));
         }
 
         let reservation = budget.reserve_for_poll(self.bytes)?;
-        *shared = reservation
-            .0
-            .as_ref()
-            .map(Arc::downgrade)
-            .unwrap_or_default();
+        reservations.retain(|_, memory| memory.strong_count() > 0);
+        if let Some(memory) = &reservation.0 {
+            reservations.insert(pool_id, Arc::downgrade(memory));
+        }
         Some(reservation)
     }
 }
@@ -103,5 +105,15 @@ mod tests {
         assert_eq!(budget.long_polls.used(), 5_000);
         drop(second);
         assert_eq!(budget.long_polls.used(), 0);
+    }
+
+    #[test]
+    fn shared_memory_counts_for_each_user_whose_polls_hold_it() {
+        let budget = MemoryBudget::new(4 << 20);
+        let users = ["a", "b"].map(|user| budget.for_user(&user.into()));
+        let shared = SharedLongPollReservation::new(5_000);
+        let [first, _second] = users.each_ref().map(|user| shared.reserve(user).unwrap());
+        drop(first);
+        assert_eq!(users.map(|user| user.long_polls.used()), [0, 5_000]);
     }
 }

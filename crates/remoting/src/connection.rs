@@ -11,7 +11,8 @@
 //! Input and output are charged to the process's [`memory::MemoryBudget`]. The task stops reading
 //! while it waits for memory for a long frame, and while the peer leaves too much output unread.
 //! If a connection holds memory that other connections are waiting for, it is closed when its peer
-//! makes no progress.
+//! makes no progress. A connection uses only its user's share of the budget; see
+//! [`Connection::memory`].
 
 mod input;
 mod output;
@@ -28,7 +29,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use memory::{ConnectionLimit, MemoryPool, SMALL_BYTES, SlowPeerDetector};
+use memory::{ConnectionLimit, MemoryBudget, MemoryPool, SMALL_BYTES, SlowPeerDetector};
 use protocol::command::{OwnedCorrelationFields, RequestCorrelationFields};
 use protocol::frame::{MAX_BODY, split_frame};
 use protocol::namespace::Namespace;
@@ -231,7 +232,11 @@ pub struct Connection {
     local: SocketAddr,
     outbox_backpressure_bytes: usize,
     outbox_hard_limit_bytes: usize,
-    response_memory: MemoryPool,
+    whole_memory: MemoryBudget,
+    /// The share of the peer's address. `None` if peers need not authenticate.
+    address_memory: Option<Arc<MemoryBudget>>,
+    /// See [`Connection::set_user_memory`].
+    user_memory: OnceLock<Arc<MemoryBudget>>,
     /// The lock that lets only one large response be queued at a time; see
     /// [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
@@ -292,13 +297,19 @@ impl Connection {
         shared: Arc<SharedConnectionState>,
         credentials: Option<Arc<Credentials>>,
     ) -> Arc<Self> {
+        let address_memory = config
+            .requires_authentication
+            .then(|| config.memory.for_address(peer.ip()));
+
         Arc::new(Self {
             id: Self::next_id(),
             peer,
             local,
             outbox_backpressure_bytes: config.outbox_backpressure_bytes,
             outbox_hard_limit_bytes: config.outbox_hard_limit_bytes,
-            response_memory: config.memory.responses.clone(),
+            whole_memory: config.memory.clone(),
+            address_memory,
+            user_memory: OnceLock::new(),
             large_response_lock: Arc::default(),
             outbox_drained: Notify::new(),
             shared,
@@ -355,6 +366,41 @@ impl Connection {
     #[inline]
     pub fn is_identified(&self) -> bool {
         self.is_peer_identified.load(Ordering::Relaxed)
+    }
+
+    /// Charges the connection's memory to a user's share from now on. Only the first call takes
+    /// effect.
+    #[inline]
+    pub fn set_user_memory(&self, memory: &Arc<MemoryBudget>) {
+        self.user_memory.get_or_init(|| Arc::clone(memory));
+    }
+
+    /// The budget to which the connection's memory is charged. That is the share of its user, or the
+    /// share of its address until the peer has authenticated. A peer that is identified but has no
+    /// share, such as another server, uses the whole budget.
+    #[inline]
+    pub fn memory(&self) -> &MemoryBudget {
+        match &self.address_memory {
+            None => &self.whole_memory,
+            Some(address_memory) => match self.user_memory.get() {
+                Some(user_memory) => user_memory,
+                None if self.is_identified() => &self.whole_memory,
+                None => address_memory,
+            },
+        }
+    }
+
+    /// The pool for the frames that the peer sends.
+    #[inline]
+    fn request_pool(&self) -> &MemoryPool {
+        let is_admitted = self.address_memory.is_none()
+            || self.is_identified()
+            || self.user_memory.get().is_some();
+        if is_admitted {
+            &self.memory().requests
+        } else {
+            &self.memory().pre_admission_requests
+        }
     }
 
     /// Sets the peer's namespace. The namespace is stripped from topic and group names in the
@@ -421,7 +467,8 @@ impl Connection {
     #[inline]
     fn needs_backpressure(&self, unsent: usize) -> bool {
         unsent > SMALL_BYTES
-            && (unsent > self.outbox_backpressure_bytes || self.response_memory.is_under_pressure())
+            && (unsent > self.outbox_backpressure_bytes
+                || self.memory().responses.is_under_pressure())
     }
 
     /// Whether so much output is unsent that no more should be queued until the peer has read some
@@ -943,7 +990,7 @@ impl<S: RemotingService> Drop for ConnectionCloseGuard<'_, S> {
     fn drop(&mut self) {
         self.connection.open.store(false, Ordering::Release);
         self.connection.fail_pending();
-        *self.connection.outbox.lock() = ConnectionOutbox::new(&self.connection.response_memory);
+        *self.connection.outbox.lock() = ConnectionOutbox::new(&self.connection.memory().responses);
         self.connection.outbox_drained.notify_one();
         self.service.closed(self.connection, &mut self.state);
     }
@@ -1207,6 +1254,17 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.service
             .batch_end(self.connection, local, &mut self.output.tail);
         self.service_timer = self.service.timer(local);
+
+        // The first request shows to whom the connection belongs.
+        let response_pool = &self.connection.memory().responses;
+        if !self.output.is_charged_to(response_pool) {
+            self.output.charge_to(response_pool);
+            self.connection
+                .outbox
+                .lock()
+                .frames
+                .charge_to(response_pool);
+        }
     }
 
     /// Passes the deferred request to the service again if the request's delay has ended. Whether
@@ -1254,7 +1312,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.connection.outbox.lock().frames.release_spare();
 
         // Find the pools whose memory this connection holds until the peer sends or reads more.
-        let response_pool = &self.connection.response_memory;
+        let response_pool = &self.connection.memory().responses;
         let pools = [
             // The input may instead be waiting for a deferred request. Its pool counts in that case
             // too.
@@ -1370,7 +1428,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
 
         if self.input.is_full() {
-            let pool = self.request_pool();
+            let pool = self.connection.request_pool();
             return self.input.poll_grow(cx, pool).map(|()| WakeEvent::Grown);
         }
 
@@ -1415,14 +1473,6 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.registered_waker = Some(cx.waker().clone());
         }
         Poll::Pending
-    }
-
-    fn request_pool(&self) -> &'c MemoryPool {
-        if self.config.requires_authentication && !self.connection.is_identified() {
-            &self.config.memory.pre_admission_requests
-        } else {
-            &self.config.memory.requests
-        }
     }
 
     /// Checks the first bytes that the peer has sent. Returns `true` if the bytes are acceptable,
@@ -1497,7 +1547,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             {
                 self.connection.set_identified();
             }
-            self.input.consume(consumed_bytes, self.request_pool());
+            self.input
+                .consume(consumed_bytes, self.connection.request_pool());
         }
 
         // For the frame timeout, record when the incomplete frame in the buffer began to arrive. If

@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicUsize, Ordering, fence};
 use std::time::Duration;
 
 use foldhash::HashMap;
-use memory::LongPollReservation;
+use memory::{LongPollReservation, MemoryBudget};
 use protocol::SerializeType;
 use protocol::command::OwnedCorrelationFields;
 use protocol::namespace::Namespace;
@@ -126,6 +126,8 @@ pub struct ValidatedPullRequest {
     pub suggested_broker_ids: (i64, i64),
     /// The consumer's user, if access control is on.
     pub user: Option<Arc<str>>,
+    /// The share of the memory budget that the consumer's user has, if any.
+    pub user_memory: Option<Arc<MemoryBudget>>,
     /// The quota of the consumer's user.
     pub user_quota: Option<Arc<QuotaLimiter>>,
     /// The quota of the consumer group.

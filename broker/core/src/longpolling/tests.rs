@@ -84,6 +84,7 @@ impl Fixture {
             max_bytes: usize::MAX,
             filter: filter.clone(),
             filter_memory: LongPollReservation::default(),
+            user_memory: None,
             suspend_timeout: Some(TIMEOUT),
             suggested_broker_ids: (0, 0),
             user: user.map(Arc::from),

@@ -205,12 +205,18 @@ impl BrokerNode {
     }
 
     /// A new client for forwarding client requests to other brokers. It signs like
-    /// [`Self::client`], and reserves memory for a large response before reading it.
-    pub fn forwarding_client(&self) -> RemotingClient {
+    /// [`Self::client`], and reserves `memory` for a large response before reading it.
+    pub fn forwarding_client(&self, memory: &MemoryBudget) -> RemotingClient {
         let mut config = self.client_config();
-        config.connection_limits.forwarded_response_pool = Some(self.memory.responses.clone());
+        config.connection_limits.forwarded_response_pool = Some(memory.responses.clone());
         config.connection_limits.idle_timeout = MAX_FORWARDING_STALL;
         RemotingClient::new(config)
+    }
+
+    /// Returns a user's share of the memory budget, or the whole budget if there is no `share`.
+    #[inline]
+    pub fn memory_or_whole<'a>(&'a self, share: Option<&'a Arc<MemoryBudget>>) -> &'a MemoryBudget {
+        share.map_or(&self.memory, Arc::as_ref)
     }
 
     fn client_config(&self) -> ClientConfig {

@@ -47,6 +47,17 @@ impl ConnectionWriteQueue {
         self.finished_chunk_bytes + self.memory.bytes() > 0
     }
 
+    #[inline]
+    pub(super) fn is_charged_to(&self, pool: &MemoryPool) -> bool {
+        self.memory.pool().id() == pool.id()
+    }
+
+    /// Moves the charge for `tail`, and for all later output, to `pool`.
+    #[cold]
+    pub(super) fn charge_to(&mut self, pool: &MemoryPool) {
+        self.memory = pool.charge(self.memory.bytes());
+    }
+
     /// The bytes to send next.
     #[inline]
     pub(super) fn front(&self) -> &[u8] {

@@ -98,9 +98,13 @@ struct ConnectionFixture {
 
 /// A connection over a pipe with a buffer of `pipe` bytes in each direction.
 fn rig(config: ServerConfig, pipe: usize) -> ConnectionFixture {
+    rig_at("127.0.0.1:1", config, pipe)
+}
+
+fn rig_at(address: &str, config: ServerConfig, pipe: usize) -> ConnectionFixture {
     let (peer, io) = duplex(pipe);
     let service = Arc::new(EchoService::default());
-    let address = "127.0.0.1:1".parse().unwrap();
+    let address = address.parse().unwrap();
     let shared = Arc::new(SharedConnectionState::default());
     let connection = Connection::new(address, address, &config, Arc::clone(&shared), None);
     let task = {
@@ -317,7 +321,7 @@ async fn long_frames_take_turns_and_their_memory_is_freed() {
     assert!(memory.requests.waits() > 0);
     tokio::time::sleep(2 * MEMORY_REVIEW_INTERVAL).await;
     assert!(rigs.iter().all(|rig| rig.connection.is_open()));
-    assert_eq!(memory.pools().map(|(_, pool)| pool.used()), [0; 7]);
+    assert_eq!(memory.pools().map(|(_, pool)| pool.used()), [0; 8]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -352,11 +356,46 @@ async fn unauthenticated_peers_take_no_memory_from_the_others() {
     let (memory, mut config) = small_budget();
     config.requires_authentication = true;
     let _holder = begun_frame(&config, 3 * MIB).await;
-    until(|| memory.pre_admission_requests.is_exhausted()).await;
+    until(|| memory.pre_admission_requests.used() > 3 * MIB).await;
     let mut known = rig(config, 1 << 16);
     known.connection.set_identified();
     echo(&mut known.peer, 2 * MIB).await;
-    assert_eq!(memory.pools().map(|(_, pool)| pool.waits()), [0; 7]);
+    assert_eq!(memory.pools().map(|(_, pool)| pool.waits()), [0; 8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn strangers_at_one_address_do_not_delay_a_large_first_request_from_another() {
+    let (memory, mut config) = small_budget();
+    config.requires_authentication = true;
+    let mut strangers = Vec::new();
+    for _ in 0..4 {
+        strangers.push(begun_frame(&config, 3 * MIB).await);
+    }
+    until(|| memory.pre_admission_requests.waits() == 3).await;
+
+    let start = Instant::now();
+    echo(&mut rig_at("10.0.0.2:1", config, 1 << 16).peer, 3 * MIB).await;
+    assert_eq!(start.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_who_does_not_read_loses_its_own_connections_and_puts_no_pressure_on_others() {
+    let (memory, mut config) = small_budget();
+    config.requires_authentication = true;
+    let [mut noisy, mut quiet] = [(); 2].map(|()| rig(config.clone(), 1 << 16));
+    for (rig, user, bytes) in [
+        (&mut noisy, "noisy", 4 * MIB),
+        (&mut quiet, "quiet", MIB / 2),
+    ] {
+        rig.connection
+            .set_user_memory(&memory.for_user(&user.into()));
+        echo(&mut rig.peer, 1).await;
+        assert!(rig.connection.send_encoded(&vec![0; bytes]));
+    }
+    assert!(!quiet.connection.is_congested());
+
+    tokio::time::sleep(2 * STALL_TIMEOUT).await;
+    assert!(quiet.connection.is_open() && !noisy.connection.is_open());
 }
 
 #[tokio::test(start_paused = true)]
