@@ -24,6 +24,7 @@ pub mod pop;
 pub mod quota;
 pub mod replication;
 pub mod retry_topics;
+pub mod send_backlog;
 pub mod service;
 pub mod shared_limit;
 pub mod state;

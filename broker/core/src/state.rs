@@ -46,6 +46,7 @@ use crate::replication::election::{ControllerModeState, is_synchronous, required
 use crate::replication::ha_client::SharedHaClientStatus;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
+use crate::send_backlog::SendBacklogs;
 use crate::shared_limit::SharedLimit;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
@@ -164,6 +165,8 @@ pub struct BrokerState {
     pub clients: ClientManagers,
     /// Send requests whose responses are held back until the log is durable enough.
     pub pending_send_acks: PendingSendAckTable,
+    /// How many of the messages that wait to become durable belong to each user.
+    pub send_backlogs: SendBacklogs,
     /// Pulls that wait for messages.
     pub suspended_polls: PullRequestHoldService,
     /// Limits how much consumers read from the old part of the log.
@@ -452,6 +455,7 @@ impl BrokerState {
             state_log,
             clients,
             pending_send_acks,
+            send_backlogs: SendBacklogs::default(),
             suspended_polls: PullRequestHoldService::default(),
             cold_reads: ColdReadLimiter::default(),
             filters: FilterCache::default(),

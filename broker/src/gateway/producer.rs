@@ -866,12 +866,14 @@ fn append(
         header.properties = EscapedHeaderText::plain(properties);
         header.born_timestamp = validated.born_timestamp;
         header.sys_flag = validated.sys_flag();
+        let in_flight_bytes = validated.body.len() + properties.len();
         let request = principal.authorize(ProducerSendRequest {
             request_code: request_code::SEND_MESSAGE_V2,
             header: &header,
             body: &validated.body,
             is_batch: false,
             uses_max_reconsume_times: false,
+            in_flight_bytes,
             connection_in_flight_bytes: session.in_flight_bytes.load(Ordering::Relaxed),
             quota_permits: &session.quota_permits,
             throttle_mode,
@@ -907,7 +909,7 @@ fn append(
                 pending_ack_table_epoch: ack_epoch,
             },
             response_code: stored.response_code,
-            bytes: validated.body.len() + properties.len(),
+            bytes: in_flight_bytes,
             unregistered_topic: (!stored.was_topic_known_to_namesrv)
                 .then(|| Arc::clone(&stored.topic)),
         };

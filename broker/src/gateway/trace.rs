@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::fair_share::user_share;
 use broker_core::metadata::topic::perm;
 use broker_core::pop::handle::ReceiptHandle;
 use futures::future::join_all;
@@ -67,14 +68,20 @@ impl TraceMessage {
 struct TraceBuffer {
     messages_by_client: BTreeMap<SocketAddr, Vec<TraceMessage>>,
     bytes: usize,
+    bytes_by_user: BTreeMap<Arc<str>, usize>,
     dropped_records: usize,
 }
 
 impl TraceBuffer {
     /// Adds `record` to a buffered trace message of the client `sender`. Drops the record if the
-    /// buffer is full.
-    fn push(&mut self, sender: &Principal, record: &TraceRecord) {
-        if self.bytes >= MAX_BUFFERED_BYTES {
+    /// buffer is full, or if `user` has used up its share of the buffer.
+    fn push(&mut self, sender: &Principal, user: Option<&Arc<str>>, record: &TraceRecord) {
+        let user_bytes = user.map(|user| self.bytes_by_user.entry(Arc::clone(user)).or_default());
+        let has_room = match user_bytes.as_deref() {
+            Some(&bytes) => bytes < user_share(MAX_BUFFERED_BYTES, self.bytes - bytes),
+            None => self.bytes < MAX_BUFFERED_BYTES,
+        };
+        if !has_room {
             self.dropped_records += 1;
             return;
         }
@@ -94,18 +101,23 @@ impl TraceBuffer {
             });
 
         let line = record.encode();
-        self.bytes += line.len();
+        let mut added_bytes = line.len();
         message.body += &line;
 
         // Tools search for traces by the id and the keys of the traced message, so make these the
         // keys of the trace message.
         for text in [&record.msg_id, &record.keys].map(|text| field_text(text)) {
             for key in text.split_whitespace() {
-                self.bytes += size_of::<String>() + key.len();
+                added_bytes += size_of::<String>() + key.len();
                 message.keys.insert(key.to_owned());
             }
         }
         messages.push(message);
+
+        self.bytes += added_bytes;
+        if let Some(user_bytes) = user_bytes {
+            *user_bytes += added_bytes;
+        }
     }
 }
 
@@ -294,7 +306,8 @@ impl ClientTracer<'_> {
 
     fn push(&self, record: &TraceRecord) {
         if !record.msg_id.is_empty() {
-            self.tracer.buffer.lock().push(self.client, record);
+            let user = self.client.user_name();
+            self.tracer.buffer.lock().push(self.client, user, record);
             self.tracer.has_records.notify_one();
         }
     }
@@ -393,7 +406,7 @@ mod tests {
                 keys: format!("{number}").repeat(2_000),
                 ..TraceRecord::default()
             };
-            buffer.push(&client, &record);
+            buffer.push(&client, None, &record);
         }
         assert!(buffer.dropped_records > 0);
         let messages = &buffer.messages_by_client[&client.address()];
@@ -402,5 +415,21 @@ mod tests {
         for message in messages {
             assert!(i16::try_from(message.properties().1.len()).is_ok());
         }
+    }
+
+    #[test]
+    fn one_user_cannot_use_up_the_trace_buffer() {
+        let client = Principal::unrestricted(([10, 0, 0, 1], 1).into());
+        let record = TraceRecord {
+            msg_id: "1".repeat(2_000),
+            ..TraceRecord::default()
+        };
+        let mut buffer = TraceBuffer::default();
+        while buffer.dropped_records == 0 {
+            buffer.push(&client, Some(&"noisy".into()), &record);
+        }
+
+        buffer.push(&client, Some(&"quiet".into()), &record);
+        assert_eq!(buffer.dropped_records, 1);
     }
 }

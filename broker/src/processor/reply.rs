@@ -329,6 +329,7 @@ fn store_reply(
         body: &request.body,
         is_batch: false,
         uses_max_reconsume_times: false,
+        in_flight_bytes: 0,
         connection_in_flight_bytes: 0,
         quota_permits: &ConnectionQuotaPermits::default(),
         throttle_mode: SendThrottleMode::DelayedResponse,

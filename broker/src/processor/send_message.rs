@@ -81,6 +81,11 @@ pub(super) fn send(
                 body: request.body,
                 is_batch: header.batch || request.header.code == request_code::SEND_BATCH_MESSAGE,
                 uses_max_reconsume_times: request.header.version >= VERSION_MAX_RECONSUME_TIMES,
+                in_flight_bytes: if request.header.is_oneway() {
+                    0
+                } else {
+                    request.frame_len
+                },
                 connection_in_flight_bytes: connection.in_flight(),
                 quota_permits: &local.quota_permits,
                 throttle_mode: local.throttled_sends.mode(request.header.is_oneway()),

@@ -35,6 +35,7 @@ use store::{
     AppendPriority, AppendResult, ConsumeQueue, PutError, PutMessage, TIMER_TOPIC, TagsCode,
 };
 
+use super::backlog_shares::BackloggedSend;
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
 use crate::append::delivery_time::{
     DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_timer_target,
@@ -76,6 +77,8 @@ pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) is_batch: bool,
     /// Whether the header's `maxReconsumeTimes` overrides the retry limit of the consumer group.
     pub(crate) uses_max_reconsume_times: bool,
+    /// What this request adds to the bytes in flight. That is 0 if no response waits for the log.
+    pub(crate) in_flight_bytes: usize,
     /// The total size of this connection's requests that are not answered yet.
     pub(crate) connection_in_flight_bytes: usize,
     /// The quota permits of this connection.
@@ -219,6 +222,14 @@ impl<'a> MessageAppender<'a> {
         request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<AppendedMessage<'a>, SendNotAppendedReason> {
         let (topic, queue_id) = self.check(scratch, request)?;
+        let backlogged_send = BackloggedSend::of(self.broker, self.config, request.principal());
+        if backlogged_send
+            .as_ref()
+            .is_some_and(|send| !send.has_room())
+        {
+            return Err(busy().into());
+        }
+
         let delay = quotas::admit_send(self.broker, request, &topic)?;
         let was_topic_registered = topic.is_registered();
 
@@ -227,6 +238,10 @@ impl<'a> MessageAppender<'a> {
         } else {
             self.put_one(scratch, request, topic, queue_id)?
         };
+
+        if let Some(send) = &backlogged_send {
+            send.count(&stored.appended, stored.ack_level, request.in_flight_bytes);
+        }
 
         stored.quota_delay = delay;
         // Also check the topic in which the message was stored. That topic differs from the

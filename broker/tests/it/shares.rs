@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use ::grpc::code as grpc_code;
 use ::grpc::message::{HeartbeatRequest, HeartbeatResponse};
 use broker::{Broker, BrokerConfig};
+use broker_core::replication::replicas::{InSyncReplicaPolicy, SlaveReplica};
 use broker_core::state::BlockingPool;
+use config::broker::BrokerRole;
 use harness::{
     TIMEOUT, apply, eventually, free_port, pull_request, request, send_request, simulated_test,
     small_config, start_broker,
@@ -44,6 +46,8 @@ impl SharedBroker {
             grpc_server_port: free_port(),
             max_connections: MAX_CONNECTIONS as i32,
             memory_budget_bytes: 16 << 20,
+            max_in_flight_bytes: 1 << 20,
+            slave_timeout: 600_000,
             ..secured(small_config(directory.path()))
         })
         .await;
@@ -373,6 +377,45 @@ async fn one_user_cannot_use_up_the_memory_for_decoded_bodies() {
     assert_eq!(rig.client("quiet").call(request).await.code, SUCCESS);
 
     drop(tasks);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_bytes_in_flight() {
+    let rig = SharedBroker::start().await;
+    let state = &rig.broker.state;
+    let send = send_request("T", 0, 1, "", &[7; 10_000]);
+
+    // Add a slave that counts as in sync, but never acknowledges anything.
+    state.update_config(|config| config.broker_role = BrokerRole::SyncMaster);
+    let slave = SlaveReplica::new(([127, 0, 0, 1], 1).into(), 0, 0);
+    state.replicas.add(Arc::new(slave));
+    let policy = InSyncReplicaPolicy::new(&state.node.config());
+    state.replicas.evaluate(0, &policy);
+
+    // Returns whether a send waits for the slave, instead of being refused.
+    let is_accepted = async |client: &TestClient| {
+        let acks = &state.pending_send_acks;
+        let earlier_count = acks.waiting();
+        tokio::select! {
+            response = client.call(send.clone()) => {
+                assert_eq!(response.code, SYSTEM_BUSY);
+                false
+            }
+            () = eventually("it waits", async || acks.waiting() > earlier_count) => true,
+        }
+    };
+
+    let noisy = rig.client("noisy");
+    while is_accepted(&noisy).await {}
+    assert!(state.pending_send_acks.bytes_in_flight() > 3 << 18);
+    assert!(!is_accepted(&rig.client("noisy")).await);
+    assert!(is_accepted(&rig.client("quiet")).await);
+    assert!(is_accepted(&rig.client("chief")).await);
+
+    state.pending_send_acks.time_out_waits_for_slaves();
+    assert!(is_accepted(&noisy).await);
+    state.pending_send_acks.time_out_waits_for_slaves();
     rig.broker.shutdown().await;
 }
 

@@ -23,6 +23,7 @@ use broker_core::leadership::{Leadership, RoleAfterStepDown};
 use broker_core::node::role;
 use broker_core::node::role::MasterAddress;
 use broker_core::node::settings::{DLedgerConfig, display_name, name_of};
+use broker_core::send_backlog::MAX_UNCOMMITTED_BYTES;
 use broker_raft::entry::{
     HardState, Membership, RaftEntryLog as _, RaftMemberDataLossState, RaftMembershipChange,
 };
@@ -49,9 +50,6 @@ use super::transport::{
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 use crate::watchdog::EventLoopStall;
 
-/// The maximum number of bytes that may be appended but not yet committed. At this limit, new
-/// messages are rejected with SYSTEM_BUSY.
-const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 /// The group's thread misses ticks while it is paused, for example by a SIGSTOP or a hanging disk.
 /// This is the maximum number of missed ticks that the thread runs at once afterwards.
 const MAX_TICKS_AT_ONCE: u32 = 5;

@@ -1,0 +1,130 @@
+//! Gives each user a share of the limits on messages that wait to become durable.
+//!
+//! Normally such a backlog is far below its limit, and nothing is counted by user. Counting begins
+//! when the backlog has reached an eighth of its limit. The bytes below that mark are treated as
+//! those of other users, so one user can take a little more than [`user_share`] of the whole limit.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use runtime::sync::Mutex;
+
+use crate::ack::SendAckLevel;
+use crate::fair_share::user_share;
+
+/// The maximum number of bytes that a dledger leader may have appended but not yet committed. At
+/// this limit, new messages are rejected with SYSTEM_BUSY.
+pub const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
+
+/// A [`SendRun`] takes no more messages once it has this part of the limit. This bounds the number
+/// of runs, and the error that comes from counting a run until its last message is durable.
+const RUNS_PER_LIMIT: usize = 32;
+
+/// The current size of a backlog of all users together, and its limit.
+#[derive(Clone, Copy, Debug)]
+pub struct BacklogSize {
+    /// The bytes that are waiting.
+    pub bytes: usize,
+    /// The size at which all sends are rejected.
+    pub limit: usize,
+}
+
+impl BacklogSize {
+    /// Whether the backlog is large enough that new messages must be counted by user.
+    #[inline]
+    pub fn is_counted(self) -> bool {
+        self.bytes > self.limit / 8
+    }
+}
+
+/// One or more messages of one user that wait for the same level of durability.
+#[derive(Clone, Copy, Debug)]
+pub struct SendRun {
+    /// How durable the messages must become.
+    pub level: SendAckLevel,
+    /// The log position at which the last message ends.
+    pub end_phy_offset: u64,
+    /// What the messages add to the backlog.
+    pub bytes: usize,
+}
+
+/// The messages that each user has in one backlog.
+#[derive(Debug, Default)]
+pub struct BacklogShares(Mutex<HashMap<Arc<str>, Vec<SendRun>>>);
+
+impl BacklogShares {
+    /// Whether `user` may add another message to the backlog. `durable_offset` returns the log
+    /// position up to which messages have reached a level.
+    pub fn has_room(
+        &self,
+        user: &str,
+        size: BacklogSize,
+        durable_offset: impl Fn(SendAckLevel) -> u64,
+    ) -> bool {
+        let mut runs_by_user = self.0.lock();
+        let Some(runs) = runs_by_user.get_mut(user) else {
+            return true;
+        };
+        runs.retain(|run| run.end_phy_offset > durable_offset(run.level));
+
+        // A message can leave the backlog without becoming durable, after a timeout or a failover.
+        // So the runs can add up to more than the whole backlog.
+        let run_bytes: usize = runs.iter().map(|run| run.bytes).sum();
+        let user_bytes = run_bytes.min(size.bytes);
+        user_bytes <= user_share(size.limit, size.bytes - user_bytes)
+    }
+
+    /// Counts a message that `user` has added to the backlog.
+    pub fn add(&self, user: &Arc<str>, size: BacklogSize, message: SendRun) {
+        let mut runs_by_user = self.0.lock();
+        let runs = runs_by_user.entry(Arc::clone(user)).or_default();
+        match runs.iter_mut().rfind(|run| run.level == message.level) {
+            Some(run) if run.bytes < size.limit / RUNS_PER_LIMIT => {
+                run.end_phy_offset = run.end_phy_offset.max(message.end_phy_offset);
+                run.bytes += message.bytes;
+            }
+            _ => runs.push(message),
+        }
+    }
+}
+
+/// The users' shares of the two backlogs that have a limit.
+#[derive(Debug, Default)]
+pub struct SendBacklogs {
+    /// The requests that wait for their response. The limit is `maxInFlightBytes`.
+    pub in_flight: BacklogShares,
+    /// The records that a dledger group has not committed yet, including those of oneway sends. The
+    /// limit is [`MAX_UNCOMMITTED_BYTES`].
+    pub uncommitted: BacklogShares,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_with_its_share_of_a_backlog_waits_until_its_messages_are_durable() {
+        let shares = BacklogShares::default();
+        let noisy = Arc::from("noisy");
+        let mut size = BacklogSize {
+            bytes: 0,
+            limit: 3_200,
+        };
+        while size.bytes < size.limit && shares.has_room(&noisy, size, |_| 0) {
+            size.bytes += 1;
+            let message = SendRun {
+                level: SendAckLevel::Confirmed,
+                end_phy_offset: size.bytes as u64,
+                bytes: 1,
+            };
+            if size.is_counted() {
+                shares.add(&noisy, size, message);
+            }
+        }
+
+        assert_eq!(size.bytes, 400 + 2_100 + 1);
+        assert!(shares.0.lock()[&noisy].len() <= RUNS_PER_LIMIT);
+        assert!(shares.has_room("quiet", size, |_| 0));
+        assert!(shares.has_room(&noisy, size, |_| 1_000));
+    }
+}
