@@ -510,6 +510,7 @@ async fn one_user_cannot_use_up_the_memory_for_throttled_oneway_sends() {
     let oneway = quiet.client.oneway(&quiet.address, send("U", BYTES));
     oneway.await.unwrap();
     eventually("the send waits", async || quiet_pool.used() > BYTES).await;
+    assert!(quiet_pool.used() < 2 * BYTES && quiet_pool.has_spare());
     rig.broker.shutdown().await;
 }
 

@@ -90,8 +90,8 @@ pub struct MemoryBudget {
     /// The pool for the decoded form of requests that may wait, such as gRPC calls. This pool comes
     /// on top of the budget, and its size is 1/4 of the budget.
     pub decoded_requests: MemoryPool,
-    /// The pool for oneway sends that wait for a quota, which may take hours. This pool comes on top
-    /// of the budget, and has a fixed size.
+    /// The pool for oneway sends that wait for a quota, which may take hours. This pool comes on
+    /// top of the budget, and has a fixed size.
     pub throttled_oneway_sends: MemoryPool,
     /// The ports whose clients share this budget, and the file descriptors of the process.
     pub client_ports: ClientPorts,

@@ -196,9 +196,9 @@ impl MemoryPool {
         self.take(bytes, |pool, used| pool.fits_now(used, bytes))
     }
 
-    /// Like [`MemoryPool::try_reserve`], for a request that already holds `held_bytes` of this pool.
-    /// A share ignores those bytes, because a request that is larger than the share could otherwise
-    /// never continue.
+    /// Like [`MemoryPool::try_reserve`], for a request that already holds `held_bytes` of this
+    /// pool. A share ignores those bytes, because a request that is larger than the share could
+    /// otherwise never continue.
     pub fn try_reserve_more(&self, bytes: usize, held_bytes: usize) -> Option<MemoryReservation> {
         self.take(bytes, |pool, used| {
             if pool.is_share() {
@@ -294,8 +294,8 @@ impl MemoryPool {
         self.take_in_share(room, bytes, fits)
     }
 
-    /// Completes a reservation in this share. `room` is a reservation in the whole pool, for as many
-    /// of the `bytes` as can count there.
+    /// Completes a reservation in this share. `room` is a reservation in the whole pool, for as
+    /// many of the `bytes` as can count there.
     fn take_in_share(
         &self,
         mut room: MemoryReservation,

@@ -375,9 +375,9 @@ impl Connection {
         self.user_memory.get_or_init(|| Arc::clone(memory));
     }
 
-    /// The budget to which the connection's memory is charged. That is the share of its user, or the
-    /// share of its address until the peer has authenticated. A peer that is identified but has no
-    /// share, such as another server, uses the whole budget.
+    /// The budget to which the connection's memory is charged. That is the share of its user, or
+    /// the share of its address until the peer has authenticated. A peer that is identified but has
+    /// no share, such as another server, uses the whole budget.
     #[inline]
     pub fn memory(&self) -> &MemoryBudget {
         match &self.address_memory {

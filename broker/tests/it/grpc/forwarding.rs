@@ -182,6 +182,7 @@ async fn a_forwarded_response_waits_for_its_memory() {
     );
 
     let pool = &follower.state.node.memory.responses;
+    let share = follower.state.node.memory.for_user(&"somebody".into());
     let others = pool.charge(pool.limit());
     // A pull with an offset to commit is forwarded to the master.
     let pull = harness::pull_request("G", "own", 0, 0, "*", 60_000).with_ext("sysFlag", "7");
@@ -189,7 +190,7 @@ async fn a_forwarded_response_waits_for_its_memory() {
         remoting.call(pull),
         client.receive(poll("G", "own")),
         async {
-            eventually("both wait", async || pool.waiting() == 2).await;
+            eventually("both wait", async || share.responses.waiting() == 2).await;
             drop(others);
         }
     );
