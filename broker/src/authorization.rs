@@ -544,6 +544,12 @@ impl Principal {
         self.identity.as_ref()?.user.as_ref()
     }
 
+    /// Like [`Self::user`], but also `None` for an [administrator](Self::is_administrator).
+    #[inline]
+    pub(crate) fn ordinary_user(&self) -> Option<&str> {
+        self.user().filter(|_| !self.is_administrator())
+    }
+
     /// Whether this is a super user, such as a broker, or an administrator of `plain_acl.yml`.
     /// False without access control. The result is cached, so it must not be used to authorize a
     /// request.

@@ -19,6 +19,7 @@ use broker_core::leadership::Leadership;
 use broker_core::metadata::changes::UnloggedMetadataChanges;
 use broker_core::metadata::offset::ConsumerOffsetManager;
 use broker_core::metadata::request_mode::MessageRequestModeManager;
+use broker_core::metadata::shares::MetadataShares;
 use broker_core::metadata::subscription::SubscriptionGroupManager;
 use broker_core::metadata::topic::{STATE_TOPIC, TopicConfigManager};
 use broker_core::metadata::users::AclUserManager;
@@ -1064,6 +1065,7 @@ fn load_metadata(
         offsets: Arc::new(offsets),
         request_modes: Arc::new(request_modes),
         users: Arc::new(users),
+        shares: Arc::new(MetadataShares::new(settings.memory_limit_bytes)),
         config_writer,
     })
 }

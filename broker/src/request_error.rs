@@ -1,6 +1,7 @@
 //! Rejections of requests: the response code and the remark that the client gets.
 
 use broker_core::metadata::offset::TooManyConsumerOffsets;
+use broker_core::metadata::shares::ShareUsedUp;
 use broker_core::metadata::topic::TooManyTopics;
 use broker_core::quota::QuotaExceeded;
 use broker_core::state::{DurabilityWaitError, MasterUnavailableReason};
@@ -157,6 +158,13 @@ impl From<TooManyTopics> for RequestError {
 impl From<TooManyConsumerOffsets> for RequestError {
     #[cold]
     fn from(error: TooManyConsumerOffsets) -> Self {
+        Self::new(response_code::NO_PERMISSION, error.to_string())
+    }
+}
+
+impl From<ShareUsedUp> for RequestError {
+    #[cold]
+    fn from(error: ShareUsedUp) -> Self {
         Self::new(response_code::NO_PERMISSION, error.to_string())
     }
 }

@@ -14,7 +14,8 @@ use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 /// committed less than this time before a crash or an election.
 const TICK: Duration = Duration::from_millis(200);
 /// The interval at which the stored consumer offsets are counted again. Their number is limited,
-/// and the new count lets new offsets use the room of deleted ones.
+/// and the new count lets new offsets use the room of deleted ones. The users' shares of all tables
+/// are updated at the same time.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum average rate at which the consumer offset file is written. To stay below this rate,
 /// a large file is written less often than `flushConsumerOffsetInterval` says. This is acceptable
@@ -47,6 +48,7 @@ impl Service for StateLogService {
         if now >= self.next_recount_at {
             self.next_recount_at = now + RECOUNT_INTERVAL;
             self.state.metadata.offsets.recount();
+            self.state.release_metadata_shares();
         }
         if now >= self.config_json_exported_at + self.export_interval() {
             self.config_json_exported_at = now;

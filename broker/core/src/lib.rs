@@ -19,6 +19,7 @@ pub mod leadership;
 pub mod lite;
 pub mod longpolling;
 pub mod metadata;
+pub mod metadata_admission;
 pub mod node;
 pub mod pop;
 pub mod quota;

@@ -33,6 +33,7 @@ use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
 use crate::metadata::offset::ConsumerOffsetManager;
 use crate::metadata::request_mode::MessageRequestModeManager;
+use crate::metadata::shares::MetadataShares;
 use crate::metadata::subscription::SubscriptionGroupManager;
 use crate::metadata::topic::{TopicConfigManager, needs_settings};
 use crate::metadata::users::AclUserManager;
@@ -219,6 +220,8 @@ pub struct BrokerMetadata {
     pub request_modes: Arc<MessageRequestModeManager>,
     /// The users of RocketMQ 5.3's access control, and their permissions.
     pub users: Arc<AclUserManager>,
+    /// Each user's share of the topics, groups, offsets and light queues.
+    pub shares: Arc<MetadataShares>,
     /// Writes the JSON config files on a background thread.
     pub config_writer: Arc<ConfigFileWriter>,
 }

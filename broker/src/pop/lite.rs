@@ -5,7 +5,6 @@
 
 use broker_core::BrokerState;
 use broker_core::lite::LiteClientKey;
-use broker_core::metadata::offset::TooManyConsumerOffsets;
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::PopQueueId;
 use broker_core::pop::queue::QueuePopLeases;
@@ -16,6 +15,7 @@ use super::single_queue::SingleQueuePopContext;
 use super::{PopAttemptOutcome, PopResultBuilder, ValidatedPopRequest};
 use crate::append::group_commit::DurabilityRequirement;
 use crate::pop::leases;
+use crate::request_error::RequestError;
 
 const QUEUE: PopQueueId = PopQueueId::LITE;
 /// The maximum number of lite topics that one pop attempt examines. The limit keeps an attempt from
@@ -26,6 +26,7 @@ const MAX_EXAMINED: usize = 256;
 pub(crate) struct LitePopClient {
     pub(crate) client_id: Box<str>,
     pub(crate) user: Option<Box<str>>,
+    pub(crate) is_administrator: bool,
     /// Whether the client's group is a wildcard group, which gets all lite topics.
     pub(crate) subscribes_all_lite_topics: bool,
 }
@@ -70,6 +71,7 @@ pub(super) fn attempt(
 ) -> PopAttemptOutcome {
     let subscriptions = &broker.lite_subscriptions;
     let client_key = client.key(request);
+    let user = client.user.as_deref().filter(|_| !client.is_administrator);
     let order_attempt_id = request.order_attempt_id.as_deref().unwrap_or_default();
 
     if let Err(outcome) = begin_pop(broker, (request, client), order_attempt_id, may_block) {
@@ -114,7 +116,7 @@ pub(super) fn attempt(
         // offsets is limited. If that limit is reached, set the lite topic aside until after the
         // loop.
         let queue = lite::queue_name(client_key.parent_topic, &lite_topic);
-        if let Err(error) = check_offset_limit(broker, client_key.group, &queue) {
+        if let Err(error) = check_offset_limit(broker, user, client_key.group, &queue) {
             topics_over_offset_limit.push((lite_topic, error));
             continue;
         }
@@ -156,7 +158,7 @@ pub(super) fn attempt(
             outcome_if_empty,
             PopAttemptOutcome::NoMessages | PopAttemptOutcome::TryAgain
         ) {
-            outcome_if_empty = PopAttemptOutcome::Refused(error.into());
+            outcome_if_empty = PopAttemptOutcome::Refused(error);
         }
     }
 
@@ -201,23 +203,26 @@ fn begin_pop(
     Ok(())
 }
 
-/// Checks the limit `maxLmqConsumerOffsets` before a group begins to consume a lite topic. The
-/// limit applies only if the broker would have to store a new consumer offset for the group.
+/// Checks the limit `maxLmqConsumerOffsets`, and the share of it that the ordinary user `user` has,
+/// before a group begins to consume a lite topic. They apply only if the broker would have to store
+/// a new consumer offset for the group.
 pub(super) fn check_offset_limit(
     broker: &BrokerState,
+    user: Option<&str>,
     group: &str,
     queue: &str,
-) -> Result<(), TooManyConsumerOffsets> {
-    let room = broker
-        .metadata
-        .offsets
-        .check_room(&broker.node.config(), group, queue);
+) -> Result<(), RequestError> {
+    let config = broker.node.config();
+    let room = broker.metadata.offsets.check_room(&config, group, queue);
+    let needs_share = user.is_some() && broker.needs_share_of_offsets(&config, group, queue);
     let needs_offset =
         || broker.pop_leases.find(group, queue).is_none() && broker.store.max_offset(queue, 0) > 0;
-    match room {
-        Err(error) if needs_offset() => Err(error),
-        _ => Ok(()),
+
+    if (room.is_err() || needs_share) && needs_offset() {
+        room?;
+        broker.admit_offsets(&config, user, group, queue)?;
     }
+    Ok(())
 }
 
 /// Finds the lite topics in which a wildcard group has a backlog, and marks them as ready. Blocks

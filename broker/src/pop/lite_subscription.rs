@@ -139,7 +139,8 @@ pub(crate) fn change_subscriptions(
 
     // The subscriptions have already changed. So even if an offset reset fails, delivery must
     // resume and the change must be stored. The error of the reset is returned at the end.
-    let reset_result = reset_offsets(broker, client_key, change, attributes.ok(), &outcome);
+    let user = principal.ordinary_user();
+    let reset_result = reset_offsets(broker, user, client_key, change, attributes.ok(), &outcome);
     subscriptions.resume(client_key, &broker.suspended_polls);
     for eviction in outcome.evictions {
         notify_unsubscribe(broker, client_key.group, eviction);
@@ -199,6 +200,7 @@ fn check_addition<'a>(
 /// Attempts every reset, even after a failure, and returns the first error.
 fn reset_offsets(
     broker: &BrokerState,
+    user: Option<&str>,
     client_key: LiteClientKey<'_>,
     change: &LiteSubscriptionChange,
     attributes: Option<LiteGroupAttributes<'_>>,
@@ -214,20 +216,26 @@ fn reset_offsets(
             // from its beginning.
             if attributes.is_some_and(|group| group.resets_offset_on_takeover) {
                 for eviction in &outcome.evictions {
-                    result = result.and(seek(broker, client_key, &eviction.lite_topic, FROM_FIRST));
+                    result = result.and(seek(
+                        broker,
+                        user,
+                        client_key,
+                        &eviction.lite_topic,
+                        FROM_FIRST,
+                    ));
                 }
             }
 
             // The request itself may say where to begin in the added lite topics.
             if let Some(option) = change.offset_option {
                 for lite_topic in &change.lite_topic_set {
-                    result = result.and(seek(broker, client_key, lite_topic, option));
+                    result = result.and(seek(broker, user, client_key, lite_topic, option));
                 }
             }
         }
         PartialRemove if attributes.is_some_and(|group| group.resets_offset_on_unsubscribe) => {
             for lite_topic in &outcome.unsubscribed_topics {
-                result = result.and(seek(broker, client_key, lite_topic, FROM_FIRST));
+                result = result.and(seek(broker, user, client_key, lite_topic, FROM_FIRST));
             }
         }
         PartialRemove | CompleteAdd | CompleteRemove => {}
@@ -240,6 +248,7 @@ fn reset_offsets(
 /// disk.
 fn seek(
     broker: &BrokerState,
+    user: Option<&str>,
     client_key: LiteClientKey<'_>,
     lite_topic: &str,
     option: LiteOffsetOption,
@@ -274,11 +283,12 @@ fn seek(
     // The broker limits how many consumer offsets it stores, so storing this offset may be refused.
     // A reset to the first message succeeds despite such a refusal, because a group without a
     // stored offset begins at the first message anyway.
-    if let Err(error) = super::lite::check_offset_limit(broker, client_key.group, &queue_name) {
+    if let Err(error) = super::lite::check_offset_limit(broker, user, client_key.group, &queue_name)
+    {
         if target_offset <= min_offset {
             return Ok(());
         }
-        return Err(error.into());
+        return Err(error);
     }
 
     broker

@@ -75,6 +75,7 @@ pub(crate) fn validate(
         pop.lite_client = Some(LitePopClient {
             client_id: client_id.into(),
             user: request.principal().user().map(Box::from),
+            is_administrator: request.principal().is_administrator(),
             subscribes_all_lite_topics: lite_attributes(group_settings.as_deref(), request)?
                 .is_wildcard,
         });
@@ -126,7 +127,8 @@ pub(crate) fn validate_common(
 
     require_master(broker)?;
     let topic = readable_topic(broker, config, topic_name, queue_id)?;
-    let settings = consuming_group(broker, config, group, topic_name)?;
+    let user = request.principal().ordinary_user();
+    let settings = consuming_group(broker, config, user, group, topic_name)?;
 
     // Popping creates consumer offsets for this group and topic, so check that the broker has room
     // for more offsets. A lite consumer group is exempt, because its offsets belong to the
@@ -137,6 +139,7 @@ pub(crate) fn validate_common(
             .metadata
             .offsets
             .check_room(config, group, topic_name)?;
+        broker.admit_offsets(config, user, group, topic_name)?;
     }
 
     if PopSourceTopicKind::Retry.topic(group, topic_name).len() > MAX_RETRY_TOPIC_BYTES {
@@ -227,6 +230,7 @@ fn readable_topic(
 fn consuming_group(
     broker: &BrokerState,
     config: &BrokerConfig,
+    user: Option<&str>,
     group: &str,
     topic: &str,
 ) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
@@ -242,7 +246,7 @@ fn consuming_group(
     }
 
     let groups = &broker.metadata.groups;
-    let Some(settings) = groups.find_or_create(group, config.auto_create_subscription_group) else {
+    let Some(settings) = broker.find_or_create_group(config, user, group)? else {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("subscription group [{group}] does not exist"),

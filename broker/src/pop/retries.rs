@@ -373,7 +373,11 @@ fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> b
         return true;
     }
 
+    // No user is known here who could be charged for new offsets.
+    let needs_share =
+        config.has_access_control() && broker.needs_share_of_offsets(&config, group, topic);
     metadata.topics.get(topic).is_some()
+        && !needs_share
         && metadata.offsets.check_room(&config, group, topic).is_ok()
         && PopSourceTopicKind::Retry.topic(group, topic).len() <= MAX_RETRY_TOPIC_BYTES
 }

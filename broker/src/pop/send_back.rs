@@ -108,11 +108,8 @@ pub(crate) fn send_back(
     }
 
     let config = broker.node.config();
-    let Some(group) = broker
-        .metadata
-        .groups
-        .find_or_create(group_name, config.auto_create_subscription_group)
-    else {
+    let user = request.principal().ordinary_user();
+    let Some(group) = broker.find_or_create_group(&config, user, group_name)? else {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("subscription group not exist, {group_name}"),
@@ -125,6 +122,7 @@ pub(crate) fn send_back(
     let retry_topic_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
     let retry_topic = find_or_create_group_topic(
         broker,
+        user,
         &retry_topic_name,
         group.retry_queue_nums,
         request.unit_mode,
@@ -198,7 +196,7 @@ pub(crate) fn send_back(
     let (target_topic, queue_count) = if is_dead_letter {
         let name = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
         let dead_letter_topic =
-            find_or_create_group_topic(broker, &name, DLQ_QUEUES, request.unit_mode)?;
+            find_or_create_group_topic(broker, user, &name, DLQ_QUEUES, request.unit_mode)?;
         (dead_letter_topic, DLQ_QUEUES)
     } else {
         let writable_queues = retry_topic.config.write_queue_nums.max(1);
@@ -250,10 +248,12 @@ pub(crate) fn send_back(
 /// Returns a consumer group's retry or dead-letter topic, and creates it if it does not exist.
 fn find_or_create_group_topic(
     broker: &BrokerState,
+    user: Option<&str>,
     name: &str,
     queue_count: i32,
     unit_mode: bool,
 ) -> Result<Arc<Topic>, RequestError> {
+    broker.admit_topic(user, name)?;
     broker
         .metadata
         .topics

@@ -277,6 +277,7 @@ fn assign(
 /// change is in the state log.
 pub(crate) fn set_message_request_mode(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let setting: SetMessageRequestModeRequestBody = body(request)?;
@@ -296,11 +297,9 @@ pub(crate) fn set_message_request_mode(
         )));
     }
 
-    let auto_create = broker.node.config().auto_create_subscription_group;
+    let user = principal.ordinary_user();
     if broker
-        .metadata
-        .groups
-        .find_or_create(&setting.consumer_group, auto_create)
+        .find_or_create_group(&broker.node.config(), user, &setting.consumer_group)?
         .is_none()
     {
         return Err(RequestError::new(

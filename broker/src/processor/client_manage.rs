@@ -103,6 +103,7 @@ pub(crate) fn register(
     let memory_ledger = &broker.clients.registration_memory;
     let connection_id = info.connection_id;
     let user = info.user.as_ref();
+    let ordinary_user = heartbeat.principal().ordinary_user();
 
     // `memory_ledger` enforces the memory limit, and must admit each membership before the
     // membership is added. All memberships of a client must share one copy of the client id, which
@@ -118,7 +119,8 @@ pub(crate) fn register(
     for consumer in consumers_to_register(broker, heartbeat, &mut outcome) {
         if !memory_ledger.admit_consumer(connection_id, user, consumer) {
             outcome = Err(no_room());
-        } else if let Err(error) = register_consumer(broker, consumer, info.clone()) {
+        } else if let Err(error) = register_consumer(broker, ordinary_user, consumer, info.clone())
+        {
             outcome = Err(error);
         }
     }
@@ -190,18 +192,16 @@ pub(crate) fn no_room() -> RequestError {
 /// if they must rebalance.
 ///
 /// Fails only if the broker's memory limit for clients leaves no room for one of the consumer's
-/// subscriptions. If the group does not exist and cannot be created, the consumer is ignored.
+/// subscriptions, or if the ordinary user `user` has no room for a new group. If the group does not
+/// exist and cannot be created for another reason, the consumer is ignored.
 fn register_consumer(
     broker: &Arc<BrokerState>,
+    user: Option<&str>,
     consumer: &ConsumerData,
     client_info: ClientChannelInfo,
 ) -> Result<(), RequestError> {
     let config = broker.node.config();
-    let Some(group) = broker
-        .metadata
-        .groups
-        .find_or_create(&consumer.group_name, config.auto_create_subscription_group)
-    else {
+    let Some(group) = broker.find_or_create_group(&config, user, &consumer.group_name)? else {
         tracing::debug!(
             group = consumer.group_name,
             "a heartbeat names a group that does not exist"
@@ -213,13 +213,14 @@ fn register_consumer(
     // well as to the slaves, and the slaves copy the topic from the master.
     if group.retry_queue_nums > 0 && broker.node.is_master() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", consumer.group_name);
-        let created = broker.metadata.topics.create_for_group(
+        if let Err(error) = broker.admit_topic(user, &topic) {
+            tracing::debug!(topic, %error, "cannot create the retry topic");
+        } else if let Err(error) = broker.metadata.topics.create_for_group(
             &topic,
             group.retry_queue_nums,
             perm::READ | perm::WRITE,
             consumer.unit_mode,
-        );
-        if let Err(error) = created {
+        ) {
             tracing::warn!(topic, %error, "cannot create the retry topic; the next heartbeat tries again");
         }
     }

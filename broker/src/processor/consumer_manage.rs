@@ -477,7 +477,9 @@ pub(crate) fn update_consumer_offset(
 
     check_commit_target(broker, group, topic, queue_id)?;
     let offsets = &broker.metadata.offsets;
-    offsets.check_room(&broker.node.config(), group, topic)?;
+    let config = broker.node.config();
+    offsets.check_room(&config, group, topic)?;
+    broker.admit_offsets(&config, principal.ordinary_user(), group, topic)?;
     let is_popping_group = || broker.pop_leases.find(group, topic).is_some();
 
     let consumer = forks::Consumer {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::metadata::subscription::validate_group;
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopSourceTopicKind};
 use protocol::body::{
@@ -13,7 +14,9 @@ use protocol::body::{
 };
 use protocol::{RemotingCommand, response_code};
 
-use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok, ok_json, ok_keyed};
+use super::handler::{
+    ExtFieldGetters, RequestError, RequestHandlerResult, invalid, ok, ok_json, ok_keyed,
+};
 use crate::authorization::{Principal, inspect_resource};
 use crate::backlog::BacklogScanner;
 use crate::group_topics::{ConsumerGroupTopics, groups_of_topic};
@@ -402,17 +405,27 @@ fn time_text(millis: i64) -> String {
 /// CLONE_GROUP_OFFSET (314). Waits for the log, so it may block.
 pub(crate) fn clone_group_offset(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    broker.change_state(|| clone_offsets(broker, request))
+    broker.change_state(|| clone_offsets(broker, principal, request))
 }
 
 /// Copies the offsets of `srcGroup` to `destGroup`. If the request names a topic, only that topic's
 /// offsets are copied. Topics that `srcGroup` does not read are skipped, unless the request sets
 /// `offline`.
-fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHandlerResult {
+fn clone_offsets(
+    broker: &BrokerState,
+    principal: &Principal,
+    request: &RemotingCommand,
+) -> RequestHandlerResult {
     let source = request.text("srcGroup")?;
     let destination = request.text("destGroup")?;
+    // Users' shares count entries, so an ordinary user must not store names of any length.
+    if principal.ordinary_user().is_some() && broker.metadata.groups.find(destination).is_none() {
+        validate_group(destination).map_err(|error| invalid(error.to_string()))?;
+    }
+
     let topics = match request.text_or_blank("topic") {
         "" => broker.metadata.offsets.topics_of_group(source),
         topic => BTreeSet::from([topic.to_owned()]),
@@ -433,7 +446,9 @@ fn clone_offsets(broker: &BrokerState, request: &RemotingCommand) -> RequestHand
             );
         } else {
             let offsets = &broker.metadata.offsets;
-            offsets.check_room(&broker.node.config(), destination, &topic)?;
+            let config = broker.node.config();
+            offsets.check_room(&config, destination, &topic)?;
+            broker.admit_offsets(&config, principal.ordinary_user(), destination, &topic)?;
             offsets.clone_offset(source, destination, &topic);
         }
     }

@@ -33,6 +33,7 @@ use crate::pull::subscription::READ_FORBIDDEN_BIT;
 /// group's current attributes (upstream `SubscriptionGroupManager.updateSubscriptionGroupConfig`).
 fn validate_group_config(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
     mut config: SubscriptionGroupConfig,
 ) -> Result<SubscriptionGroupConfig, RequestError> {
@@ -64,6 +65,8 @@ fn validate_group_config(
             )));
         }
     }
+
+    broker.admit_group(principal.ordinary_user(), &config.group_name)?;
     Ok(config)
 }
 
@@ -89,9 +92,11 @@ fn check_quota(
 /// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP (200).
 pub(crate) fn update_and_create_subscription_group(
     broker: &Arc<BrokerState>,
+    _connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let config = validate_group_config(broker, request, body(request)?)?;
+    let config = validate_group_config(broker, principal, request, body(request)?)?;
     broker
         .metadata
         .groups
@@ -103,13 +108,15 @@ pub(crate) fn update_and_create_subscription_group(
 /// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST (225). Either all groups are changed or none.
 pub(crate) fn update_and_create_subscription_group_list(
     broker: &Arc<BrokerState>,
+    _connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let list: SubscriptionGroupList = body(request)?;
     let groups: Vec<_> = list
         .group_config_list
         .into_iter()
-        .map(|config| validate_group_config(broker, request, config))
+        .map(|config| validate_group_config(broker, principal, request, config))
         .collect::<Result<_, _>>()?;
     broker
         .metadata
@@ -181,8 +188,8 @@ pub(crate) fn get_subscription_group(
     };
     let mut group = groups.find(name);
     if group.is_none() && may_create() {
-        let auto_create = true;
-        group = groups.find_or_create(name, auto_create);
+        group =
+            broker.find_or_create_group(&broker.node.config(), principal.ordinary_user(), name)?;
     }
 
     match group {
@@ -198,14 +205,16 @@ pub(crate) fn get_subscription_group(
 /// request has `readable`, it changes that setting first.
 pub(crate) fn update_and_get_group_forbidden(
     broker: &Arc<BrokerState>,
+    _connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let group = request.text("group")?;
     let topic = request.text("topic")?;
     let groups = &broker.metadata.groups;
     if let Some(readable) = request.ext_bool("readable") {
-        let auto_create = broker.node.config().auto_create_subscription_group;
-        let Some(config) = groups.find_or_create(group, auto_create) else {
+        let user = principal.ordinary_user();
+        let Some(config) = broker.find_or_create_group(&broker.node.config(), user, group)? else {
             return Err(RequestError::new(
                 response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
                 format!("subscription group [{group}] does not exist"),

@@ -20,6 +20,7 @@ use protocol::{CustomHeaderError, LanguageCode, RemotingCommand, request_code, r
 use store::{BoundaryType, ReadError};
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
+use crate::authorization::Principal;
 use crate::pop::leases;
 use crate::pull;
 
@@ -33,6 +34,7 @@ pub(super) const VERSION_WITH_RESET: i32 = 28;
 /// May block, because it looks up offsets by time.
 pub(crate) fn reset_offset(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let topic_name = request.text("topic")?;
@@ -49,7 +51,7 @@ pub(crate) fn reset_offset(
     };
 
     let new_offsets = if broker.node.config().use_server_side_reset_offset {
-        reset_on_server(broker, request, &topic, group, timestamp)?
+        reset_on_server(broker, principal, request, &topic, group, timestamp)?
     } else {
         reset_through_clients(
             broker,
@@ -90,6 +92,7 @@ fn require_timestamp(timestamp: Option<i64>) -> Result<i64, CustomHeaderError> {
 /// Resets a consumer group's offsets on the broker, as RocketMQ 5.x does. Returns the new offsets.
 fn reset_on_server(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
     topic: &Topic,
     group: &str,
@@ -103,10 +106,12 @@ fn reset_on_server(
     }
 
     // The reset may add offsets, so check the limit on the number of stored offsets.
+    let config = broker.node.config();
     broker
         .metadata
         .offsets
-        .check_room(&broker.node.config(), group, topic.name())?;
+        .check_room(&config, group, topic.name())?;
+    broker.admit_offsets(&config, principal.ordinary_user(), group, topic.name())?;
     let new_offsets = requested_offsets(broker, request, topic, timestamp)?;
     if new_offsets.is_empty() {
         return Err(RequestError::system_error("No queues to reset."));

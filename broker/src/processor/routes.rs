@@ -304,14 +304,14 @@ const ROUTES: &[RequestDispatchEntry] = &[
     RequestDispatchEntry::inline(code::UNLOCK_BATCH_MQ, consumer_manage::unlock_batch_mq)
         .forward(ForwardPolicy::Always)
         .needs(RequiredPermission::both(A::SUB).in_body(access::of_lock)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_CREATE_TOPIC,
         topics::update_and_create_topic,
     )
     .on_master()
     .wait_for_metadata()
     .needs(RequiredPermission::topic(A::CREATE).admin_only()),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_CREATE_TOPIC_LIST,
         topics::update_and_create_topic_list,
     )
@@ -332,7 +332,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
                 .in_body(access::of_deleted_topics)
                 .admin_only(),
         ),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_CREATE_STATIC_TOPIC,
         topics::update_and_create_static_topic,
     )
@@ -352,7 +352,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
         .needs(RequiredPermission::cluster(A::UPDATE)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
         groups::update_and_create_subscription_group,
     )
@@ -363,7 +363,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .in_body(access::of_group)
             .admin_only(),
     ),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST,
         groups::update_and_create_subscription_group_list,
     )
@@ -444,12 +444,15 @@ const ROUTES: &[RequestDispatchEntry] = &[
         consumption::query_consume_time_span,
     )
     .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::blocking(code::CLONE_GROUP_OFFSET, consumption::clone_group_offset)
-        .on_master()
-        .needs(RequiredPermission::both(A::UPDATE)),
+    RequestDispatchEntry::blocking_with_principal(
+        code::CLONE_GROUP_OFFSET,
+        consumption::clone_group_offset,
+    )
+    .on_master()
+    .needs(RequiredPermission::both(A::UPDATE)),
     RequestDispatchEntry::blocking(code::QUERY_CONSUME_QUEUE, consumption::query_consume_queue)
         .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::blocking_with_principal(
         code::INVOKE_BROKER_TO_RESET_OFFSET,
         reset_offset::reset_offset,
     )
@@ -460,7 +463,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         consumption::query_correction_offset,
     )
     .needs(RequiredPermission::topic(A::GET)),
-    RequestDispatchEntry::inline(
+    RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_GET_GROUP_FORBIDDEN,
         groups::update_and_get_group_forbidden,
     )
@@ -656,7 +659,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
     })
     .forward(ForwardPolicy::IfReachable)
     .needs(RequiredPermission::both(A::SUB).in_body(access::of_assignment)),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::blocking_with_principal(
         code::SET_MESSAGE_REQUEST_MODE,
         assignment::set_message_request_mode,
     )

@@ -13,12 +13,14 @@ use protocol::body::{
 use protocol::quota::Quota;
 use protocol::static_topic::TopicQueueMappingDetail;
 use protocol::{RemotingCommand, response_code};
+use remoting::Connection;
 
 use super::attributes;
 use super::handler::{
     ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
 };
 use super::users::{check_quota_change, has_super_user_rights};
+use crate::authorization::Principal;
 use crate::placement;
 use crate::pop::leases;
 use crate::pop::retries::pop_retry_topics;
@@ -26,9 +28,11 @@ use crate::pop::retries::pop_retry_topics;
 /// UPDATE_AND_CREATE_TOPIC (17).
 pub(crate) fn update_and_create_topic(
     broker: &Arc<BrokerState>,
+    _connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    create_or_change(broker, request, None)
+    create_or_change(broker, principal, request, None)
 }
 
 /// UPDATE_AND_CREATE_STATIC_TOPIC (513): like UPDATE_AND_CREATE_TOPIC, but the body also holds a
@@ -39,6 +43,8 @@ pub(crate) fn update_and_create_topic(
 /// flag `force`.
 pub(crate) fn update_and_create_static_topic(
     broker: &Arc<BrokerState>,
+    _connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let new_mapping: TopicQueueMappingDetail = body(request)?;
@@ -69,7 +75,7 @@ pub(crate) fn update_and_create_static_topic(
         }
     }
 
-    create_or_change(broker, request, Some(Box::new(new_mapping)))
+    create_or_change(broker, principal, request, Some(Box::new(new_mapping)))
 }
 
 fn mapping_of(broker: &BrokerState, name: &str) -> Option<Box<TopicQueueMappingDetail>> {
@@ -81,6 +87,7 @@ fn mapping_of(broker: &BrokerState, name: &str) -> Option<Box<TopicQueueMappingD
 /// static topic. If it is `None`, a static topic keeps its current mapping.
 fn create_or_change(
     broker: &BrokerState,
+    principal: &Principal,
     request: &RemotingCommand,
     mapping: Option<Box<TopicQueueMappingDetail>>,
 ) -> RequestHandlerResult {
@@ -122,6 +129,7 @@ fn create_or_change(
     add_defaults(broker, &mut config, has_super_user_rights(broker, request));
     validate_config(&config).map_err(|error| invalid(error.to_string()))?;
     check_quota(broker, request, name, Some(&config))?;
+    broker.admit_topic(principal.ordinary_user(), name)?;
 
     tracing::info!(
         topic = name,
@@ -142,6 +150,8 @@ fn create_or_change(
 /// changed or none.
 pub(crate) fn update_and_create_topic_list(
     broker: &Arc<BrokerState>,
+    _connection: &Arc<Connection>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let mut list: CreateTopicListRequestBody = body(request)?;
@@ -179,6 +189,7 @@ pub(crate) fn update_and_create_topic_list(
         add_defaults(broker, config, is_super_user);
         validate_config(config).map_err(|error| invalid(error.to_string()))?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
+        broker.admit_topic(principal.ordinary_user(), &config.topic_name)?;
     }
 
     broker

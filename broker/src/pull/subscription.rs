@@ -81,7 +81,8 @@ pub(crate) fn check(
     let role = broker.node.role.role();
     check_role(broker, config, role)?;
     check_broker_permission(broker, config, request.header.code)?;
-    let group_config = consumable_group(broker, config, group)?;
+    let user = principal.ordinary_user();
+    let group_config = consumable_group(broker, config, user, group)?;
     let topic = readable_topic(broker, &header.topic)?;
 
     // For a static topic, the client names a logical queue, which is mapped to a physical one.
@@ -110,6 +111,7 @@ pub(crate) fn check(
         .metadata
         .offsets
         .check_room(config, group, &header.topic)?;
+    broker.admit_offsets(config, user, group, &header.topic)?;
     let filter = subscription(broker, connection, header, config)?;
     let queue = open_queue(broker, &topic, queue_id)?;
 
@@ -239,11 +241,10 @@ fn check_broker_permission(
 fn consumable_group(
     broker: &BrokerState,
     config: &BrokerConfig,
+    user: Option<&str>,
     group: &str,
 ) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
-    let groups = &broker.metadata.groups;
-    let Some(group_config) = groups.find_or_create(group, config.auto_create_subscription_group)
-    else {
+    let Some(group_config) = broker.find_or_create_group(config, user, group)? else {
         return Err(RequestError::new(
             response_code::SUBSCRIPTION_GROUP_NOT_EXIST,
             format!("subscription group [{group}] does not exist"),

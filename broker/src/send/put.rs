@@ -14,6 +14,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
 use broker_core::delay::timers::TIMER_PROPERTY_BYTES;
+use broker_core::metadata::shares::Creation;
 use broker_core::metadata::topic;
 use broker_core::metadata::topic::{
     AutoCreateTopicParams, MAX_TOPIC_BYTES, SCHEDULE_TOPIC, TRANS_HALF_TOPIC, Topic, TopicTable,
@@ -359,9 +360,18 @@ impl<'a> MessageAppender<'a> {
         } = handling;
 
         // A message can enter *light queues* in addition to the queue of its topic. If this message
-        // may do so, record those queues in its properties.
+        // may do so, record those queues in its properties. A message that has to wait creates new
+        // light queues only when it is delivered.
+        let creation = if is_half_message || delay_level > 0 || timer_slot.is_some() {
+            Creation::Deferred
+        } else {
+            Creation::Immediate
+        };
         if (scanned.is_multi_dispatch || topic.is_lite_parent) && !is_dead_letter {
-            scanned = self.choose_light_queues(request, &topic, properties)?;
+            scanned = self.choose_light_queues(request, &topic, properties, creation)?;
+        }
+        if creation == Creation::Deferred && store::is_light_queue(topic.name()) {
+            self.admit_light_queue(request, topic.name(), creation)?;
         }
 
         // Complete the properties. Each change invalidates the ranges in `scanned`, so the
@@ -584,12 +594,13 @@ impl<'a> MessageAppender<'a> {
         request: &Authorized<ProducerSendRequest<'_>>,
         topic: &Topic,
         properties: &mut Vec<u8>,
+        creation: Creation,
     ) -> Result<ScannedProperties, RequestError> {
         let is_lite_queue = |name: &str| name.starts_with(lite::QUEUE_PREFIX);
         if topic.is_lite_parent || light_queues(plain_text(properties)?).any(is_lite_queue) {
             remove_property(properties, lite::QUEUES_PROPERTY);
         } else {
-            self.check_light_queues(request, properties)?;
+            self.check_light_queues(request, properties, creation)?;
         }
 
         // A message for a lite topic enters that lite topic's queue.
@@ -602,6 +613,7 @@ impl<'a> MessageAppender<'a> {
                 RequestError::new(response_code::MESSAGE_ILLEGAL, error.to_string())
             })?;
             let queue = lite::queue_name(topic.name(), name);
+            self.admit_light_queue(request, &queue, creation)?;
 
             // The store finds the list of light queues only if it is the first property. So append
             // the list, and then rotate it to the front.
@@ -620,6 +632,7 @@ impl<'a> MessageAppender<'a> {
         &self,
         request: &Authorized<ProducerSendRequest<'_>>,
         properties: &[u8],
+        creation: Creation,
     ) -> Result<(), RequestError> {
         if !self.config.enable_multi_dispatch
             || request.header.topic.starts_with(RETRY_GROUP_TOPIC_PREFIX)
@@ -633,7 +646,27 @@ impl<'a> MessageAppender<'a> {
             request.request_code,
             || required_permissions(&resources),
             || names_of(&resources),
-        )
+        )?;
+
+        resources
+            .iter()
+            .try_for_each(|queue| self.admit_light_queue(request, &queue.name, creation))
+    }
+
+    /// Checks that the producer's user has room for the light queue, unless the queue exists.
+    #[inline(never)]
+    fn admit_light_queue(
+        &self,
+        request: &Authorized<ProducerSendRequest<'_>>,
+        queue: &str,
+        creation: Creation,
+    ) -> Result<(), RequestError> {
+        let user = request.principal().ordinary_user();
+        self.broker
+            .admit_light_queue(user, queue, creation)
+            .map_err(|error| {
+                RequestError::new(response_code::LMQ_QUOTA_EXCEEDED, error.to_string())
+            })
     }
 
     /// The timer slot of a message with a delivery time; `None` if it is already due.
@@ -704,7 +737,12 @@ impl<'a> MessageAppender<'a> {
             // split this message's properties off the buffer, and append them again afterwards.
             if scanned.is_multi_dispatch || topic.is_lite_parent {
                 let mut properties = buffer.split_off(properties_start);
-                scanned = self.choose_light_queues(request, &topic, &mut properties)?;
+                scanned = self.choose_light_queues(
+                    request,
+                    &topic,
+                    &mut properties,
+                    Creation::Immediate,
+                )?;
                 buffer.append(&mut properties);
             }
             buffer.extend_from_slice(&self.broker.node.added_message_properties());
@@ -957,6 +995,7 @@ impl<'a> MessageAppender<'a> {
             if !topic.accepts_client_sends {
                 return Err(sends_forbidden());
             }
+            self.admit_light_queue(request, name, Creation::Immediate)?;
             return Ok(ResolvedTopic::Made(topic));
         }
 
@@ -974,7 +1013,14 @@ impl<'a> MessageAppender<'a> {
         };
         let topics = &self.broker.metadata.topics;
         let topic_limit_check = topics.check_room(self.config, [name]);
+        let user = request.principal().ordinary_user();
         if topic_limit_check.is_ok() {
+            // A send that cannot create its topic must not take any of the user's share.
+            let template = topics.get(params.default_topic);
+            if template.is_some_and(|template| template.config.perm & perm::INHERIT != 0) {
+                self.broker.admit_topic(user, name)?;
+            }
+
             let created = topics.create_from_template(params, request.principal().address());
             if let Some(topic) = created.map_err(|e| self.map_put_error(&e))? {
                 return Ok(ResolvedTopic::Made(topic));
@@ -986,6 +1032,7 @@ impl<'a> MessageAppender<'a> {
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
             // Fail if the group does not exist.
             self.retry_group(group)?;
+            self.broker.admit_topic(user, name)?;
             let queue_count = 1;
             let topic = topics
                 .create_for_group(
@@ -1038,6 +1085,9 @@ impl<'a> MessageAppender<'a> {
         }
 
         let name = format!("{DLQ_GROUP_TOPIC_PREFIX}{group}");
+        self.broker
+            .admit_topic(request.principal().ordinary_user(), &name)?;
+
         let permission = perm::READ | perm::WRITE;
         let topics = &self.broker.metadata.topics;
         topics

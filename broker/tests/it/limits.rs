@@ -15,7 +15,7 @@ fn assert_refused(response: &RemotingCommand, key: &str) {
     );
 }
 
-fn commit(group: &str, topic: &str) -> RemotingCommand {
+pub(crate) fn commit(group: &str, topic: &str) -> RemotingCommand {
     let fields = [
         ("consumerGroup", group),
         ("topic", topic),
@@ -25,7 +25,7 @@ fn commit(group: &str, topic: &str) -> RemotingCommand {
     request(code::UPDATE_CONSUMER_OFFSET, &fields)
 }
 
-fn pop(group: &str, topic: &str) -> RemotingCommand {
+pub(crate) fn pop(group: &str, topic: &str) -> RemotingCommand {
     let fields = [
         ("consumerGroup", group),
         ("topic", topic),

@@ -25,6 +25,7 @@ use crate::support::TestClient;
 use crate::users::{acl, admin, secured, user};
 
 mod enumeration;
+mod metadata;
 
 const PASSWORD: &str = "secret-1";
 const USERS: [&str; 4] = ["noisy", "quiet", "third", "fourth"];
@@ -46,7 +47,10 @@ impl SharedBroker {
             ..secured(small_config(directory.path()))
         })
         .await;
+        Self::with_users(broker, directory).await
+    }
 
+    async fn with_users(broker: Arc<Broker>, directory: tempfile::TempDir) -> Self {
         let (root, address) = admin(&broker, "root", "first");
         let topic = TopicConfig::new("T", 1, 6);
         root.create_topic(&address, &topic).await.unwrap();

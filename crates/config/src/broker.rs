@@ -228,7 +228,7 @@ keys! {
     Dynamic "channelExpiredTimeout" channel_expired_timeout: i64 = 120_000 => 1..=i64::MAX, unit: "milliseconds", "How long a client can go without a heartbeat before the broker removes it, in milliseconds.";
     AtStart "serverChannelMaxIdleTimeSeconds" server_channel_max_idle_time_seconds: i32 = 120 => 1..=86_400, unit: "seconds", "How long a connection can be idle before the broker closes it, in seconds.";
     AtStart "maxConnections" max_connections: i32 = 16_384 => 1..=1_000_000, "The maximum number of open client connections. (RocketCluster's own key.)";
-    Dynamic "maxTopics" max_topics: i32 = 500_000 => 0..=MAX_I32, "The maximum number of topics. At this limit, topics are no longer created, either on request or automatically. Retry and dead-letter topics count towards the limit, but are always created. (RocketCluster's own key.)";
+    Dynamic "maxTopics" max_topics: i32 = 500_000 => 0..=MAX_I32, "The maximum number of topics. At this limit, topics are no longer created, either on request or automatically. Retry and dead-letter topics are created even at the limit, and count towards it only without access control. (RocketCluster's own key.)";
     Dynamic "maxConsumerOffsets" max_consumer_offsets: i32 = 1_000_000 => 0..=MAX_I32, "The maximum number of pairs of a consumer group and a topic that have offsets. At this limit, no group can start consuming another topic. (RocketCluster's own key.)";
     Dynamic "maxLmqConsumerOffsets" max_lmq_consumer_offsets: i32 = 20_000_000 => 0..=MAX_I32, "The maximum number of pairs of a consumer group and a light queue that have offsets. At this limit, no group can start consuming another light queue. (RocketCluster's own key.)";
     AtStart "maxInFlightBytesPerConnection" max_in_flight_bytes_per_connection: i64 = 67_108_864 => 1 << 16..=1 << 40, unit: "bytes", "The maximum total size of the send requests that are in flight on one connection, in bytes. Further send requests are rejected with SYSTEM_BUSY. (RocketCluster's own key.)";
@@ -1155,6 +1155,11 @@ impl BrokerConfig {
     /// they are not: the broker then uses the user model of RocketMQ 5.3 instead.
     pub fn uses_plain_acl(&self) -> bool {
         self.acl_enable && !self.authentication_enabled
+    }
+
+    /// Whether requests are checked against the accounts of either kind of access control.
+    pub fn has_access_control(&self) -> bool {
+        self.acl_enable || self.authentication_enabled
     }
 
     /// Every key with its current value, sorted by name.

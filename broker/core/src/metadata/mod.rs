@@ -4,6 +4,7 @@ pub mod changes;
 pub mod merge;
 pub mod offset;
 pub mod request_mode;
+pub mod shares;
 pub mod subscription;
 pub mod topic;
 pub mod users;

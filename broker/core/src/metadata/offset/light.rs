@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::lite::parse_queue_name;
 use store::LightQueueMap;
 
@@ -139,6 +140,9 @@ impl ConsumerOffsetManager {
             }
         } else {
             self.counts.on_topics.fetch_add(1, Ordering::Relaxed);
+            if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
+                self.counts.on_retry_topics.fetch_add(1, Ordering::Relaxed);
+            }
         }
 
         Arc::new(cell)

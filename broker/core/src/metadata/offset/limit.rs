@@ -9,12 +9,15 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use super::ConsumerOffsetManager;
 use super::light::OffsetLocation;
+use crate::metadata::shares::{TableUsage, limit_of};
 
 /// The number of `(group, topic)` pairs that have offsets. A new pair is counted immediately. All
 /// other changes, such as removals, take effect at the next [`ConsumerOffsetManager::recount`].
 #[derive(Debug, Default)]
 pub(super) struct ConsumerOffsetCounts {
     pub(super) on_topics: AtomicUsize,
+    /// The part of [`Self::on_topics`] that is on retry topics.
+    pub(super) on_retry_topics: AtomicUsize,
     pub(super) on_light_queues: AtomicUsize,
 }
 
@@ -29,7 +32,7 @@ pub struct TooManyConsumerOffsets {
 }
 
 fn has_reached(count: &AtomicUsize, limit: i32) -> bool {
-    count.load(Ordering::Relaxed) >= usize::try_from(limit).unwrap_or(0)
+    count.load(Ordering::Relaxed) >= limit_of(limit)
 }
 
 impl ConsumerOffsetManager {
@@ -64,30 +67,69 @@ impl ConsumerOffsetManager {
         group: &str,
         topic: &str,
     ) -> Result<(), TooManyConsumerOffsets> {
-        let (count, key, limit) = if store::is_light_queue(topic) {
-            let limit = config.max_lmq_consumer_offsets;
-            (&self.counts.on_light_queues, "maxLmqConsumerOffsets", limit)
+        let is_light_queue = store::is_light_queue(topic);
+        let (key, limit) = if is_light_queue {
+            ("maxLmqConsumerOffsets", config.max_lmq_consumer_offsets)
         } else {
-            let limit = config.max_consumer_offsets;
-            (&self.counts.on_topics, "maxConsumerOffsets", limit)
+            ("maxConsumerOffsets", config.max_consumer_offsets)
         };
 
-        let location = self.locate(group, topic);
-        let is_new = matches!(location, OffsetLocation::Idle(None));
+        let usage = self.usage(config, is_light_queue);
+        let is_full = usage.entries.saturating_sub(usage.exempt_entries) >= usage.limit;
         let is_retry = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) == Some(group);
-        if is_new && !is_retry && has_reached(count, limit) {
+        if is_full && !is_retry && !self.contains(group, topic) {
             return Err(TooManyConsumerOffsets { key, limit });
         }
         Ok(())
     }
 
+    /// Whether the table has an entry for the group on the topic.
+    pub(crate) fn contains(&self, group: &str, topic: &str) -> bool {
+        !matches!(self.locate(group, topic), OffsetLocation::Idle(None))
+    }
+
+    /// How many offsets there are on light queues, or else on all other topics.
+    ///
+    /// With access control, offsets on retry topics are exempt from the limit. They are added even at
+    /// the limit, so one user could otherwise take the room of all others with them.
+    #[inline]
+    pub(crate) fn usage(&self, config: &BrokerConfig, is_for_light_queues: bool) -> TableUsage {
+        let counts = &self.counts;
+        if is_for_light_queues {
+            return TableUsage {
+                limit: limit_of(config.max_lmq_consumer_offsets),
+                entries: counts.on_light_queues.load(Ordering::Relaxed),
+                exempt_entries: 0,
+            };
+        }
+
+        let exempt_entries = if config.has_access_control() {
+            counts.on_retry_topics.load(Ordering::Relaxed)
+        } else {
+            0
+        };
+        TableUsage {
+            limit: limit_of(config.max_consumer_offsets),
+            entries: counts.on_topics.load(Ordering::Relaxed),
+            exempt_entries,
+        }
+    }
+
     /// Recounts the offsets for [`Self::check_room`]. The time taken is proportional to the number
-    /// of groups.
+    /// of groups, or to the number of offsets on topics if any of them were removed.
     pub fn recount(&self) {
         let groups = self.offsets_by_group.read();
         let cells: usize = groups.values().map(HashMap::len).sum();
         let on_topics = cells.saturating_sub(self.light_cell_count());
-        self.counts.on_topics.store(on_topics, Ordering::Relaxed);
+        let previous_count = self.counts.on_topics.swap(on_topics, Ordering::Relaxed);
+        if previous_count != on_topics {
+            let topics = groups.values().flat_map(HashMap::keys);
+            let retry_topics = topics.filter(|topic| topic.starts_with(RETRY_GROUP_TOPIC_PREFIX));
+            self.counts
+                .on_retry_topics
+                .store(retry_topics.count(), Ordering::Relaxed);
+        }
+
         self.counts
             .on_light_queues
             .store(self.light_offset_count(), Ordering::Relaxed);

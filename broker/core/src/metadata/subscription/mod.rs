@@ -35,7 +35,7 @@ const SYSTEM_GROUP_PREFIX: &str = "CID_RMQ_SYS_";
 const GROUP_MAX_LENGTH: usize = 255;
 /// Once there are this many groups, new groups are no longer created automatically, only by
 /// administrators.
-const MAX_AUTO_CREATED_GROUPS: usize = 100_000;
+pub(crate) const MAX_AUTO_CREATED_GROUPS: usize = 100_000;
 
 pub struct SubscriptionGroupManager {
     path: PathBuf,
@@ -98,6 +98,16 @@ impl SubscriptionGroupManager {
         })
     }
 
+    /// Whether the table has an entry for the group. A group that exists implicitly has none.
+    pub(crate) fn contains(&self, group: &str) -> bool {
+        self.inner.read().groups.contains_key(group)
+    }
+
+    /// The number of groups in the table.
+    pub(crate) fn count(&self) -> usize {
+        self.inner.read().groups.len()
+    }
+
     /// Returns the settings of a consumer group (upstream `findSubscriptionGroupConfig`).
     ///
     /// An unknown group is created if `auto_create` is set or if it is a system group. Returns
@@ -115,8 +125,7 @@ impl SubscriptionGroupManager {
         if let Some(config) = self.find(group) {
             return Some(config);
         }
-        let may_create = auto_create || is_system_group(group);
-        if !may_create || validate_group(group).is_err() {
+        if !may_auto_create(group, auto_create) {
             return None;
         }
 
@@ -494,6 +503,11 @@ fn is_default_system_group(row: &SubscriptionGroupRow) -> bool {
 
 pub fn is_system_group(group: &str) -> bool {
     group.starts_with(SYSTEM_GROUP_PREFIX) || SYSTEM_GROUPS.contains(&group)
+}
+
+/// Whether a missing group of this name is created when a client uses it.
+pub(crate) fn may_auto_create(group: &str, auto_create: bool) -> bool {
+    (auto_create || is_system_group(group)) && validate_group(group).is_ok()
 }
 
 /// Why a string is not a valid consumer group name.

@@ -30,6 +30,7 @@ use store::{Clock, ConsumeQueue, MessageStore, PutError};
 pub use self::name::{InvalidTopicName, MAX_RETRY_TOPIC_BYTES, MAX_TOPIC_BYTES, validate_name};
 use self::placement::{LayoutSyncTracker, OrderTopicQueueLayout};
 pub use self::table::TopicTable;
+pub(crate) use self::table::is_group_topic;
 use self::table::{TopicsByName, TopicsJsonFile};
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
@@ -491,6 +492,9 @@ impl TopicConfigManager {
 
     /// Checks that there is room for the topics in `names` that do not exist yet.
     ///
+    /// With access control, existing retry and dead-letter topics do not count. They are created even
+    /// at the limit, so one user could otherwise take the room of all others with them.
+    ///
     /// # Errors
     ///
     /// Fails if the table would grow beyond `maxTopics`.
@@ -502,8 +506,13 @@ impl TopicConfigManager {
         let table = self.table.load();
         let is_new = |name: &&str| table.get(name).is_none();
         let new_count = names.into_iter().filter(is_new).count();
+        let mut topic_count = table.len();
+        if config.has_access_control() {
+            topic_count -= table.group_topic_count();
+        }
+
         if new_count > 0
-            && table.len() + new_count > usize::try_from(config.max_topics).unwrap_or(0)
+            && topic_count + new_count > usize::try_from(config.max_topics).unwrap_or(0)
         {
             return Err(TooManyTopics(config.max_topics));
         }

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use foldhash::fast::{FixedState, RandomState};
 use protocol::body::{DataVersion, TopicConfig};
+use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -51,6 +52,7 @@ pub(super) struct TopicsByName {
     /// between them.
     shards: [Arc<HashSet<NameKeyedTopic, RandomState>>; SHARDS],
     static_topic_count: usize,
+    group_topic_count: usize,
     pub(super) order_topic_count: usize,
 }
 
@@ -60,9 +62,15 @@ impl Default for TopicsByName {
         Self {
             shards: std::array::from_fn(|_| Arc::clone(&empty)),
             static_topic_count: 0,
+            group_topic_count: 0,
             order_topic_count: 0,
         }
     }
+}
+
+/// Whether this is the name of a consumer group's retry or dead-letter topic.
+pub(crate) fn is_group_topic(topic: &str) -> bool {
+    topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) || topic.starts_with(DLQ_GROUP_TOPIC_PREFIX)
 }
 
 fn shard_of(topic: &str) -> usize {
@@ -80,6 +88,7 @@ impl TopicsByName {
     pub(super) fn put(&mut self, topic: Arc<Topic>) {
         self.remove(topic.name());
         self.static_topic_count += usize::from(topic.config.mapping_detail.is_some());
+        self.group_topic_count += usize::from(is_group_topic(topic.name()));
         self.order_topic_count += usize::from(topic.config.order);
         Arc::make_mut(&mut self.shards[shard_of(topic.name())]).insert(NameKeyedTopic(topic));
     }
@@ -95,6 +104,7 @@ impl TopicsByName {
         if let Some(NameKeyedTopic(removed_topic)) =
             Arc::make_mut(&mut self.shards[shard_of(topic)]).take(topic)
         {
+            self.group_topic_count -= usize::from(is_group_topic(topic));
             self.order_topic_count -= usize::from(removed_topic.config.order);
             self.static_topic_count -= usize::from(removed_topic.config.mapping_detail.is_some());
         }
@@ -144,6 +154,11 @@ impl TopicTable {
             topics.sort_unstable_by(|a, b| a.name().cmp(b.name()));
             topics
         })
+    }
+
+    /// The number of retry and dead-letter topics.
+    pub(crate) fn group_topic_count(&self) -> usize {
+        self.topics.group_topic_count
     }
 
     /// The number of topics.

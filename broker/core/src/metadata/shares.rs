@@ -1,0 +1,323 @@
+//! Each user's share of the tables that grow through requests, such as topics and consumer offsets.
+//!
+//! The entries of these tables outlive the process, and Apache's file formats have no field for an
+//! owner. The rule therefore needs little history:
+//!
+//! - While less than three quarters of a table's capacity are used, anybody may add entries, and
+//!   the broker does not record who did.
+//! - After that, the table is *crowded*. Each ordinary user may then add only a small part of the
+//!   room that is left. A new entry is charged to its user until the entry is deleted.
+//!
+//! A restart or a failover forgets the charges, so the user gets a new share of what is left then.
+//! The share is small so that many restarts still leave room for others.
+//!
+//! A table's *capacity* is its limit. If the limit has its default value and the process has a
+//! memory limit, the capacity is at most what fits into the table's part of that memory. Only
+//! ordinary users are held to this lower capacity.
+
+use std::collections::HashMap;
+
+use config::broker::BrokerConfig;
+use runtime::sync::Mutex;
+
+use super::subscription::MAX_AUTO_CREATED_GROUPS;
+
+/// One user's share of a crowded table is at most the free room divided by this number.
+const FREE_ROOM_DIVISOR: usize = 8;
+/// One user's share of a crowded table is at most the capacity divided by this number.
+const CAPACITY_DIVISOR: usize = 32;
+/// The upper bound on any share. It also bounds how long [`TableShares::release`] holds its lock.
+const MAX_ENTRIES_PER_USER: usize = 10_000;
+/// Each table's part of the process's memory limit is that limit divided by this number.
+const MEMORY_DIVISOR: u64 = 16;
+/// The capacity for retry and dead-letter topics, which have no limit of their own.
+pub(crate) const GROUP_TOPIC_CAPACITY: usize = 4 * MAX_AUTO_CREATED_GROUPS;
+
+/// A user may not add another entry to a crowded table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this user has used up its share of the {table} that this broker has room for: delete unused ones, or raise the broker's limits or its memory"
+)]
+pub struct ShareUsedUp {
+    table: &'static str,
+}
+
+/// How full a table is at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TableUsage {
+    pub(crate) limit: usize,
+    pub(crate) entries: usize,
+    /// How many of [`Self::entries`] do not count toward [`Self::limit`]. They still need memory.
+    pub(crate) exempt_entries: usize,
+}
+
+/// When an admitted entry appears in its table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Creation {
+    /// While the request is served.
+    Immediate,
+    /// At an unknown time, for example when a delayed message is delivered. The table may be crowded
+    /// by then, so such an entry is always charged to its user.
+    Deferred,
+}
+
+/// The entries that are charged to one user, by name. An entry's value changes to
+/// [`Creation::Immediate`] once the entry has appeared in the table.
+type Charges = HashMap<Box<str>, Creation>;
+
+#[derive(Debug, Default)]
+struct Ledger {
+    charges_by_user: HashMap<Box<str>, Charges>,
+    /// The size that the table will have once the recently admitted entries have appeared. One
+    /// request can add many entries, which are all admitted before the table grows.
+    expected_entries: usize,
+}
+
+/// The users' shares of one table. See the [module documentation](self).
+#[derive(Debug)]
+pub(crate) struct TableShares {
+    /// The name of the table in error messages.
+    table: &'static str,
+    default_limit: usize,
+    /// How many entries fit into the table's part of the memory limit.
+    memory_capacity: usize,
+    /// Lock order: take this lock before any lock of the table.
+    ledger: Mutex<Ledger>,
+}
+
+impl TableShares {
+    fn capacity(&self, usage: TableUsage) -> usize {
+        if usage.limit == self.default_limit {
+            usage.limit.min(self.memory_capacity)
+        } else {
+            usage.limit
+        }
+    }
+
+    /// Whether the table has neither a limit nor a memory limit, so that there is nothing to share.
+    pub(crate) fn is_unlimited(&self, limit: usize) -> bool {
+        limit == usize::MAX && self.memory_capacity == usize::MAX
+    }
+
+    /// Whether new entries are charged to their users.
+    #[inline]
+    pub(crate) fn is_crowded(&self, usage: TableUsage) -> bool {
+        let capacity = self.capacity(usage);
+        usage.entries >= capacity - capacity / 4
+    }
+
+    /// Lets `user` add the entry `name`, which the table does not have yet.
+    pub(crate) fn admit(
+        &self,
+        user: &str,
+        name: &str,
+        creation: Creation,
+        usage: TableUsage,
+    ) -> Result<(), ShareUsedUp> {
+        let mut ledger = self.ledger.lock();
+        let expected_usage = TableUsage {
+            entries: usage.entries.max(ledger.expected_entries),
+            ..usage
+        };
+
+        if creation == Creation::Deferred || self.is_crowded(expected_usage) {
+            let charges = ledger.charges_by_user.entry(user.into()).or_default();
+            let is_charged = charges.contains_key(name);
+            if !is_charged && charges.len() >= self.share(usage, charges.len()) {
+                return Err(ShareUsedUp { table: self.table });
+            }
+
+            let charge = charges.entry(name.into()).or_insert(creation);
+            if creation == Creation::Deferred {
+                *charge = creation;
+            }
+        } else {
+            ledger.expected_entries = expected_usage.entries + 1;
+        }
+        Ok(())
+    }
+
+    /// How many entries may be charged to a user who has `held` charges now.
+    fn share(&self, usage: TableUsage, held: usize) -> usize {
+        let counted_entries = usage.entries.saturating_sub(usage.exempt_entries);
+        let room = usage
+            .limit
+            .saturating_sub(counted_entries.saturating_sub(held));
+        (room / FREE_ROOM_DIVISOR)
+            .min(self.capacity(usage) / CAPACITY_DIVISOR)
+            .min(MAX_ENTRIES_PER_USER)
+    }
+
+    /// Releases the charges for entries that were deleted. If the table is not crowded, releases the
+    /// charges for all entries, except for those that have yet to appear.
+    pub(crate) fn release(&self, usage: TableUsage, exists: impl Fn(&str) -> bool) {
+        let is_crowded = self.is_crowded(usage);
+        let users: Vec<Box<str>> = {
+            let mut ledger = self.ledger.lock();
+            ledger.expected_entries = 0;
+            ledger.charges_by_user.retain(|_, held| !held.is_empty());
+            ledger.charges_by_user.keys().cloned().collect()
+        };
+
+        // Requests may take the lock between two users.
+        for user in users {
+            let mut ledger = self.ledger.lock();
+            let Some(charges) = ledger.charges_by_user.get_mut(&user) else {
+                continue;
+            };
+            charges.retain(|name, creation| {
+                if !exists(name) {
+                    return *creation == Creation::Deferred;
+                }
+                *creation = Creation::Immediate;
+                is_crowded
+            });
+        }
+    }
+}
+
+/// The users' shares of all tables.
+#[derive(Debug)]
+pub struct MetadataShares {
+    /// All topics except retry and dead-letter topics.
+    pub(crate) topics: TableShares,
+    /// Retry and dead-letter topics.
+    pub(crate) group_topics: TableShares,
+    pub(crate) groups: TableShares,
+    pub(crate) offsets: TableShares,
+    pub(crate) light_queues: TableShares,
+    pub(crate) light_queue_offsets: TableShares,
+}
+
+impl MetadataShares {
+    /// Creates the shares for a process that has this memory limit, in bytes.
+    pub fn new(memory_limit: Option<u64>) -> Self {
+        let table = |table, default_limit, entry_bytes: u64| TableShares {
+            table,
+            default_limit,
+            memory_capacity: memory_limit
+                .and_then(|bytes| usize::try_from(bytes / MEMORY_DIVISOR / entry_bytes).ok())
+                .unwrap_or(usize::MAX),
+            ledger: Mutex::default(),
+        };
+        let defaults = BrokerConfig::default();
+
+        // The last arguments estimate the bytes that an entry with a long name needs while it is in
+        // use. A topic, and a group on a topic, each have 2.5 KiB of statistics after a day.
+        Self {
+            // Statistics, and eight open queues.
+            topics: table("topics (maxTopics)", limit_of(defaults.max_topics), 8 << 10),
+            // Statistics, one open queue, and the group's offset in that queue.
+            group_topics: table(
+                "retry and dead-letter topics",
+                GROUP_TOPIC_CAPACITY,
+                6 << 10,
+            ),
+            groups: table("consumer groups", MAX_AUTO_CREATED_GROUPS, 1 << 10),
+            // Statistics, and the committed and pulled offsets of eight queues.
+            offsets: table(
+                "consumer offsets (maxConsumerOffsets)",
+                limit_of(defaults.max_consumer_offsets),
+                4 << 10,
+            ),
+            light_queues: table("light queues (maxLmqConsumeQueueNum)", usize::MAX, 512),
+            // An offset that cannot be stored compactly, because its group never commits.
+            light_queue_offsets: table(
+                "offsets in light queues (maxLmqConsumerOffsets)",
+                limit_of(defaults.max_lmq_consumer_offsets),
+                1 << 10,
+            ),
+        }
+    }
+}
+
+/// Converts the value of a configuration key, which is never negative.
+#[inline]
+pub(crate) fn limit_of(value: i32) -> usize {
+    usize::try_from(value).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(limit: usize, entries: usize) -> TableUsage {
+        TableUsage {
+            limit,
+            entries,
+            exempt_entries: 0,
+        }
+    }
+
+    /// Adds entries for `user` until one is refused, and returns their number.
+    fn fill(shares: &TableShares, user: &str, table: &mut TableUsage) -> usize {
+        let entries_before = table.entries;
+        loop {
+            let name = table.entries.to_string();
+            if shares
+                .admit(user, &name, Creation::Immediate, *table)
+                .is_err()
+            {
+                return table.entries - entries_before;
+            }
+            table.entries += 1;
+            assert!(table.entries <= table.limit);
+        }
+    }
+
+    #[test]
+    fn a_user_who_fills_a_table_after_each_restart_still_leaves_room_for_others() {
+        let mut table = usage(3200, 0);
+        let first_run = MetadataShares::new(None).topics;
+        assert_eq!(fill(&first_run, "noisy", &mut table), 2400 + 100);
+
+        for _ in 0..20 {
+            fill(&MetadataShares::new(None).topics, "noisy", &mut table);
+        }
+        let last_run = MetadataShares::new(None).topics;
+        assert_eq!(fill(&last_run, "quiet", &mut table), 6);
+    }
+
+    #[test]
+    fn a_user_gets_back_only_the_charges_for_its_own_deleted_entries() {
+        let shares = MetadataShares::new(None).topics;
+        let mut table = usage(320, 240);
+        assert_eq!(fill(&shares, "noisy", &mut table), 10);
+        assert_eq!(fill(&shares, "quiet", &mut table), 8);
+
+        shares.release(table, |name| name != "250");
+        table.entries -= 1;
+        let admit = |user| shares.admit(user, "new", Creation::Immediate, table);
+        assert!(admit("noisy").is_err());
+        assert!(admit("quiet").is_ok());
+    }
+
+    #[test]
+    fn entries_count_before_they_appear_in_the_table() {
+        let shares = MetadataShares::new(None).topics;
+        let empty_table = usage(320, 0);
+        let admitted_count = |creation, names: std::ops::Range<usize>| {
+            let admit = |name: &usize| shares.admit("a", &name.to_string(), creation, empty_table);
+            names.filter(|name| admit(name).is_ok()).count()
+        };
+        assert_eq!(admitted_count(Creation::Immediate, 0..320), 240 + 10);
+
+        shares.release(empty_table, |_| false);
+        assert_eq!(admitted_count(Creation::Deferred, 0..20), 10);
+        shares.release(empty_table, |name| name == "0");
+        assert_eq!(admitted_count(Creation::Deferred, 20..40), 1);
+    }
+
+    #[test]
+    fn the_memory_limit_lowers_a_capacity_unless_the_limit_was_configured() {
+        let default_limit = limit_of(BrokerConfig::default().max_topics);
+        for (limit, entries, added_count) in [
+            (default_limit, 0, 6144 + 256),
+            (default_limit, 100_000, 256),
+            (32_000, 0, 24_000 + 1000),
+        ] {
+            let shares = MetadataShares::new(Some(1 << 30)).topics;
+            assert_eq!(fill(&shares, "a", &mut usage(limit, entries)), added_count);
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Applies the users' [shares](crate::metadata::shares) to new topics, consumer groups, consumer
+//! offsets and light queues.
+//!
+//! In this module, `user` is the ordinary user who has sent the request. It is `None` for an
+//! administrator and without access control, and no share applies then. The tables' own limits are
+//! checked separately, and apply to everybody.
+
+use std::sync::Arc;
+
+use config::broker::BrokerConfig;
+use protocol::body::SubscriptionGroupConfig;
+use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+
+use crate::metadata::shares::{
+    Creation, GROUP_TOPIC_CAPACITY, ShareUsedUp, TableShares, TableUsage, limit_of,
+};
+use crate::metadata::subscription::{MAX_AUTO_CREATED_GROUPS, may_auto_create};
+use crate::metadata::topic::is_group_topic;
+use crate::state::BrokerState;
+
+/// Separates the group from the topic in the name of a charge for consumer offsets. No name of a
+/// topic or light queue contains this character.
+const PAIR_SEPARATOR: char = '/';
+
+impl BrokerState {
+    /// Checks that `user` may create the topic, unless the topic exists.
+    pub fn admit_topic(&self, user: Option<&str>, topic: &str) -> Result<(), ShareUsedUp> {
+        let Some(user) = user else {
+            return Ok(());
+        };
+        if self.metadata.topics.table().get(topic).is_some() {
+            return Ok(());
+        }
+
+        let shares = &self.metadata.shares;
+        let (table, usage) = if is_group_topic(topic) {
+            (&shares.group_topics, self.group_topic_usage())
+        } else {
+            (&shares.topics, self.topic_usage())
+        };
+        table.admit(user, topic, Creation::Immediate, usage)
+    }
+
+    /// Checks that `user` may create the consumer group, unless the group exists.
+    pub fn admit_group(&self, user: Option<&str>, group: &str) -> Result<(), ShareUsedUp> {
+        match user {
+            Some(user) if !self.metadata.groups.contains(group) => {
+                let shares = &self.metadata.shares.groups;
+                shares.admit(user, group, Creation::Immediate, self.group_usage())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the settings of a consumer group. A missing group is created if the configuration
+    /// allows that, and fails only if `user` has no room for it.
+    #[inline]
+    pub fn find_or_create_group(
+        &self,
+        config: &BrokerConfig,
+        user: Option<&str>,
+        group: &str,
+    ) -> Result<Option<Arc<SubscriptionGroupConfig>>, ShareUsedUp> {
+        let groups = &self.metadata.groups;
+        if let Some(settings) = groups.find(group) {
+            return Ok(Some(settings));
+        }
+
+        let auto_create = config.auto_create_subscription_group;
+        if may_auto_create(group, auto_create) {
+            self.admit_group(user, group)?;
+        }
+        Ok(groups.find_or_create(group, auto_create))
+    }
+
+    /// Checks that `user` may let a group begin to consume a topic or light queue, unless the group
+    /// already has offsets there.
+    #[inline]
+    pub fn admit_offsets(
+        &self,
+        config: &BrokerConfig,
+        user: Option<&str>,
+        group: &str,
+        topic: &str,
+    ) -> Result<(), ShareUsedUp> {
+        let Some(user) = user else {
+            return Ok(());
+        };
+        if !self.needs_share_of_offsets(config, group, topic) {
+            return Ok(());
+        }
+
+        // A pull stores an offset only when it finds a message, which may be much later.
+        let (table, usage) = self.offset_table(config, store::is_light_queue(topic));
+        let pair = format!("{group}{PAIR_SEPARATOR}{topic}");
+        table.admit(user, &pair, Creation::Deferred, usage)
+    }
+
+    /// Whether the table of offsets is crowded, and the group has no offsets for the topic yet. A
+    /// group's own retry topic needs no share, because retried messages would otherwise be stuck.
+    #[inline]
+    pub fn needs_share_of_offsets(&self, config: &BrokerConfig, group: &str, topic: &str) -> bool {
+        let (table, usage) = self.offset_table(config, store::is_light_queue(topic));
+        table.is_crowded(usage)
+            && topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) != Some(group)
+            && !self.metadata.offsets.contains(group, topic)
+    }
+
+    /// Checks that `user` may create the light queue, unless the queue exists or `queue` is not the
+    /// name of a light queue.
+    pub fn admit_light_queue(
+        &self,
+        user: Option<&str>,
+        queue: &str,
+        creation: Creation,
+    ) -> Result<(), ShareUsedUp> {
+        let Some(user) = user else {
+            return Ok(());
+        };
+        let shares = &self.metadata.shares.light_queues;
+        if shares.is_unlimited(self.store.config().max_light_queues)
+            || !self.store.is_light_queue(queue)
+            || self.store.light_queue(queue).is_some()
+        {
+            return Ok(());
+        }
+        shares.admit(user, queue, creation, self.light_queue_usage())
+    }
+
+    /// Returns the room of deleted entries to their users. Call this every few seconds.
+    pub fn release_metadata_shares(&self) {
+        let metadata = &self.metadata;
+        let shares = &metadata.shares;
+
+        let has_topic = |topic: &str| metadata.topics.table().get(topic).is_some();
+        shares.topics.release(self.topic_usage(), has_topic);
+        shares
+            .group_topics
+            .release(self.group_topic_usage(), has_topic);
+
+        let has_group = |group: &str| metadata.groups.contains(group);
+        shares.groups.release(self.group_usage(), has_group);
+
+        let has_queue = |queue: &str| self.store.light_queue(queue).is_some();
+        shares
+            .light_queues
+            .release(self.light_queue_usage(), has_queue);
+
+        let has_offsets = |pair: &str| {
+            pair.rsplit_once(PAIR_SEPARATOR)
+                .is_some_and(|(group, topic)| metadata.offsets.contains(group, topic))
+        };
+        for is_for_light_queues in [false, true] {
+            let (table, usage) = self.offset_table(&self.node.config(), is_for_light_queues);
+            table.release(usage, has_offsets);
+        }
+    }
+
+    fn topic_usage(&self) -> TableUsage {
+        let table = self.metadata.topics.table();
+        TableUsage {
+            limit: limit_of(self.node.config().max_topics),
+            entries: table.len() - table.group_topic_count(),
+            exempt_entries: 0,
+        }
+    }
+
+    fn group_topic_usage(&self) -> TableUsage {
+        let entries = self.metadata.topics.table().group_topic_count();
+        TableUsage {
+            limit: GROUP_TOPIC_CAPACITY,
+            entries,
+            exempt_entries: entries,
+        }
+    }
+
+    fn group_usage(&self) -> TableUsage {
+        TableUsage {
+            limit: MAX_AUTO_CREATED_GROUPS,
+            entries: self.metadata.groups.count(),
+            exempt_entries: 0,
+        }
+    }
+
+    fn light_queue_usage(&self) -> TableUsage {
+        TableUsage {
+            limit: self.store.config().max_light_queues,
+            entries: self.store.light_queue_count(),
+            exempt_entries: 0,
+        }
+    }
+
+    #[inline]
+    fn offset_table(
+        &self,
+        config: &BrokerConfig,
+        is_for_light_queues: bool,
+    ) -> (&TableShares, TableUsage) {
+        let shares = &self.metadata.shares;
+        let table = if is_for_light_queues {
+            &shares.light_queue_offsets
+        } else {
+            &shares.offsets
+        };
+        let usage = self.metadata.offsets.usage(config, is_for_light_queues);
+        (table, usage)
+    }
+}
