@@ -2854,6 +2854,12 @@ spec:
                 items:
                   description: A namespace that may use the cluster.
                   properties:
+                    allowCompaction:
+                      default: false
+                      description: |-
+                        Whether the tenant may create topics with `cleanupPolicy: Compaction`. The messages of such a
+                        topic do not expire, so the tenant's quota does not limit the disk space that they use.
+                      type: boolean
                     namespace:
                       description: The tenant's namespace. The operator must be configured to watch this namespace.
                       maxLength: 63

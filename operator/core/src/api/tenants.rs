@@ -13,6 +13,7 @@ const MAX_OBJECTS: i32 = 5_000;
 
 /// A namespace that may use the cluster.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
 pub struct TenantSpec {
     /// The tenant's namespace. The operator must be configured to watch this namespace.
     #[schemars(
@@ -31,6 +32,10 @@ pub struct TenantSpec {
     /// existing resources.
     #[serde(default)]
     pub quota: TenantQuotaSpec,
+    /// Whether the tenant may create topics with `cleanupPolicy: Compaction`. The messages of such a
+    /// topic do not expire, so the tenant's quota does not limit the disk space that they use.
+    #[serde(default)]
+    pub allow_compaction: bool,
 }
 
 /// Limits on the resources that a tenant may create.

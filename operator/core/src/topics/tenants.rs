@@ -15,13 +15,14 @@ use protocol::body::PolicyEntryInfo;
 use protocol::constants::DLQ_GROUP_TOPIC_PREFIX;
 use protocol::quota::Quota;
 
-use super::patch::{ConsumerGroupPatch, MetadataPatch, NEW_TOPIC_QUEUES, UserPatch};
+use super::patch::{ConsumerGroupPatch, MetadataPatch, NEW_TOPIC_QUEUES, TopicPatch, UserPatch};
 use super::placement::may_exist;
 use super::{
     BrokerGroupMetadata, DesiredMetadata, MetadataProblem, MetadataReconcileBlocker,
     MetadataResourceKind, TOOLS_GROUP, accounts, owners,
 };
 use crate::api::{RocketCluster, TenantSpec, VolumeRetentionPolicy};
+use crate::plan::scaling::COMPACTION;
 use crate::status::INVALID_SPEC;
 use crate::text::list;
 use crate::validate::tenants::conflicts;
@@ -32,6 +33,8 @@ const MAX_RETRY_QUEUES: i32 = 8;
 /// The ACL actions that a tenant may grant to its users. Any other action would let a user create
 /// and change topics, and so bypass the tenant's quota.
 const ALLOWED_ACTIONS: [&str; 3] = ["Pub", "Sub", "Get"];
+/// The status message of a compacted topic whose tenant may not have one.
+const COMPACTION_NOT_ALLOWED: &str = "spec.cleanupPolicy may be Compaction only if spec.tenants of the RocketCluster sets allowCompaction for this namespace";
 
 /// A name that a tenant uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,6 +140,7 @@ impl<'a> Tenants<'a> {
         claims: &mut TenantClaims,
     ) -> Vec<DesiredMetadata> {
         let mut rejected = self.extract_forbidden_names(kind, objects);
+        rejected.extend(self.extract_new_compacted_topics(objects, claims));
 
         // Claim the remaining names, as far as the quotas allow.
         let claimed_before: BTreeSet<String> = objects
@@ -194,6 +198,34 @@ impl<'a> Tenants<'a> {
                 ),
                 None => "this namespace is not in spec.tenants of the RocketCluster".to_owned(),
             };
+            object.problem = Some(MetadataProblem::NotAllowed(message));
+        }
+        rejected
+    }
+
+    /// Removes and returns each compacted topic that its tenant may not have and has not claimed
+    /// yet. Sets the `problem` of these objects.
+    ///
+    /// Such a topic must not be created without compaction instead. Its messages would expire, and
+    /// brokers cannot change the policy later.
+    fn extract_new_compacted_topics(
+        &self,
+        objects: &mut Vec<DesiredMetadata>,
+        claims: &TenantClaims,
+    ) -> Vec<DesiredMetadata> {
+        let is_rejected = |object: &mut DesiredMetadata| {
+            let MetadataPatch::Topic(topic) = &object.patch else {
+                return false;
+            };
+            let tenant = self.0.get(&*object.namespace);
+            object.is_tenant
+                && !claims.contains_key(&object.name)
+                && tenant.is_some_and(|tenant| has_forbidden_compaction(topic, tenant))
+        };
+        let mut rejected = Vec::from_iter(objects.extract_if(.., is_rejected));
+
+        for object in &mut rejected {
+            let message = COMPACTION_NOT_ALLOWED.to_owned();
             object.problem = Some(MetadataProblem::NotAllowed(message));
         }
         rejected
@@ -356,13 +388,27 @@ pub fn cancel_deletions(
 /// violations as the object's problem.
 fn confine(object: &mut DesiredMetadata, tenant: &TenantSpec) {
     let violations = match &mut object.patch {
-        MetadataPatch::Topic(_) => Vec::new(),
+        MetadataPatch::Topic(topic) => confine_topic(topic, tenant),
         MetadataPatch::ConsumerGroup(group) => confine_consumer_group(group, &tenant.prefix),
         MetadataPatch::User(user) => confine_user(user, tenant),
     };
     if !violations.is_empty() {
         object.problem = Some(MetadataProblem::NotAllowed(list(&violations)));
     }
+}
+
+fn has_forbidden_compaction(topic: &TopicPatch, tenant: &TenantSpec) -> bool {
+    topic.cleanup_policy == Some(COMPACTION) && !tenant.allow_compaction
+}
+
+/// Removes the settings that a tenant's topic may not have. Returns one explanatory sentence for
+/// each removed setting. A topic that is already compacted stays so.
+fn confine_topic(topic: &mut TopicPatch, tenant: &TenantSpec) -> Vec<String> {
+    if !has_forbidden_compaction(topic, tenant) {
+        return Vec::new();
+    }
+    topic.cleanup_policy = None;
+    vec![COMPACTION_NOT_ALLOWED.to_owned()]
 }
 
 /// Removes the settings that a tenant's consumer group may not have. Returns one explanatory

@@ -201,3 +201,41 @@ fn a_user_can_only_lower_the_limits_of_its_tenant() {
         json!({"connections": 5, "waitingPolls": 10, "messagesInPerSecond": 10})
     );
 }
+
+#[test]
+fn a_tenant_gets_a_compacted_topic_only_if_the_cluster_allows_it() {
+    // Returns the cleanup policies of the topics that would be created, and the object's problem.
+    let reconcile = |namespace: &str, tenant: &Value, claims: &mut TenantClaims| {
+        let kind = MetadataResourceKind::Topic;
+        let cluster = cluster(json!([tenant]));
+        let spec = json!({"topic": "a-x", "cleanupPolicy": "Compaction"});
+        let mut objects = vec![declare::<RocketTopic>(namespace, 0, &spec)];
+        let rejected = Tenants::of(&cluster).admit(kind, &mut objects, claims);
+
+        let brokers = [BrokerGroupMetadata::new("broker-0", Ok(BTreeMap::new()))];
+        let changes = plan(kind, &objects, &brokers, &BTreeSet::new()).changes;
+        let topics = changes.iter().filter_map(|change| change.after.as_topic());
+        let policies = topics.map(|topic| topic.attributes.get("cleanup.policy").cloned());
+        let object = objects.iter().chain(&rejected).next().unwrap();
+        (Vec::from_iter(policies), object.problem.clone())
+    };
+    let default_tenant = json!({"namespace": "one", "prefix": "a-"});
+    let trusted_tenant = json!({"namespace": "one", "prefix": "a-", "allowCompaction": true});
+    let created = (vec![Some(COMPACTION.to_owned())], None);
+    let refusal = Some(MetadataProblem::NotAllowed(COMPACTION_NOT_ALLOWED.into()));
+    let claims = &mut TenantClaims::new();
+
+    assert_eq!(
+        reconcile("one", &default_tenant, claims),
+        (vec![], refusal.clone())
+    );
+    assert!(claims.is_empty());
+    assert_eq!(reconcile("platform", &default_tenant, claims), created);
+    assert_eq!(reconcile("one", &trusted_tenant, claims), created);
+
+    // An earlier claim of the name does not get the tenant a compacted topic either.
+    assert_eq!(
+        reconcile("one", &default_tenant, claims),
+        (vec![None], refusal)
+    );
+}

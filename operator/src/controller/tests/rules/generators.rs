@@ -45,7 +45,7 @@ const CLUSTER: FieldGenerators = &[
         [{"name": "public", "type": "LoadBalancer", "host": "{name}.example.org", "annotations": {"a": "{host}"}, "loadBalancerClass": "example.org/lb",
             "brokers": [{"pod": "demo-broker-0-0", "host": "a.example.org", "annotations": {"b": "c"}}],
             "loadBalancerSourceRanges": ["203.0.113.0/24"], "ipFamilyPolicy": "PreferDualStack"}]]"#),
-    ("tenants", r#"[null, [{"namespace": "team", "prefix": "team-"}], [{"namespace": "team", "prefix": "team-a-"}],
+    ("tenants", r#"[null, [{"namespace": "team", "prefix": "team-"}], [{"namespace": "team", "prefix": "team-a-", "allowCompaction": true}],
         [{"namespace": "team", "prefix": "team-", "quota": {"topics": 1, "queues": 1, "consumerGroups": 1, "users": 1,
         "perUser": {"messagesInPerSecond": 1, "bytesInPerSecond": 1, "messagesOutPerSecond": 1, "bytesOutPerSecond": 1, "connections": 1, "waitingPolls": 1}}}]]"#),
     ("networkPolicy", "[null, {}]"),

@@ -475,6 +475,9 @@ async fn a_mistake_in_the_entry_of_a_tenant_revokes_nothing() {
 #[tokio::test]
 async fn queues_count_against_the_quota_until_they_are_removed_from_the_brokers() {
     let rig = TenantRig::new(json!({"queues": 6})).await;
+    rig.fake.edit("rocketclusters", "demo", |cluster| {
+        cluster["spec"]["tenants"][0]["allowCompaction"] = json!(true);
+    });
     rig.apply(TOPICS, "t-a", json!({"queues": 5}));
     rig.reconcile().await;
     // The brokers reject this change, so the topic keeps its five queues.
