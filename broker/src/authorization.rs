@@ -570,6 +570,12 @@ impl Principal {
         broker.node.memory_or_whole(self.user_memory(broker))
     }
 
+    /// Like [`Self::user`], but also `None` for an [administrator](Self::is_administrator).
+    #[inline]
+    pub(crate) fn ordinary_user(&self) -> Option<&str> {
+        self.user().filter(|_| !self.is_administrator())
+    }
+
     /// Whether this is a super user, such as a broker, or an administrator of `plain_acl.yml`.
     /// False without access control. The result is cached, so it must not be used to authorize a
     /// request.
