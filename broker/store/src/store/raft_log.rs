@@ -505,8 +505,10 @@ impl MessageStore {
         state.tail_cache_writer = self.tail_cache.truncate(position);
         state.segment_end_phy_offset =
             position - position % self.log.segment_size() + self.log.segment_size();
-        if affects_files {
-            self.log.truncate(position)?;
+        if affects_files && let Err(error) = self.log.truncate(position) {
+            drop(state);
+            self.truncation_failed(&error);
+            return Err(error);
         }
         Ok(affects_files)
     }

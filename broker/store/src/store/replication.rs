@@ -73,7 +73,7 @@ impl MessageStore {
         // The *queue table* is a file that records each queue's range of offsets. Remove it first.
         // Otherwise the next start would find the queues shorter than recorded, and conclude that
         // data was lost.
-        remove_queue_table(&self.config)?;
+        remove_queue_table(&*self.disk, &self.config)?;
         let last_record_position = match retry_on_shortage(|| self.queues.truncate_to(position)) {
             // `u64::MAX` means that no queue points to any record.
             Ok(last_record_position) => last_record_position.unwrap_or(u64::MAX),
@@ -92,12 +92,22 @@ impl MessageStore {
 
         self.flush_state_file.record_truncation(position)?;
         writer.last_record_phy_offset = last_record_position;
-        self.truncate_commit_log(&mut append_state, position)?;
+        if let Err(error) = self.truncate_commit_log(&mut append_state, position) {
+            drop(append_state);
+            self.truncation_failed(&error);
+            return Err(error);
+        }
         // Increment `truncation_count` again, because a reader that started during the truncation
         // may also have read removed records.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
         self.reset_recovery_checkpoint(&mut checkpoint, last_record_position)
+    }
+
+    /// Fails the store after a truncation has left removed records in the log's files. If new
+    /// records were written before them, a recovery could mistake them for the rest of the log.
+    pub(super) fn truncation_failed(&self, error: &StoreError) {
+        self.poison(format!("truncate: {}", error_chain(error)));
     }
 
     /// Writes the log up to `position`, or waits while another thread writes it. Returns early if

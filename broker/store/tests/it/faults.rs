@@ -1,14 +1,18 @@
 //! Tests with disks that write partially, fail, are full or are slow.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use runtime::sync::Mutex;
 use store::{
-    BoundaryType, ConfirmMode, Disk, DiskUsage, FlushDiskType, GetMessageStatus, LogStall,
-    MessageStore, NotWritableReason, PutError, RealDisk, StoreBackgroundTaskKind,
+    BoundaryType, ConfirmMode, DirectoryUpdate, Disk, DiskUsage, DoubleBufferedFile, FlushDiskType,
+    GetMessageStatus, LogStall, MessageStore, NotWritableReason, PutError, RealDisk,
+    StoreBackgroundTaskKind, TimerIndex, TimerIndexEntry, TimerRecordKind,
 };
 
 use crate::common::*;
@@ -23,11 +27,27 @@ struct FaultyDisk {
     stall: AtomicBool,
     has_stalled: AtomicBool,
     reads_fail: AtomicBool,
+    /// Whether the files of the log and of the timer index cannot be removed.
+    removals_fail: AtomicBool,
+    /// The inode numbers of the files that the store only overwrites, which needs no free space.
+    preallocated_inodes: Mutex<HashSet<u64>>,
     /// Whether the disk reports that 99 % of it are used. Otherwise it reports that it is empty.
     is_nearly_full: AtomicBool,
 }
 
 impl Disk for FaultyDisk {
+    fn open(&self, path: &std::path::Path, options: &std::fs::OpenOptions) -> io::Result<File> {
+        let file = RealDisk.open(path, options)?;
+        let inode = file.metadata()?.ino();
+        let preallocated_names = ["checkpoint", "compacted", "flushed", "offsets"];
+        if preallocated_names.iter().any(|name| path.ends_with(name)) {
+            self.preallocated_inodes.lock().insert(inode);
+        } else {
+            self.preallocated_inodes.lock().remove(&inode);
+        }
+        Ok(file)
+    }
+
     fn usage(&self, _: &std::path::Path) -> io::Result<DiskUsage> {
         let is_nearly_full = self.is_nearly_full.load(Ordering::SeqCst);
         Ok(DiskUsage {
@@ -43,7 +63,19 @@ impl Disk for FaultyDisk {
         RealDisk.read_at(file, buffer, position)
     }
 
+    fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {
+        let is_numbered = |path: &std::path::Path| path.file_name().unwrap().len() == 20;
+        if matches!(update, DirectoryUpdate::RemoveFile(path) if is_numbered(path))
+            && self.removals_fail.load(Ordering::SeqCst)
+        {
+            return Err(io::Error::from_raw_os_error(5));
+        }
+        RealDisk.update_directory(update)
+    }
+
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        let inode = file.metadata()?.ino();
+        let is_preallocated = self.preallocated_inodes.lock().contains(&inode);
         match self.write.load(Ordering::SeqCst) {
             1 => {
                 let first = buffers.iter().find(|b| !b.is_empty()).unwrap();
@@ -54,7 +86,7 @@ impl Disk for FaultyDisk {
                 )
             }
             2 => Err(io::Error::from_raw_os_error(5)),
-            3 => Err(io::Error::from_raw_os_error(28)),
+            3 if !is_preallocated => Err(io::Error::from_raw_os_error(28)),
             4 => Err(io::Error::from_raw_os_error(30)),
             _ => RealDisk.write_at(file, buffers, position),
         }
@@ -277,6 +309,86 @@ fn a_caller_of_drive_does_not_keep_writing_when_the_rounds_are_slow() {
     append(&store, "t", 0, &[TestMessage::default()]).unwrap();
     store.drive();
     assert_eq!(store.max_offset("t", 0), 2);
+}
+
+#[test]
+fn a_truncation_that_cannot_remove_a_log_file_poisons_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = faulty_without_threads(dir.path());
+    let kept_end = put(&store, "t", 0, b"kept").end_phy_offset;
+    for _ in 0..4 {
+        put(&store, "t", 0, &[7; 7_000]);
+    }
+
+    disk.removals_fail.store(true, Ordering::SeqCst);
+    assert!(store.truncate_to(kept_end).is_err());
+    assert!(store.poisoned().is_some());
+}
+
+/// Opens a timer index that has one file with one entry. Also returns the path of that file.
+fn timer_index(dir: &std::path::Path) -> (Arc<FaultyDisk>, TimerIndex, std::path::PathBuf) {
+    let disk = Arc::new(FaultyDisk::default());
+    let mut index = TimerIndex::open(disk.clone(), dir.to_owned(), 0).unwrap();
+    let entry = TimerIndexEntry {
+        due_ms: 1_000,
+        phy_offset: 0,
+        size: 300,
+        topic_hash: 7,
+        kind: TimerRecordKind::Message,
+    };
+    index.add(&[entry]).unwrap();
+    (disk, index, dir.join("0".repeat(20)))
+}
+
+#[test]
+fn a_repeated_clear_removes_the_timer_files_that_could_not_be_removed_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, mut index, _) = timer_index(dir.path());
+
+    disk.removals_fail.store(true, Ordering::SeqCst);
+    assert!(index.clear().is_err());
+    disk.removals_fail.store(false, Ordering::SeqCst);
+    index.clear().unwrap();
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+/// Calls `sync` with a failing disk and then with a working one, and checks that the second call
+/// creates a new file. Another sync of the old file could succeed without writing anything.
+fn check_failed_sync_replaces_file(
+    disk: &FaultyDisk,
+    path: &std::path::Path,
+    mut sync: impl FnMut() -> io::Result<()>,
+) {
+    let old_file = File::open(path).unwrap();
+    disk.sync.store(1, Ordering::SeqCst);
+    assert!(sync().is_err());
+
+    disk.sync.store(0, Ordering::SeqCst);
+    sync().unwrap();
+    let link_count = old_file.metadata().unwrap().nlink();
+    assert_eq!(link_count, 0, "the old file is still in use");
+}
+
+#[test]
+fn a_timer_file_is_replaced_after_a_failed_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, mut index, path) = timer_index(dir.path());
+    let content = std::fs::read(&path).unwrap();
+
+    check_failed_sync_replaces_file(&disk, &path, || index.sync());
+    assert_eq!(std::fs::read(&path).unwrap(), content);
+}
+
+#[test]
+fn a_double_buffered_file_is_replaced_after_a_failed_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state");
+    let disk = Arc::new(FaultyDisk::default());
+    let mut file = DoubleBufferedFile::new(disk.clone(), path.clone());
+    file.save(b"old").unwrap();
+
+    check_failed_sync_replaces_file(&disk, &path, || file.save(b"new"));
+    assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"new");
 }
 
 #[test]
