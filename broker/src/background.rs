@@ -10,7 +10,7 @@ use crate::master_services::{MasterOnlyServices, MasterServiceSupervisor};
 use crate::replication::acting_master::SlaveActingMasterService;
 use crate::retention::compaction::CompactionService;
 use crate::state_log::StateLogService;
-use crate::watchdog::Watchdog;
+use crate::watchdog::{StallReporter, Watchdog};
 
 pub(crate) struct BackgroundServices {
     state: Arc<BrokerState>,
@@ -21,6 +21,7 @@ pub(crate) struct BackgroundServices {
     pub(crate) timer_message_delivery: ServiceRunner,
     state_log: ServiceRunner,
     watchdog: ServiceRunner,
+    stall_reporter: ServiceRunner,
 }
 
 impl BackgroundServices {
@@ -42,12 +43,14 @@ impl BackgroundServices {
             timer_message_delivery: runner("timers"),
             state_log: runner("state-log"),
             watchdog: runner("watchdog"),
+            stall_reporter: runner("stall-reporter"),
         }
     }
 
     pub(crate) fn start(&self, compaction: &Arc<CompactionService>) -> io::Result<()> {
         let state = &self.state;
         self.watchdog.start(Watchdog::new(state))?;
+        self.stall_reporter.start(StallReporter::new(state))?;
         self.compaction.start(compaction.service())?;
         if state.timers.settings().enabled {
             self.timer_message_delivery.start(state.timers.service())?;
@@ -80,6 +83,7 @@ impl BackgroundServices {
         self.state.schedule.persist();
         stop_replication();
         self.state_log.stop();
+        self.stall_reporter.stop();
         self.watchdog.stop();
     }
 }

@@ -68,6 +68,10 @@ impl BrokerContext {
             )));
         }
 
+        if store.stall() == Some(store::LogStall::Deadlock) {
+            return Err(HealthProbeFailure::new(store::LogStall::Deadlock));
+        }
+
         // A restart does not repair a hanging disk, and the new process could not open its store.
         // Brokers that share a storage system would also all be restarted at once.
         match EventLoopStall::of(&self.state) {

@@ -1,8 +1,9 @@
 //! Detects a disk that hangs and an event loop that is stuck.
 //!
-//! The watchdog has its own thread and never uses the disk, because a hanging disk may block any
-//! other thread. It measures time by counting its own checks. So a process that was paused, or a
-//! machine that was suspended, does not mistake the lost time for a stall.
+//! The watchdog has its own thread, because a hanging disk may block any other thread. It never
+//! uses the disk, and it never logs, because the log's file or pipe may hang too. It measures time
+//! by counting its own checks. So a process that was paused, or a machine that was suspended, does
+//! not mistake the lost time for a stall.
 //!
 //! While the log is stalled, the store refuses appends. As with a full disk, the broker is then not
 //! ready, and an elected master hands over its role. A master with a fixed role registers its
@@ -25,6 +26,8 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for writing queue and index entries. A healthy disk may need seconds for one batch,
 /// because producers choose how many keys their messages have.
 const DISPATCH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A log counts as deadlocked if it has been stalled for this long while the disk was idle.
+const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A broker whose event loop has been stuck for this long is not ready, and must not be master.
 const EVENT_LOOP_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A broker whose event loop has been stuck for this long is not expected to recover by itself.
@@ -48,11 +51,11 @@ impl EventLoopStall {
     }
 }
 
+/// Decides whether the log and the event loop are stalled.
 pub(crate) struct Watchdog {
     broker: Arc<BrokerState>,
     signal: Arc<ServiceWakeupSignal>,
     detector: LogStallDetector,
-    is_event_loop_stalled: bool,
 }
 
 impl Watchdog {
@@ -61,31 +64,63 @@ impl Watchdog {
             broker: Arc::clone(broker),
             signal: Arc::default(),
             detector: LogStallDetector::default(),
+        }
+    }
+}
+
+impl Service for Watchdog {
+    fn signal(&self) -> &Arc<ServiceWakeupSignal> {
+        &self.signal
+    }
+
+    fn step(&mut self) -> NextStep {
+        let broker = &self.broker;
+        broker.event_loop.relieve();
+
+        let timeouts = StallTimeouts::of(broker);
+        let stall = self.detector.check(broker.store.log_progress(), timeouts);
+        broker.store.set_stall(stall);
+        NextStep::After(CHECK_INTERVAL)
+    }
+}
+
+/// Logs the stalls that the [`Watchdog`] finds, and has the routes updated. Both can block, so they
+/// are done on a thread of their own.
+pub(crate) struct StallReporter {
+    broker: Arc<BrokerState>,
+    signal: Arc<ServiceWakeupSignal>,
+    log_stall: Option<LogStall>,
+    is_event_loop_stalled: bool,
+}
+
+impl StallReporter {
+    pub(crate) fn new(broker: &Arc<BrokerState>) -> Self {
+        Self {
+            broker: Arc::clone(broker),
+            signal: Arc::default(),
+            log_stall: None,
             is_event_loop_stalled: false,
         }
     }
 
-    fn check_log(&mut self) {
-        let broker = &self.broker;
-        let previous_stall = broker.store.stall();
-        let timeouts = StallTimeouts::of(broker);
-        let stall = self.detector.check(broker.store.log_progress(), timeouts);
-        broker.store.set_stall(stall);
-        if stall.is_some() == previous_stall.is_some() {
+    fn report_log_stall(&mut self) {
+        let stall = self.broker.store.stall();
+        let previous_stall = std::mem::replace(&mut self.log_stall, stall);
+        if stall == previous_stall {
             return;
         }
 
-        if has_fixed_master_role(broker) {
+        if stall.is_some() != previous_stall.is_some() && has_fixed_master_role(&self.broker) {
             // Name servers update their routes only for a new version of the topics.
-            broker.metadata.topics.advance_version();
+            self.broker.metadata.topics.advance_version();
         }
         match stall {
-            Some(reason) => tracing::error!(%reason, "writes are refused until the disk responds"),
+            Some(reason) => tracing::error!(%reason, "writes are refused"),
             None => tracing::info!("the disk responds again"),
         }
     }
 
-    fn check_event_loop(&mut self) {
+    fn report_event_loop_stall(&mut self) {
         let stall = EventLoopStall::of(&self.broker);
         match (&stall, self.is_event_loop_stalled) {
             (Some(stall), false) => tracing::error!("{stall}"),
@@ -96,15 +131,14 @@ impl Watchdog {
     }
 }
 
-impl Service for Watchdog {
+impl Service for StallReporter {
     fn signal(&self) -> &Arc<ServiceWakeupSignal> {
         &self.signal
     }
 
     fn step(&mut self) -> NextStep {
-        self.broker.event_loop.relieve();
-        self.check_log();
-        self.check_event_loop();
+        self.report_log_stall();
+        self.report_event_loop_stall();
         NextStep::After(CHECK_INTERVAL)
     }
 }
@@ -151,6 +185,8 @@ struct LogStallDetector {
     sync_wait: Duration,
     dispatch_wait: Duration,
     time_at_limit: Duration,
+    /// How long a write or sync has been stalled without the disk being the cause.
+    unexplained_wait: Duration,
 }
 
 impl LogStallDetector {
@@ -184,12 +220,23 @@ impl LogStallDetector {
             previous.is_at_limit && current.is_at_limit,
         );
 
-        if self.write_wait >= timeouts.write {
-            Some(LogStall::Write)
-        } else if timeouts
+        // A hanging file operation is seen in every sample. An operation that is seen only once is
+        // background work that has completed.
+        let is_write_stalled = self.write_wait >= timeouts.write;
+        let is_sync_stalled = timeouts
             .sync
-            .is_some_and(|timeout| self.sync_wait >= timeout)
-        {
+            .is_some_and(|timeout| self.sync_wait >= timeout);
+        let may_disk_hang = previous.is_disk_busy && current.is_disk_busy;
+        count(
+            &mut self.unexplained_wait,
+            (is_write_stalled || is_sync_stalled) && !may_disk_hang,
+        );
+
+        if self.unexplained_wait >= DEADLOCK_TIMEOUT {
+            Some(LogStall::Deadlock)
+        } else if is_write_stalled {
+            Some(LogStall::Write)
+        } else if is_sync_stalled {
             Some(LogStall::Sync)
         } else if self.time_at_limit >= timeouts.write
             || self.dispatch_wait >= DISPATCH_STALL_TIMEOUT

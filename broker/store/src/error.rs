@@ -253,6 +253,10 @@ pub enum LogStall {
     /// So much data waits for the disk that every append is rejected.
     #[error("the disk hangs or is too slow: too much data is waiting for it")]
     Backlog,
+    /// The log has made no progress for a long time, although no thread is waiting for the disk.
+    /// Only a restart ends this stall.
+    #[error("the log is stuck outside any file operation, probably in a deadlock")]
+    Deadlock,
 }
 
 /// Why an append was rejected.

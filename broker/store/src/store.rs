@@ -154,6 +154,7 @@ use crate::error::{
     LogStall, NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
 };
 use crate::fs::disk::{Disk, RealDisk};
+use crate::fs::monitored_disk::MonitoredDisk;
 use crate::index::IndexService;
 use crate::put::{
     AppendPriority, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
@@ -392,6 +393,8 @@ pub struct MessageStore {
     pub(crate) dynamic_config: DynamicStoreConfig,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) disk: Arc<dyn Disk>,
+    /// The same object as [`disk`](field@Self::disk).
+    monitored_disk: Arc<MonitoredDisk>,
     pub(crate) log: Arc<CommitLogSegments>,
     /// The position of each Raft entry; `None` unless this is a Raft log.
     pub(crate) raft_frame_index: Option<RaftFramePositionIndex>,
@@ -531,7 +534,9 @@ impl MessageStore {
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<MessageStore>, StoreError> {
-        let components = RecoveredStoreComponents::open(&config, &clock, &disk)?;
+        let disk = Arc::new(MonitoredDisk::new(disk));
+        let components =
+            RecoveredStoreComponents::open(&config, &clock, &(Arc::clone(&disk) as _))?;
         let store = Arc::new(Self::from_components(components, config, clock, disk));
 
         store.check_disk();
@@ -553,7 +558,7 @@ impl MessageStore {
         components: RecoveredStoreComponents,
         config: StoreConfig,
         clock: Arc<dyn Clock>,
-        disk: Arc<dyn Disk>,
+        disk: Arc<MonitoredDisk>,
     ) -> Self {
         let RecoveredStoreComponents {
             store_dir_lock,
@@ -709,7 +714,8 @@ impl MessageStore {
 
             config,
             clock,
-            disk,
+            disk: Arc::clone(&disk) as _,
+            monitored_disk: disk,
             log,
             raft_frame_index,
             queues,

@@ -12,6 +12,7 @@ use harness::simulation::{run_seeds, selected_seeds};
 use harness::{DiskFault, DiskOperation, request, send_request};
 use protocol::body::{PERM_WRITE, TopicRouteData};
 use protocol::{json, request_code};
+use runtime::sync::{Condvar, Mutex};
 
 use crate::client::{MAX_PADDING, Target};
 use crate::faults::{Episode, Fault};
@@ -122,6 +123,47 @@ fn a_master_with_a_stuck_event_loop_is_replaced_and_fails_its_probes() {
 
         history.idle(21_000);
         assert!(!is_live(&mut history, master));
+
+        is_stuck.store(false, Ordering::Relaxed);
+        history.settle();
+        assert!(is_live(&mut history, master));
+    });
+}
+
+#[test]
+fn a_deadlocked_writer_fails_the_liveness_probe_but_a_hanging_disk_does_not() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let mut history = History::start(Topology::of(Mode::Unreplicated), seed);
+        let master = history.master(0);
+        let is_live_after_long_stall = |history: &mut History| {
+            for _ in 0..8 {
+                history
+                    .workload
+                    .start(&history.cluster, master, Operation::Send);
+                history.idle(5_000);
+            }
+            assert!(history.cluster.readiness(master).unwrap().is_err());
+            is_live(history, master)
+        };
+
+        let disk = Arc::clone(&history.cluster.servers[&master].volume.disk);
+        disk.faults.begin(DiskOperation::WriteAt, DiskFault::Hang);
+        assert!(is_live_after_long_stall(&mut history));
+        disk.faults.end();
+        history.await_sends(RECOVERY_LIMIT_MS);
+
+        // Arrival listeners run under the writer lock.
+        let is_stuck = Arc::new(AtomicBool::new(true));
+        let is_listener_stuck = Arc::clone(&is_stuck);
+        history.cluster.with_broker(master, |broker| {
+            broker.state.store.on_arrival(Box::new(move |_| {
+                while is_listener_stuck.load(Ordering::Relaxed) {
+                    let pause = Duration::from_millis(PROBE_INTERVAL_MS);
+                    Condvar::new().wait_for(&mut Mutex::new(()).lock(), pause);
+                }
+            }));
+        });
+        assert!(!is_live_after_long_stall(&mut history));
 
         is_stuck.store(false, Ordering::Relaxed);
         history.settle();

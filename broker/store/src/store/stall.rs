@@ -9,20 +9,23 @@ use std::sync::atomic::Ordering;
 use crate::error::LogStall;
 use crate::store::MessageStore;
 
-/// What the log is waiting for at one moment. A field that has the same `Some` value in two samples
-/// shows that the disk has completed nothing in between.
+/// What the log is waiting for at one moment. Comparing two samples shows whether the disk has made
+/// progress in between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogProgress {
-    /// The written offset, if records are waiting to be written. It is `None` after a write has
-    /// failed, because such a write does not hang.
+    /// The written offset, if records are waiting to be written. It rises with each completed
+    /// write. It is `None` after a write has failed, because such a write does not hang.
     pub pending_write: Option<u64>,
     /// The number of completed syncs, if records are waiting to be synced.
     pub pending_sync: Option<u64>,
     /// The number of queue and index entries that wait to be written, if they are so many that
-    /// appends are rejected.
+    /// appends are rejected. The number falls when entries are written, but it also rises when
+    /// records that were appended earlier are dispatched.
     pub pending_dispatch: Option<usize>,
     /// Whether so much data waits for the disk that even the smallest append is rejected.
     pub is_at_limit: bool,
+    /// Whether any thread is inside an operation of the store's disk.
+    pub is_disk_busy: bool,
 }
 
 impl MessageStore {
@@ -37,13 +40,15 @@ impl MessageStore {
         let is_writing = watermarks.appended > watermarks.written && !is_postponed;
         let is_syncing = watermarks.written > watermarks.flushed;
 
-        // While writes are paused, the reason for the pause also explains the backlog.
+        // A full or failing disk pauses writes, and data then piles up although nothing hangs. Do
+        // not report such a backlog, so that clients see the reason for the pause instead.
         let is_paused = self.are_writes_paused.load(Ordering::Acquire);
         LogProgress {
             pending_write: is_writing.then_some(watermarks.written),
             pending_sync: is_syncing.then(|| self.log.sync_count()),
             pending_dispatch: self.excessive_undispatched().filter(|_| !is_paused),
             is_at_limit: !self.has_capacity(1) && !is_paused,
+            is_disk_busy: self.monitored_disk.is_busy(),
         }
     }
 
