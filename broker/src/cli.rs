@@ -426,19 +426,22 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
 /// in a write to the log, another one has to refuse the sends.
 const MIN_DEFAULT_WORKERS: usize = 2;
 
+/// Returns the number of worker threads for the value of `workerThreads`.
+fn worker_count(configured: i32, cores: usize) -> usize {
+    match usize::try_from(configured) {
+        Ok(count @ 1..) => count,
+        _ => cores.max(MIN_DEFAULT_WORKERS),
+    }
+}
+
 /// Configures the allocator, and starts the threads that serve a broker's connections.
 ///
 /// # Errors
 ///
 /// If the threads cannot be started.
 pub fn runtime(settings: &BrokerSettings) -> anyhow::Result<tokio::runtime::Runtime> {
-    let workers = usize::try_from(settings.raw_config.worker_threads).unwrap_or(0);
-    let workers = if workers == 0 {
-        let cores = std::thread::available_parallelism().map_or(0, usize::from);
-        cores.max(MIN_DEFAULT_WORKERS)
-    } else {
-        workers
-    };
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let workers = worker_count(settings.raw_config.worker_threads, cores);
     memory::allocator::configure();
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
@@ -608,6 +611,12 @@ pub fn key_table() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_is_one_worker_thread_per_core_but_at_least_two() {
+        assert_eq!([1, 2, 8].map(|cores| worker_count(0, cores)), [2, 2, 8]);
+        assert_eq!(worker_count(1, 8), 1);
+    }
 
     /// If this test fails after a change to the config keys, run
     /// `mqbroker --keys > docs/broker-keys.md`.

@@ -22,12 +22,12 @@ impl MessageStore {
             return;
         }
 
-        let stopwatch = Stopwatch::start();
+        let deadline = self.clock.monotonic() + MAX_DRIVE_TIME;
         for _ in 1..MAX_ROUNDS {
             if self.drive_rounds(1) {
                 return;
             }
-            if stopwatch.elapsed() >= MAX_DRIVE_TIME {
+            if self.clock.monotonic() >= deadline {
                 break;
             }
         }

@@ -296,12 +296,15 @@ fn confirming_without_writing_leaves_pending_records_to_their_writer() {
 #[test]
 fn a_caller_of_drive_does_not_keep_writing_when_the_rounds_are_slow() {
     let dir = tempfile::tempdir().unwrap();
-    let (_, store) = faulty_without_threads(dir.path());
+    let mut config = small(dir.path());
+    config.spawns_background_threads = false;
+    let clock = TestClock::at(1_700_000_000_000);
+    let store = MessageStore::open(config, clock.clone()).unwrap();
 
     // Each round is slow, and leaves a new record for the next one.
     let weak_store = Arc::downgrade(&store);
     store.on_arrival(Box::new(move |_| {
-        std::thread::sleep(Duration::from_millis(100));
+        clock.0.fetch_add(100, Ordering::SeqCst);
         let store = weak_store.upgrade().unwrap();
         append(&store, "t", 0, &[TestMessage::default()]).unwrap();
     }));
