@@ -150,7 +150,8 @@ fn a_deadlocked_writer_fails_the_liveness_probe_but_a_hanging_disk_does_not() {
         disk.faults.begin(DiskOperation::WriteAt, DiskFault::Hang);
         assert!(is_live_after_long_stall(&mut history));
         disk.faults.end();
-        history.await_sends(RECOVERY_LIMIT_MS);
+        history.idle(RECOVERY_LIMIT_MS);
+        assert!(history.cluster.readiness(master).unwrap().is_ok());
 
         // Arrival listeners run under the writer lock.
         let is_stuck = Arc::new(AtomicBool::new(true));
@@ -166,7 +167,7 @@ fn a_deadlocked_writer_fails_the_liveness_probe_but_a_hanging_disk_does_not() {
         assert!(!is_live_after_long_stall(&mut history));
 
         is_stuck.store(false, Ordering::Relaxed);
-        history.settle();
+        history.idle(RECOVERY_LIMIT_MS);
         assert!(is_live(&mut history, master));
     });
 }
