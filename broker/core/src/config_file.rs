@@ -495,7 +495,7 @@ mod tests {
         let path = directory.path().join("a");
         let save = |text: &'static str| {
             writer.save_later(path.clone(), || text.repeat(2 << 20));
-            self.shared.write_next(&mut writer.shared.state.lock())
+            writer.shared.write_next(&mut writer.shared.state.lock())
         };
         assert!(save("1"));
         tokio::time::advance(Duration::from_millis(900)).await;
