@@ -154,6 +154,7 @@ use crate::error::{
     LogStall, NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
 };
 use crate::fs::disk::{Disk, RealDisk};
+use crate::fs::monitored_disk::MonitoredDisk;
 use crate::index::IndexService;
 use crate::put::{
     AppendPriority, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
@@ -392,6 +393,8 @@ pub struct MessageStore {
     pub(crate) dynamic_config: DynamicStoreConfig,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) disk: Arc<dyn Disk>,
+    /// The same object as [`disk`](field@Self::disk).
+    monitored_disk: Arc<MonitoredDisk>,
     pub(crate) log: Arc<CommitLogSegments>,
     /// The position of each Raft entry; `None` unless this is a Raft log.
     pub(crate) raft_frame_index: Option<RaftFramePositionIndex>,
@@ -531,7 +534,9 @@ impl MessageStore {
         clock: Arc<dyn Clock>,
         disk: Arc<dyn Disk>,
     ) -> Result<Arc<MessageStore>, StoreError> {
-        let components = RecoveredStoreComponents::open(&config, &clock, &disk)?;
+        let disk = Arc::new(MonitoredDisk::new(disk));
+        let components =
+            RecoveredStoreComponents::open(&config, &clock, &(Arc::clone(&disk) as _))?;
         let store = Arc::new(Self::from_components(components, config, clock, disk));
 
         store.check_disk();
@@ -542,12 +547,18 @@ impl MessageStore {
         Ok(store)
     }
 
+    /// Returns the disk of this store. The broker accesses its other files in the store's directory
+    /// through the same disk.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
     /// Builds a store that continues at the end of the recovered log. Starts no thread.
     fn from_components(
         components: RecoveredStoreComponents,
         config: StoreConfig,
         clock: Arc<dyn Clock>,
-        disk: Arc<dyn Disk>,
+        disk: Arc<MonitoredDisk>,
     ) -> Self {
         let RecoveredStoreComponents {
             store_dir_lock,
@@ -703,7 +714,8 @@ impl MessageStore {
 
             config,
             clock,
-            disk,
+            disk: Arc::clone(&disk) as _,
+            monitored_disk: disk,
             log,
             raft_frame_index,
             queues,
@@ -1296,7 +1308,7 @@ impl MessageStore {
             .files
             .write(&checkpoint.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", path, e))?;
-        remove_queue_table(&self.config)
+        remove_queue_table(&*self.disk, &self.config)
     }
 
     /// Reads the counters and asks the file system for the disk usage.
@@ -1373,7 +1385,7 @@ impl MessageStore {
             // The file `abort` marks an unclean stop. Once this file is removed, the next broker
             // that opens the store trusts all files in it. This also applies to Apache's Java
             // broker.
-            if let Err(error) = fs::remove_file(abort_file(&self.config)) {
+            if let Err(error) = self.disk.remove_file(&abort_file(&self.config)) {
                 tracing::warn!(%error, "the abort file could not be removed");
             }
         }
@@ -1406,9 +1418,9 @@ impl Drop for MessageStore {
     }
 }
 
-fn remove_queue_table(config: &StoreConfig) -> Result<(), StoreError> {
+fn remove_queue_table(disk: &dyn Disk, config: &StoreConfig) -> Result<(), StoreError> {
     let table = config.root.join(QUEUE_TABLE);
-    queue_table::remove(&table).map_err(|e| StoreError::io("remove", table, e))
+    queue_table::remove(disk, &table).map_err(|e| StoreError::io("remove", table, e))
 }
 
 /// Returns the content of the file `abort`. The first line is the process id, as in upstream. The

@@ -12,6 +12,7 @@ use harness::simulation::{run_seeds, selected_seeds};
 use harness::{DiskFault, DiskOperation, request, send_request};
 use protocol::body::{PERM_WRITE, TopicRouteData};
 use protocol::{json, request_code};
+use runtime::sync::{Condvar, Mutex};
 
 use crate::client::{MAX_PADDING, Target};
 use crate::faults::{Episode, Fault};
@@ -72,7 +73,7 @@ const SETUPS: [(Mode, Victim, Flush); 12] = [
     (Mode::FixedAsync, Victim::Master, Flush::Async),
 ];
 
-/// Each run of seven seeds covers all operations in one setup.
+/// Each run of ten seeds covers all operations in one setup.
 #[test]
 fn every_history_with_a_faulty_disk_keeps_its_promises() {
     let operation_count = DiskOperation::ALL.len() as u64;
@@ -125,6 +126,48 @@ fn a_master_with_a_stuck_event_loop_is_replaced_and_fails_its_probes() {
 
         is_stuck.store(false, Ordering::Relaxed);
         history.settle();
+        assert!(is_live(&mut history, master));
+    });
+}
+
+#[test]
+fn a_deadlocked_writer_fails_the_liveness_probe_but_a_hanging_disk_does_not() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let mut history = History::start(Topology::of(Mode::Unreplicated), seed);
+        let master = history.master(0);
+        let is_live_after_long_stall = |history: &mut History| {
+            for _ in 0..8 {
+                history
+                    .workload
+                    .start(&history.cluster, master, Operation::Send);
+                history.idle(5_000);
+            }
+            assert!(history.cluster.readiness(master).unwrap().is_err());
+            is_live(history, master)
+        };
+
+        let disk = Arc::clone(&history.cluster.servers[&master].volume.disk);
+        disk.faults.begin(DiskOperation::WriteAt, DiskFault::Hang);
+        assert!(is_live_after_long_stall(&mut history));
+        disk.faults.end();
+        history.idle(RECOVERY_LIMIT_MS);
+        assert!(history.cluster.readiness(master).unwrap().is_ok());
+
+        // Arrival listeners run under the writer lock.
+        let is_stuck = Arc::new(AtomicBool::new(true));
+        let is_listener_stuck = Arc::clone(&is_stuck);
+        history.cluster.with_broker(master, |broker| {
+            broker.state.store.on_arrival(Box::new(move |_| {
+                while is_listener_stuck.load(Ordering::Relaxed) {
+                    let pause = Duration::from_millis(PROBE_INTERVAL_MS);
+                    Condvar::new().wait_for(&mut Mutex::new(()).lock(), pause);
+                }
+            }));
+        });
+        assert!(!is_live_after_long_stall(&mut history));
+
+        is_stuck.store(false, Ordering::Relaxed);
+        history.idle(RECOVERY_LIMIT_MS);
         assert!(is_live(&mut history, master));
     });
 }
@@ -207,6 +250,9 @@ fn prepare(history: &mut History, operation: DiskOperation) {
         DiskOperation::Open
         | DiskOperation::WriteAt
         | DiskOperation::SyncData
+        | DiskOperation::SyncAll
+        | DiskOperation::SetLen
+        | DiskOperation::UpdateDirectory
         | DiskOperation::Usage => {}
     }
 
@@ -312,7 +358,7 @@ impl<'a> DiskEpisode<'a> {
         let clients = &self.history.workload.clients;
         match self.operation {
             // Fill the log's files, so that the log needs a new one.
-            DiskOperation::Open => {
+            DiskOperation::Open | DiskOperation::SetLen => {
                 for _ in 0..6 {
                     let clients = Arc::clone(clients);
                     let master = self.target(self.first_master.1);
@@ -330,6 +376,8 @@ impl<'a> DiskEpisode<'a> {
             }
             DiskOperation::WriteAt
             | DiskOperation::SyncData
+            | DiskOperation::SyncAll
+            | DiskOperation::UpdateDirectory
             | DiskOperation::SyncFileSystem
             | DiskOperation::Usage => {}
         }
@@ -466,7 +514,7 @@ impl<'a> DiskEpisode<'a> {
         let needs_restart = !is_live(self.history, victim);
         let is_sync = matches!(
             self.operation,
-            DiskOperation::SyncData | DiskOperation::SyncFileSystem
+            DiskOperation::SyncData | DiskOperation::SyncAll | DiskOperation::SyncFileSystem
         );
         assert!(
             !needs_restart || is_sync && is_error(self.fault),
