@@ -652,12 +652,24 @@ impl Resource {
     }
 }
 
+/// The maximum length of the explanation of an error, in bytes. Explanations often quote the
+/// request, and a response can have one for each entry of the request.
+pub const MAX_EXPLANATION_BYTES: usize = 1024;
+
+/// Cuts the explanation of an error to [`MAX_EXPLANATION_BYTES`], and frees the rest.
+pub(crate) fn shorten_explanation(text: String) -> String {
+    if text.len() <= MAX_EXPLANATION_BYTES {
+        return text;
+    }
+    text[..text.floor_char_boundary(MAX_EXPLANATION_BYTES)].to_owned()
+}
+
 impl Status {
-    /// Creates a status from a code and an explanation.
+    /// Creates a status from a code and an explanation. A long explanation is cut.
     pub fn new(code: i32, message: impl Into<String>) -> Self {
         Self {
             code,
-            message: message.into(),
+            message: shorten_explanation(message.into()),
         }
     }
 

@@ -18,7 +18,7 @@ use prost::Message;
 
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
-use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
+use crate::message::{HeartbeatResponse, Status, TelemetryCommand, shorten_explanation};
 
 /// A stream of telemetry commands that the broker sends to a client.
 pub type TelemetryCommandStream =
@@ -41,7 +41,7 @@ pub struct GrpcError {
 
 impl GrpcError {
     fn new(code: u8, text: impl Into<String>) -> Self {
-        let message = text.into();
+        let message = shorten_explanation(text.into());
         Self { code, message }
     }
 
@@ -462,6 +462,18 @@ mod tests {
         buffer.put_u32(0);
         assert_eq!(take_message(&mut buffer, most).unwrap_err().code, 12);
         assert_eq!(take_message(&mut written, most - 1).unwrap_err().code, 8);
+    }
+
+    #[test]
+    fn the_explanation_of_an_error_is_cut() {
+        use crate::message::MAX_EXPLANATION_BYTES;
+
+        let text = "\u{20ac}".repeat(MAX_EXPLANATION_BYTES);
+        let status = Status::new(7, text.as_str());
+        for message in [status.message, GrpcError::internal(text.as_str()).message] {
+            assert_eq!(message, text[..MAX_EXPLANATION_BYTES / 3 * 3]);
+            assert!(message.capacity() <= MAX_EXPLANATION_BYTES);
+        }
     }
 
     #[test]

@@ -144,3 +144,42 @@ async fn a_request_has_a_limited_number_of_changes_and_of_logical_queues() {
     assert!(create(65_536).await.is_success());
     rig.stop().await;
 }
+
+#[harness::apply(harness::simulated_test!)]
+async fn a_remark_quotes_only_a_part_of_a_long_field() {
+    use protocol::command::MAX_REMARK_BYTES;
+    use protocol::request_code::{GET_CONSUMER_RUNNING_INFO, GET_ROUTEINFO_BY_TOPIC};
+
+    let directory = tempfile::tempdir().unwrap();
+    let names = harness::name_server(directory.path()).await;
+    let broker = harness::start_broker(harness::small_config(directory.path())).await;
+    let name = "\u{20ac}".repeat(MAX_REMARK_BYTES);
+    let fields = [("topic", name.as_str()), ("consumerGroup", name.as_str())];
+
+    let broker_address = broker.state.node.listen_address();
+    for (address, code, start, end) in [
+        (
+            names.address(),
+            GET_ROUTEINFO_BY_TOPIC,
+            "No topic route",
+            "",
+        ),
+        (
+            broker_address,
+            GET_CONSUMER_RUNNING_INFO,
+            "The Consumer",
+            "not online",
+        ),
+    ] {
+        let client = crate::support::TestClient::at(address, protocol::SerializeType::Json);
+        let response = client.call(harness::request(code, &fields)).await;
+        let remark = response.remark.unwrap();
+        assert!(remark.len() <= MAX_REMARK_BYTES, "{code}");
+        assert!(
+            remark.starts_with(start) && remark.ends_with(end),
+            "{remark}"
+        );
+    }
+    broker.shutdown().await;
+    names.shutdown().await;
+}

@@ -1,6 +1,7 @@
 //! A remoting frame with its header and body. Both the JSON and the binary header format are
 //! supported.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -16,6 +17,24 @@ use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
 /// The maximum number of entries of a list in an ext field.
 pub const MAX_LIST_ENTRIES: usize = 10_000;
+
+/// The maximum length of a remark on the wire, in bytes. Remarks often quote the request. With this
+/// limit, an error response is small whatever the request contains.
+pub const MAX_REMARK_BYTES: usize = 2 * 1024;
+
+/// Shortens a remark to [`MAX_REMARK_BYTES`]. The middle is left out, because the explanation may
+/// come before or after the quoted text.
+fn shorten_remark(remark: &str) -> Cow<'_, str> {
+    const ELLIPSIS: &str = "...";
+    const PART_BYTES: usize = (MAX_REMARK_BYTES - ELLIPSIS.len()) / 2;
+    if remark.len() <= MAX_REMARK_BYTES {
+        return Cow::Borrowed(remark);
+    }
+
+    let start = &remark[..remark.floor_char_boundary(PART_BYTES)];
+    let end = &remark[remark.ceil_char_boundary(remark.len() - PART_BYTES)..];
+    Cow::Owned([start, ELLIPSIS, end].concat())
+}
 
 /// The ext fields of requests that hold a list, each with the separator of its entries.
 const LIST_FIELDS: [(&str, char); 9] = [
@@ -93,7 +112,7 @@ pub struct RemotingCommand {
     pub opaque: i32,
     /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
-    /// Free text, usually the reason for an error.
+    /// Free text, usually the reason for an error. At most [`MAX_REMARK_BYTES`] of it are sent.
     pub remark: Option<String>,
     /// The header fields that are specific to the request or response code, as strings.
     pub ext_fields: ExtFields,
@@ -326,7 +345,7 @@ impl RemotingCommand {
             version: view.version,
             opaque: view.opaque,
             flag: view.flag,
-            remark: view.remark().map(std::borrow::Cow::into_owned),
+            remark: view.remark().map(Cow::into_owned),
             ext_fields: view
                 .ext()
                 .map(|(key, value)| (key.to_cow().into_owned(), value.to_cow().into_owned()))
@@ -375,6 +394,7 @@ impl RemotingCommand {
 
     /// Appends the frame without its body. The length fields still include the body.
     pub fn encode_head(&self, out: &mut BytesMut) {
+        let remark = self.remark.as_deref().map(shorten_remark);
         let mut frame = FrameHeaderWriter::begin(
             out,
             self.effective_serialize_type(),
@@ -384,7 +404,7 @@ impl RemotingCommand {
                 version: self.version,
                 opaque: self.opaque,
                 flag: self.flag,
-                remark: self.remark.as_deref(),
+                remark: remark.as_deref(),
             },
         );
         for (key, value) in &self.ext_fields {
