@@ -240,8 +240,14 @@ pub(crate) fn send_back(
     };
     let message_count = 1;
     stats.put(&stats.topic(stored_topic), message_count, appended_bytes);
-    let original_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
-    stats.record_send_back(&String::from_utf8_lossy(original_topic), group_name);
+
+    // A client that sends to a retry topic can put any text into `RETRY_TOPIC`, so that text must
+    // not become a key of the statistics unless it names a topic.
+    let claimed_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
+    let claimed_name = String::from_utf8_lossy(claimed_topic);
+    if let Some(original_topic) = broker.metadata.topics.get(&claimed_name) {
+        stats.record_send_back(original_topic.name(), group_name);
+    }
     Ok(())
 }
 

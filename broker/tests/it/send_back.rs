@@ -67,6 +67,24 @@ async fn a_read_only_broker_stores_retries_and_dead_letters_if_it_is_alone() {
     rig.stop().await;
 }
 
+#[apply(simulated_test!)]
+async fn send_backs_are_counted_only_for_topics_that_exist() {
+    let rig = TestBroker::start().await;
+    let send_back = failed_message(&rig.admin).await;
+
+    for topic in ["T", "invented"] {
+        let properties = format!("RETRY_TOPIC\u{1}{topic}\u{2}");
+        let (id, _) = rig.admin.produce("%RETRY%G", 0, "retry", &properties).await;
+        let phy_offset = u64::from_str_radix(&id[id.len() - 16..], 16).unwrap();
+        let request = send_back.clone().with_ext("offset", phy_offset.to_string());
+        assert!(rig.admin.send(request).await.is_success());
+    }
+
+    let sums = rig.broker.state.node.stats.sums("SNDBCK_PUT_NUMS");
+    assert_eq!(sums, [("T@G".into(), 1)]);
+    rig.stop().await;
+}
+
 async fn start_group(
     name_server: &NameServer,
     directory: &Path,

@@ -45,6 +45,10 @@ const TOTAL_SAMPLES: usize = 601;
 /// `autoDeleteUnusedStats` also uses a window of one day.
 const UNUSED_AFTER_MS: i64 = 24 * 3_600_000;
 
+/// The maximum number of pairs of topic and consumer group that have their own statistics. The
+/// messages of further pairs count only in the broker's totals.
+const MAX_GROUP_ITEMS: usize = 50_000;
+
 struct StatsSamplingConfig {
     sample_interval_ms: i64,
     sample_count: usize,
@@ -212,6 +216,13 @@ pub struct ConsumerGroupGetStats {
     get_size: Arc<StatsItem>,
 }
 
+impl ConsumerGroupGetStats {
+    /// Whether this is the last handle to counters that were removed together with their group.
+    pub(crate) fn is_orphaned(&self) -> bool {
+        Arc::strong_count(&self.get_nums) == 1
+    }
+}
+
 type StatsItemsByKey = HashMap<Box<str>, Arc<StatsItem>>;
 
 #[derive(Debug)]
@@ -307,12 +318,13 @@ impl BrokerStatsManager {
     }
 
     /// Returns the handle to the counters of a group on a topic. Look it up once and keep it.
-    pub fn group(&self, topic: &str, group: &str) -> ConsumerGroupGetStats {
+    /// Returns `None` if too many other pairs of topic and group have counters.
+    pub fn group(&self, topic: &str, group: &str) -> Option<ConsumerGroupGetStats> {
         let key = format!("{topic}@{group}");
-        ConsumerGroupGetStats {
-            get_nums: self.item_or_insert(GROUP_GET_NUMS, &key),
+        Some(ConsumerGroupGetStats {
+            get_nums: self.group_item(GROUP_GET_NUMS, &key)?,
             get_size: self.item_or_insert(GROUP_GET_SIZE, &key),
-        }
+        })
     }
 
     /// Counts the messages that one request has stored.
@@ -345,8 +357,9 @@ impl BrokerStatsManager {
 
     /// Counts a message that a consumer sent back with CONSUMER_SEND_MSG_BACK (36).
     pub fn record_send_back(&self, topic: &str, group: &str) {
-        self.item_or_insert(SNDBCK_PUT_NUMS, &format!("{topic}@{group}"))
-            .add(1, 1);
+        if let Some(item) = self.group_item(SNDBCK_PUT_NUMS, &format!("{topic}@{group}")) {
+            item.add(1, 1);
+        }
     }
 
     /// The consumption rate of a group on a topic over the last minute, for GET_CONSUME_STATS
@@ -596,6 +609,15 @@ impl BrokerStatsManager {
         self.items.read().get(name)?.get(key).cloned()
     }
 
+    /// Like [`Self::item_or_insert`], but inserts no more than [`MAX_GROUP_ITEMS`] items.
+    fn group_item(&self, name: &'static str, key: &str) -> Option<Arc<StatsItem>> {
+        let item_count = self.items.read().get(name).map_or(0, HashMap::len);
+        if item_count >= MAX_GROUP_ITEMS {
+            return self.find_item(name, key);
+        }
+        Some(self.item_or_insert(name, key))
+    }
+
     fn item_or_insert(&self, name: &'static str, key: &str) -> Arc<StatsItem> {
         if let Some(item) = self.find_item(name, key) {
             return item;
@@ -736,6 +758,23 @@ mod tests {
             ),
             (3, 7, 7)
         );
+    }
+
+    #[test]
+    fn a_limited_number_of_pairs_of_topic_and_group_have_statistics() {
+        let stats = BrokerStatsManager::new("C");
+        for index in 0..=MAX_GROUP_ITEMS {
+            let group = index.to_string();
+            stats.record_send_back("T", &group);
+            assert_eq!(stats.group("T", &group).is_some(), index < MAX_GROUP_ITEMS);
+        }
+        assert_eq!(stats.items.read()[SNDBCK_PUT_NUMS].len(), MAX_GROUP_ITEMS);
+
+        let handle = stats.group("T", "0").unwrap();
+        assert!(!handle.is_orphaned());
+        stats.remove_group("0");
+        assert!(handle.is_orphaned());
+        assert!(stats.group("T", "new").is_some());
     }
 
     #[test]

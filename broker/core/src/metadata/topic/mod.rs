@@ -301,11 +301,20 @@ impl Topic {
     /// Counters of messages that a group has read from this topic.
     pub fn group_stats(&self, manager: &BrokerStatsManager, group: &str) -> ConsumerGroupGetStats {
         let stats_by_group = &self.runtime_state().group_stats;
-        if let Some(stats) = stats_by_group.read().get(group) {
+        let group_key = stats_name(group);
+        if let Some(stats) = stats_by_group.read().get(group_key) {
             return stats.clone();
         }
-        let stats = manager.group(stats_name(&self.config.topic_name), stats_name(group));
-        stats_by_group.write().insert(group.into(), stats.clone());
+        let Some(stats) = manager.group(stats_name(&self.config.topic_name), group_key) else {
+            return ConsumerGroupGetStats::default();
+        };
+
+        // Forget the deleted groups before the table grows.
+        let mut table = stats_by_group.write();
+        if table.len() == table.capacity() {
+            table.retain(|_, handle| !handle.is_orphaned());
+        }
+        table.insert(group_key.into(), stats.clone());
         stats
     }
 }
