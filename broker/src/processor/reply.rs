@@ -25,9 +25,11 @@ use tokio::time::Instant;
 
 use super::handler::{RequestError, RequestHandlerResult};
 use crate::authorization::Principal;
+use crate::blocking::run_blocking;
+use crate::cold_queues::load_topic;
 use crate::forward::{FORWARD_TIMEOUT, FORWARDED};
 use crate::send::put::{AppendedMessage, MessageAppender, ProducerSendRequest, PutMessageBuffers};
-use crate::send::quotas::SendThrottleMode;
+use crate::send::quotas::{SendThrottleMode, wait_for_send_quota};
 
 /// The timeout for pushing a reply to the producer, as in upstream.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,8 +73,19 @@ pub(crate) async fn send_reply_message(
         ));
     };
 
-    // The reply must be stored even if the push fails, so `push_result` is checked only at the end.
+    // A forwarded reply is neither charged to the quotas nor stored here, because the master that
+    // has forwarded it does both. But a client could forge the `FORWARDED` field, so the field
+    // counts only if `may_be_forwarded` trusts the sender.
     let is_forwarded = request.ext(FORWARDED).is_some();
+    let is_first_master = !(is_forwarded && principal.may_be_forwarded());
+    if is_first_master {
+        // Count everything that is pushed to the producer and whose length the sender chooses.
+        let name_bytes = header.producer_group.len() + header.default_topic.len();
+        let bytes = request.body.len() + properties.len() + name_bytes;
+        wait_for_send_quota(&broker, &principal, &topic, bytes).await?;
+    }
+
+    // The reply must be stored even if the push fails, so `push_result` is checked only at the end.
     let push_result = deliver(
         &broker,
         &principal,
@@ -90,19 +103,14 @@ pub(crate) async fn send_reply_message(
         ..SendMessageResponseHeader::default()
     };
 
-    // A forwarded reply is not stored here, because the master that has forwarded it stores it and
-    // charges the quotas. But a client could forge the `FORWARDED` field, so the field counts only
-    // if `may_be_forwarded` trusts the sender.
-    let is_stored_by_forwarder = is_forwarded && principal.may_be_forwarded();
-    if broker.node.config().store_reply_message_enable && !is_stored_by_forwarder {
-        let state = Arc::clone(&broker);
-        let store_task = runtime::task::spawn_blocking(move || {
-            store_reply(&state, &principal, &header, &request)
-        });
-        if let Ok(Some((message_id, queue_offset, quota_delay))) = store_task.await {
-            if !quota_delay.is_zero() {
-                tokio::time::sleep(quota_delay).await;
-            }
+    if broker.node.config().store_reply_message_enable && is_first_master {
+        load_topic(&broker, principal.user_name(), &topic).await;
+
+        let sender = principal.clone();
+        let store =
+            move |broker: &Arc<BrokerState>| Ok(store_reply(broker, &sender, &header, &request));
+        let store_result = run_blocking(&broker, &principal, store).await;
+        if let Ok(Some((message_id, queue_offset))) = store_result {
             response_header.msg_id = message_id.to_string();
             response_header.queue_offset = queue_offset;
         }
@@ -306,14 +314,14 @@ async fn forward(
 /// Stores a consumer's reply in the reply's topic, blocking the thread. A failure to store the
 /// reply does not affect its push to the producer.
 ///
-/// Returns the message id, the queue offset, and the time by which the response must be delayed
-/// because of a quota. Returns `None` if the reply was rejected, or not written to the log in time.
+/// Returns the message id and the queue offset. Returns `None` if the reply was rejected, or not
+/// written to the log in time.
 fn store_reply(
     broker: &Arc<BrokerState>,
     principal: &Principal,
     reply_header: &SendMessageRequestHeader,
     request: &RemotingCommand,
-) -> Option<(MessageId, i64, Duration)> {
+) -> Option<(MessageId, i64)> {
     let mut header = SendHeader::default();
     header.topic = reply_header.topic.as_str().into();
     header.queue_id = reply_header.queue_id;
@@ -331,7 +339,7 @@ fn store_reply(
         uses_max_reconsume_times: false,
         connection_in_flight_bytes: 0,
         quota_permits: &ConnectionQuotaPermits::default(),
-        throttle_mode: SendThrottleMode::DelayedResponse,
+        throttle_mode: SendThrottleMode::Resumed,
     };
 
     let appender = MessageAppender {
@@ -346,14 +354,8 @@ fn store_reply(
     let ack_epoch = broker.pending_send_acks.epoch();
     let authorized = principal.authorize(send_request).ok()?;
 
-    // `put` refuses a cold queue. If a queue cannot be loaded, it therefore reports an error below.
-    let _ = broker.store.load_queues([&reply_header.topic]);
     let put_result = appender.put(&mut PutMessageBuffers::default(), &authorized);
-    let AppendedMessage {
-        appended,
-        quota_delay,
-        ..
-    } = put_result
+    let AppendedMessage { appended, .. } = put_result
         .inspect_err(|why| {
             tracing::debug!(topic = reply_header.topic, ?why, "a reply was not stored")
         })
@@ -367,5 +369,5 @@ fn store_reply(
     };
     broker
         .wait_written(appended.end_phy_offset, ack_epoch)
-        .then_some((message_id, appended.queue_offset, quota_delay))
+        .then_some((message_id, appended.queue_offset))
 }

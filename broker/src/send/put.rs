@@ -9,7 +9,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
@@ -109,9 +108,6 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) response_code: i32,
     /// The handle with which the producer can later commit, roll back or recall the message.
     pub(crate) handle: Option<ProducerHandle>,
-    /// How long the response must be delayed because of a quota. Responses are delayed only in the
-    /// throttle mode [`SendThrottleMode::DelayedResponse`].
-    pub(crate) quota_delay: Duration,
 }
 
 /// The handle with which a producer can later commit, roll back or recall its message.
@@ -219,7 +215,7 @@ impl<'a> MessageAppender<'a> {
         request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<AppendedMessage<'a>, SendNotAppendedReason> {
         let (topic, queue_id) = self.check(scratch, request)?;
-        let delay = quotas::admit_send(self.broker, request, &topic)?;
+        quotas::admit_send(self.broker, request, &topic)?;
         let was_topic_registered = topic.is_registered();
 
         let mut stored = if request.is_batch {
@@ -228,7 +224,6 @@ impl<'a> MessageAppender<'a> {
             self.put_one(scratch, request, topic, queue_id)?
         };
 
-        stored.quota_delay = delay;
         // Also check the topic in which the message was stored. That topic differs from the
         // requested topic if a retried message went to the dead-letter topic.
         stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
@@ -915,7 +910,6 @@ impl<'a> MessageAppender<'a> {
             ack_level: level,
             response_code: code,
             handle,
-            quota_delay: Duration::ZERO,
         }
     }
 

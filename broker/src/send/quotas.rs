@@ -33,9 +33,6 @@ pub(crate) enum SendThrottleMode {
     Oneway,
     /// The send has already been charged to its quotas, and has finished waiting.
     Resumed,
-    /// The caller delays the response instead of the send. This mode is for reply messages, which
-    /// are delivered before they are stored.
-    DelayedResponse,
     /// The send is not slowed down, because it belongs to the same batch as an admitted message.
     RestOfBatch,
 }
@@ -73,15 +70,32 @@ pub(crate) fn refuse_waiting_send(
     refusal
 }
 
+/// Charges one message of `bytes` to the quotas of its sender and its topic, and waits until they
+/// allow it. This is for replies and recalls, which are served on a task of their own.
+///
+/// # Errors
+///
+/// Fails, without charging anything, if the wait would be longer than [`MAX_DELAY`].
+pub(crate) async fn wait_for_send_quota(
+    broker: &BrokerState,
+    principal: &Principal,
+    topic: &Topic,
+    bytes: usize,
+) -> Result<(), RequestError> {
+    let quotas = topic.quotas(principal.quota());
+    let now = || broker.node.clock.monotonic();
+    let delay = quotas.admit_send((1, bytes as u64), MAX_DELAY, now)?;
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
+    Ok(())
+}
+
 /// Charges a send to its quotas. If the send exceeds a quota, the request's [`SendThrottleMode`]
 /// says how the send is slowed down:
 /// - `Deferred` and `Oneway`: the send is *deferred*. The caller waits, and then repeats the send
 ///   in the mode `Resumed`.
-/// - `DelayedResponse`: the send proceeds, and the caller delays the response.
 /// - `RestOfBatch`: the send is not slowed down, because its batch is already admitted.
-///
-/// Returns how long the response must be delayed. This is zero except in the mode
-/// `DelayedResponse`.
 ///
 /// # Errors
 ///
@@ -92,12 +106,12 @@ pub(super) fn admit_send(
     broker: &BrokerState,
     request: &Authorized<ProducerSendRequest<'_>>,
     topic: &Topic,
-) -> Result<Duration, SendNotAppendedReason> {
+) -> Result<(), SendNotAppendedReason> {
     let quotas = topic.quotas(request.principal().quota());
 
     // A resumed send was already charged when it was deferred.
     if quotas.is_empty() || request.throttle_mode == SendThrottleMode::Resumed {
-        return Ok(Duration::ZERO);
+        return Ok(());
     }
 
     // A oneway send is never rejected, because the producer would not learn of the rejection. So it
@@ -121,15 +135,14 @@ pub(super) fn admit_send(
         .admit_send((message_count as u64, byte_count as u64), max_delay, now)
         .map_err(RequestError::from)?;
     if delay.is_zero() {
-        return Ok(Duration::ZERO);
+        return Ok(());
     }
 
     match request.throttle_mode {
         SendThrottleMode::Deferred { .. } | SendThrottleMode::Oneway => {
             Err(SendNotAppendedReason::Deferred(delay))
         }
-        SendThrottleMode::DelayedResponse => Ok(delay),
-        SendThrottleMode::Resumed | SendThrottleMode::RestOfBatch => Ok(Duration::ZERO),
+        SendThrottleMode::Resumed | SendThrottleMode::RestOfBatch => Ok(()),
     }
 }
 
@@ -143,7 +156,7 @@ impl SendThrottleMode {
             Self::Deferred { waited_ms } => {
                 MAX_DELAY.saturating_sub(Duration::from_millis(waited_ms.into()))
             }
-            Self::Resumed | Self::DelayedResponse => MAX_DELAY,
+            Self::Resumed => MAX_DELAY,
         }
     }
 }

@@ -12,6 +12,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use smallvec::smallvec;
 use store::TIMER_DEL_UNIQKEY;
 
+use super::quotas::wait_for_send_quota;
 use crate::append::delivery_time::{DeliveryTimeLimits, RecallHandle};
 use crate::append::inner::{BrokerProducedMessage, put_message};
 use crate::authorization::{AccessControlledRequest, AclResources, Authorized, publish_resource};
@@ -58,6 +59,7 @@ pub(crate) async fn recall(
     request: Authorized<RecallRequest>,
 ) -> Result<String, RequestError> {
     let Some(address) = owning_master(broker, &request).await else {
+        wait_for_quota(broker, &request).await?;
         let principal = request.principal().clone();
         return run_blocking(broker, &principal, move |broker| {
             recall_here(broker, &request)
@@ -73,6 +75,24 @@ pub(crate) async fn recall(
     })?;
     let recalled: RecallMessageResponseHeader = RequestError::check(response)?.header()?;
     Ok(recalled.msg_id)
+}
+
+/// Charges the recall record to the quotas like a message, and waits until they allow it. A request
+/// without a valid topic and handle stores nothing, so it is not charged.
+async fn wait_for_quota(
+    broker: &BrokerState,
+    request: &Authorized<RecallRequest>,
+) -> Result<(), RequestError> {
+    let Some(topic) = broker.metadata.topics.get(&request.topic) else {
+        return Ok(());
+    };
+    let Some(handle) = RecallHandle::decode(&request.handle) else {
+        return Ok(());
+    };
+
+    let bytes = recall_properties(request, &handle).len();
+    drop(handle);
+    wait_for_send_quota(broker, request.principal(), &topic, bytes).await
 }
 
 /// Returns the address of the master to which the request must be forwarded. Returns `None` if this

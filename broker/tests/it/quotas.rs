@@ -31,6 +31,7 @@ use crate::pops::pop_request;
 use crate::support::{TestClient, metric};
 use crate::users::{acl, admin, secured, user};
 
+mod replies_and_recalls;
 mod retries;
 
 const PASSWORD: &str = "secret-1";

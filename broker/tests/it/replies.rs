@@ -13,7 +13,7 @@ use crate::accounts::client;
 use crate::support::TestClient;
 use crate::users::{add_user, secured};
 
-fn reply(to: &str, body: &str) -> RemotingCommand {
+pub(crate) fn reply(to: &str, body: &str) -> RemotingCommand {
     let properties = format!("CORRELATION_ID\u{1}7\u{2}REPLY_TO_CLIENT\u{1}{to}\u{2}");
     RemotingCommand::request(request_code::SEND_REPLY_MESSAGE_V2)
         .with_ext("a", "repliers")
@@ -30,7 +30,7 @@ fn reply(to: &str, body: &str) -> RemotingCommand {
 }
 
 /// The heartbeat of a producer.
-fn heartbeat(client_id: &str) -> RemotingCommand {
+pub(crate) fn heartbeat(client_id: &str) -> RemotingCommand {
     let heartbeat = HeartbeatData {
         client_id: client_id.into(),
         producer_data_set: vec![ProducerData {
