@@ -48,10 +48,7 @@ use broker_core::metadata::topic::{Topic, TopicTable};
 use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
-use memory::{
-    DECODING_RETRY_DELAY, DecodeReservation, LARGE_BYTES, MemoryBudget, MemoryReservation,
-    SMALL_BYTES,
-};
+use memory::{DECODING_RETRY_DELAY, DecodeReservation, MemoryReservation, SMALL_BYTES};
 use protocol::command::RequestCorrelationFields;
 use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::Connection;
@@ -459,6 +456,8 @@ impl RemotingService for RequestDispatcher {
 const MIN_REQUEST_WEIGHT: usize = 2 * 1024;
 /// The memory that an ext field takes in a decoded request, in addition to its name and value.
 const EXT_FIELD_BYTES: usize = 128;
+/// A response of up to this size is always sent, because refusing it would save little memory.
+const SHORT_RESPONSE_BYTES: usize = 1024;
 /// How long a connection pauses when there is no memory for its next request.
 const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(5);
 
@@ -512,10 +511,7 @@ fn dispatch(
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
             let response = strip_namespace(serve(broker, &command));
-            let reply = reply_to(
-                request,
-                within_budget(principal.memory(broker), route, response),
-            );
+            let reply = reply_to(request, within_budget(connection, route, response));
             respond_after_metadata(broker, connection, request, reply, ack_level, out);
         }
         RequestCodeHandler::InlineWithConnection(serve) => {
@@ -575,7 +571,8 @@ fn dispatch(
             runtime::task::spawn(async move {
                 let _reservation = reservation;
                 let serving = forbid_blocking(serve_async(state, principal, command));
-                let result = strip_namespace(serving.await);
+                let response = strip_namespace(serving.await);
+                let result = within_budget(&client_connection, route, response);
                 client_connection.send(&reply_to(&reply_key, result));
             });
         }
@@ -690,10 +687,9 @@ fn serve_blocking(
     };
 
     let client_connection = Arc::clone(connection);
-    let memory = principal.memory(broker).clone();
     let job = move || {
         let _reservation = reservation;
-        let response = within_budget(&memory, route, serve(&command));
+        let response = within_budget(&client_connection, route, serve(&command));
         let reply = reply_to(&command, response);
         if refusal_policy.sends(&reply) {
             client_connection.send(&reply);
@@ -774,19 +770,26 @@ fn reserve_memory(
     Some((frame_memory, decoded_memory))
 }
 
-/// Replaces a large response with a "busy" error if there is no memory for it. Only read-only
-/// requests have large responses, so the client can safely retry.
+/// Replaces a long response with a "busy" error if there is no memory for it. Only requests that
+/// can safely be repeated have long responses.
 fn within_budget(
-    memory: &MemoryBudget,
+    connection: &Connection,
     route: &RequestDispatchEntry,
     response: RequestHandlerResult,
 ) -> RequestHandlerResult {
     let response = response?;
-    let bytes = response.body.len();
+    let bytes = response.payload_bytes();
+    if bytes <= SHORT_RESPONSE_BYTES || route.may_use_reserve() {
+        return Ok(response);
+    }
+
+    // A connection's first unread bytes need no memory from the budget.
+    let is_free = bytes + connection.unsent_bytes() <= SMALL_BYTES;
+
     // The reservation only tests whether there is room, and is released at once. The connection
     // reserves the memory for the response when it sends the response.
-    let has_room = || memory.responses.try_reserve(bytes).is_some();
-    if bytes <= LARGE_BYTES || route.may_use_reserve() || has_room() {
+    let has_room = || connection.memory().responses.try_reserve(bytes).is_some();
+    if is_free || has_room() {
         Ok(response)
     } else {
         Err(busy())

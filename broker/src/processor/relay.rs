@@ -12,17 +12,18 @@ use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
+use broker_core::metadata::topic::MAX_RETRY_TOPIC_BYTES;
 use memory::{DecodeReservation, MemoryBudget};
 use protocol::body::GetConsumerStatusBody;
 use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::message::MessageId;
-use protocol::{RemotingCommand, request_code, response_code};
+use protocol::{ExtFields, RemotingCommand, request_code, response_code};
 use remoting::{Connection, InvokeError};
 
-use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
+use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, invalid};
 use super::reset_offset::VERSION_WITH_RESET;
 use crate::authorization::{Authorizer, Principal};
-use crate::blocking::run_on;
+use crate::blocking::{run_blocking, run_on};
 use crate::request_error::busy;
 
 /// The first client version that can answer relayed requests (V3_1_8_SNAPSHOT).
@@ -32,6 +33,8 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the broker waits for each consumer's response to GET_CONSUMER_STATUS_FROM_CLIENT (221).
 /// The value is the same as upstream's.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The memory that it takes to ask one consumer for its status and to wait for the response.
+const STATUS_QUERY_BYTES: usize = 2 * 1024;
 
 /// GET_CONSUMER_RUNNING_INFO (307).
 pub(crate) async fn get_consumer_running_info(
@@ -71,24 +74,28 @@ pub(crate) async fn consume_message_directly(
 
     // Read the message on behalf of the request's sender (`principal`), who needs permission to
     // consume it. The result is `None` if no message begins at `phy_offset`.
-    let task_broker = Arc::clone(&broker);
+    let sender = principal.clone();
     let required_permission = (request.code, AclActionSet::SUB);
-    let read_task = runtime::task::spawn_blocking(move || {
+    let read = move |broker: &Arc<BrokerState>| {
         let read_as = |reader: &Principal| {
-            reader.read_message(&task_broker, required_permission, Some(&group), phy_offset)
+            reader.read_message(broker, required_permission, Some(&group), phy_offset)
         };
-        let Some(record) = read_as(&principal)? else {
+        let Some(record) = read_as(&sender)? else {
             return Ok(None);
         };
 
         // The consumer will see the message. So read it once more as the consumer's user, only to
         // check that this user has the permission too.
-        if let Some((authorizer, consumer)) = Authorizer::of(&task_broker).zip(consumer) {
+        if let Some((authorizer, consumer)) = Authorizer::of(broker).zip(consumer) {
             read_as(&Principal::of_client(Some(&authorizer), &consumer))?;
         }
-        Ok::<_, RequestError>(Some(record))
-    });
-    let Some(record) = read_task.await.unwrap_or(Ok(None))? else {
+
+        // The record stays in memory until the consumer's connection has room for it.
+        let pool = &sender.memory(broker).decoded_requests;
+        let reservation = pool.try_reserve(record.len()).ok_or_else(busy)?;
+        Ok(Some(reservation.attach(record)))
+    };
+    let Some(record) = run_blocking(&broker, &principal, read).await? else {
         return Err(RequestError::system_error(format!(
             "can not find message by the offset, {phy_offset}"
         )));
@@ -116,13 +123,13 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
 /// the consumer's response. Fails if the consumer uses gRPC, is offline, has too old a version, or
 /// does not respond in time.
 async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
-    let group = request.text("consumerGroup")?;
-    let client_id = request.text_or_blank("clientId");
+    let group = request.text("consumerGroup")?.to_owned();
+    let client_id = request.text_or_blank("clientId").to_owned();
     let member = broker
         .clients
         .consumers
-        .group(group)
-        .and_then(|members| members.find(client_id));
+        .group(&group)
+        .and_then(|members| members.find(&client_id));
 
     // Only gRPC clients have a session.
     let connections = &broker.clients.connections;
@@ -152,8 +159,15 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
         )));
     }
 
-    match connection.invoke(request.clone(), RELAY_TIMEOUT).await {
-        Ok(response) => Ok(response),
+    match connection
+        .invoke_with_backpressure(request, RELAY_TIMEOUT)
+        .await
+    {
+        // Stock consumers send no ext fields, so none are relayed.
+        Ok(response) => Ok(RemotingCommand {
+            ext_fields: ExtFields::new(),
+            ..response
+        }),
         Err(InvokeError::Timeout(..)) => Err(RequestError::new(
             response_code::CONSUME_MSG_TIMEOUT,
             format!(
@@ -176,6 +190,9 @@ pub(crate) async fn get_consumer_status(
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let topic = request.text("topic")?;
+    if topic.len() > MAX_RETRY_TOPIC_BYTES {
+        return Err(invalid("the name of the topic is too long"));
+    }
     let group = request.text("group")?;
     let Some(consumer_group) = broker.clients.consumers.group(group) else {
         return Err(RequestError::system_error(format!(
@@ -193,6 +210,10 @@ pub(crate) async fn get_consumer_status(
     };
     let user = principal.user_name();
     let members = run_on(&broker.pools.table_scans, &broker, user, select_members).await?;
+
+    let pool = &principal.memory(&broker).decoded_requests;
+    let query_bytes = members.len() * STATUS_QUERY_BYTES;
+    let query_memory = Arc::new(pool.try_reserve(query_bytes).ok_or_else(busy)?);
 
     // Ask the selected members concurrently. In a large group, let other tasks run in between.
     let mut calls = Vec::new();
@@ -213,7 +234,11 @@ pub(crate) async fn get_consumer_status(
                 .with_ext("topic", topic)
                 .with_ext("group", group);
         let memory = principal.memory(&broker).clone();
-        let query = async move { query_status(&memory, &connection, status_request).await };
+        let query_memory = Arc::clone(&query_memory);
+        let query = async move {
+            let _query_memory = query_memory;
+            query_status(&memory, &connection, status_request).await
+        };
         calls.push((member.client_id, runtime::task::spawn(query)));
     }
 
@@ -244,7 +269,10 @@ async fn query_status(
     connection: &Connection,
     request: RemotingCommand,
 ) -> Result<Option<(GetConsumerStatusBody, DecodeReservation)>, RequestError> {
-    let response = match connection.invoke(request, STATUS_TIMEOUT).await {
+    let response = match connection
+        .invoke_with_backpressure(request, STATUS_TIMEOUT)
+        .await
+    {
         Ok(response) if response.is_success() && !response.body.is_empty() => response,
         _ => return Ok(None),
     };

@@ -235,7 +235,10 @@ async fn push(
         })
         .with_body(request.body.clone());
 
-    match connection.invoke(push_request, PUSH_TIMEOUT).await {
+    match connection
+        .invoke_with_backpressure(push_request, PUSH_TIMEOUT)
+        .await
+    {
         Ok(response) if response.is_success() => Ok(()),
         Ok(response) => Err(RequestError::system_error(format!(
             "{PUSH_FAILED} to {client_id} fail: {}",

@@ -26,6 +26,7 @@ use crate::users::{acl, admin, secured, user};
 
 mod enumeration;
 mod memory_pools;
+mod relays;
 
 const PASSWORD: &str = "secret-1";
 const USERS: [&str; 4] = ["noisy", "quiet", "third", "fourth"];

@@ -371,6 +371,12 @@ impl RemotingCommand {
         }
     }
 
+    /// The total length of the body and of the values of the ext fields.
+    pub fn payload_bytes(&self) -> usize {
+        let field_bytes: usize = self.ext_fields.values().map(String::len).sum();
+        self.body.len() + field_bytes
+    }
+
     /// Whether the body is too long for a frame. If such a frame were sent, the receiver would
     /// close the connection without an error message.
     pub fn is_too_long(&self) -> bool {

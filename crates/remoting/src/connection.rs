@@ -674,6 +674,42 @@ impl Connection {
         pending_response.response(timeout).await
     }
 
+    /// Like [`Connection::invoke`], for a request that another client has caused. The request first
+    /// waits until the peer has read its earlier output, and until the memory budget has room. So
+    /// the other client can neither overfill the outbox nor overdraw the budget.
+    ///
+    /// # Errors
+    ///
+    /// The same as those of [`Connection::invoke`]. `timeout` includes the wait.
+    pub async fn invoke_with_backpressure(
+        &self,
+        mut command: RemotingCommand,
+        timeout: Duration,
+    ) -> Result<RemotingCommand, InvokeError> {
+        let deadline = Instant::now() + timeout;
+        let bytes = command.payload_bytes();
+        let wait_for_room = async {
+            if bytes <= SMALL_BYTES && !self.is_congested() {
+                return None;
+            }
+            let turn = self.response_turn().await?;
+            Some((turn, self.memory().responses.reserve(bytes).await))
+        };
+        let Ok(room) = tokio::time::timeout_at(deadline, wait_for_room).await else {
+            return Err(InvokeError::Timeout(self.peer.to_string(), timeout));
+        };
+
+        let pending_response = self.register_pending(&mut command)?;
+        if !self.send(&command) {
+            return Err(InvokeError::Closed(self.peer.to_string()));
+        }
+
+        // From here on, the outbox accounts for whatever is still unsent.
+        drop((command, room));
+        let remaining_time = deadline.saturating_duration_since(Instant::now());
+        pending_response.response(remaining_time).await
+    }
+
     /// Prepares a request and registers it as waiting for a response.
     ///
     /// The caller must then send the request. If the connection is closed, the caller must not wait
