@@ -204,6 +204,9 @@ pub struct BrokerState {
     pub event_loop: EventLoop,
     /// The threads that are blocked until the log is written.
     write_waiters: WriteWaiters,
+    /// Lets [`Self::publish_metadata`] use one thread at a time. More threads would only wait for
+    /// the lock of the state log.
+    metadata_flush_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Topics, groups, offsets and users.
@@ -467,6 +470,7 @@ impl BrokerState {
             pools: SlowRequestResourcePools::new(),
             event_loop: EventLoop::default(),
             write_waiters: WriteWaiters::default(),
+            metadata_flush_turn: Arc::default(),
         }
     }
 
@@ -533,9 +537,13 @@ impl BrokerState {
         match level {
             // Sends and heartbeats use this level. They must not wait for administrative requests,
             // so the task does not run in the pool `admin_requests`.
-            MetadataAckLevel::Appended => drop(runtime::task::spawn_blocking(move || {
-                let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
-            })),
+            MetadataAckLevel::Appended => {
+                let turn = Arc::clone(&self.metadata_flush_turn).lock_owned().await;
+                runtime::task::spawn_blocking(move || {
+                    let _turn = turn;
+                    let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
+                });
+            }
             MetadataAckLevel::Durable(before) => {
                 // If the pool rejects the task, `sender` is dropped, and the caller gets
                 // `Unconfirmed`.
