@@ -7,6 +7,7 @@
 //! remoting ports.
 
 use std::convert::Infallible;
+use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -22,6 +23,8 @@ use memory::{
 use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
+
+use crate::open_calls::OpenCalls;
 
 /// A value that a protected connection holds until it ends, such as a permit of its user.
 pub type GrpcConnectionProtection = Box<dyn Send + Sync>;
@@ -46,6 +49,8 @@ const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 /// The memory accounting that all calls of one connection share.
 pub(crate) struct ConnectionBudget {
     whole_memory: MemoryBudget,
+    /// The share that all connections use until they have authenticated.
+    stranger_memory: Arc<MemoryBudget>,
     /// The share of the first user who has made a call on the connection, if that user has one.
     pub(crate) user_memory: OnceLock<Arc<MemoryBudget>>,
     /// Size limit for one request message.
@@ -54,6 +59,9 @@ pub(crate) struct ConnectionBudget {
     /// The responses that hold memory. Entries of finished responses are removed lazily.
     monitored_responses: Mutex<Vec<(Weak<SentBytesCounter>, SlowPeerDetector)>>,
     has_monitored_responses: AtomicBool,
+    pub(crate) open_calls: Arc<OpenCalls>,
+    /// Whether any call of the connection has passed authentication.
+    pub(crate) is_authenticated: AtomicBool,
     /// Set once the connection may no longer be evicted.
     pub(crate) protection: OnceLock<GrpcConnectionProtection>,
 }
@@ -64,12 +72,16 @@ type SentBytesCounter = AtomicUsize;
 impl ConnectionBudget {
     pub(crate) fn new(memory: MemoryBudget, max_request_bytes: usize) -> Self {
         Self {
+            // A single share for all addresses leaves most of the pool to other kinds of requests.
+            stranger_memory: memory.for_address(Ipv4Addr::UNSPECIFIED.into()),
             whole_memory: memory,
             user_memory: OnceLock::new(),
             max_request_bytes,
             waiting_call_permits: Semaphore::new(MAX_WAITING_CALLS as usize),
             monitored_responses: Mutex::default(),
             has_monitored_responses: AtomicBool::new(false),
+            open_calls: Arc::default(),
+            is_authenticated: AtomicBool::new(false),
             protection: OnceLock::new(),
         }
     }
@@ -79,6 +91,36 @@ impl ConnectionBudget {
         self.user_memory
             .get()
             .map_or(&self.whole_memory, Arc::as_ref)
+    }
+
+    /// Whether there is memory for a new call, which has already been charged.
+    pub(crate) fn admits_call(&self) -> bool {
+        if self.open_calls.is_free() {
+            return true;
+        }
+
+        // The rest of the pool is left for the calls that were already admitted.
+        let pool = self.open_call_pool();
+        !pool.is_under_pressure() && self.open_calls.try_reserve(pool)
+    }
+
+    /// Adjusts the memory that is reserved for the open calls. Returns false if there is no room
+    /// for them, in which case the connection must be closed.
+    pub(crate) fn reserve_open_calls(&self) -> bool {
+        let pool = self.open_call_pool();
+        let has_room = self.open_calls.try_reserve(pool);
+        if !has_room {
+            pool.count_eviction();
+        }
+        has_room
+    }
+
+    fn open_call_pool(&self) -> &MemoryPool {
+        if self.is_authenticated.load(Relaxed) {
+            &self.memory().long_polls
+        } else {
+            &self.stranger_memory.pre_admission_requests
+        }
     }
 
     /// Waits for memory for a request message. Returns `None` if the call cannot wait, because too

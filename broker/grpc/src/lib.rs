@@ -13,6 +13,7 @@ pub mod code;
 pub mod fuzz;
 mod layout;
 pub mod message;
+mod open_calls;
 mod server;
 mod service;
 mod wire;

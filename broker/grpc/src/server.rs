@@ -204,7 +204,8 @@ async fn serve_connection<
                 .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
 
             // Count a long response in the memory budget until the peer has read it.
-            Ok::<_, Infallible>(response.map(|body| budget.account_for(body.may_be_long(), body)))
+            let response = response.map(|body| budget.account_for(body.may_be_long(), body));
+            Ok::<_, Infallible>(budget.open_calls.charge_response(response))
         }
     });
 
@@ -246,6 +247,12 @@ async fn serve_connection<
         // same poll.
         while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         let connection_poll = connection.as_mut().poll(cx);
+
+        // The connection has written what it can, so the remaining calls wait for the client.
+        if connection_poll.is_pending() && !budget.reserve_open_calls() {
+            tracing::debug!(%peer, "closed a gRPC connection that leaves too many calls open");
+            return Poll::Ready(Ok(()));
+        }
 
         // Start the calls that the connection has just received.
         let has_new_calls = connection_poll.is_pending() && !new_calls.0.lock().is_empty();
@@ -318,10 +325,13 @@ async fn handle_call<S: MessagingService>(
 
     // When `request_stream` reads the request, it reserves memory for it. The reservation lasts
     // until `request_stream` is dropped, which is usually at the end of the call.
-    let mut request_stream = GrpcRequestStream::new(body, Arc::clone(budget), max_bytes);
+    let call = GrpcCallContext::new(head.headers, peer);
+    let mut request_stream =
+        GrpcRequestStream::new(body, Arc::clone(budget), max_bytes, call.excess_bytes());
 
-    let caller = match service.authenticate(GrpcCallContext::new(head.headers, peer)) {
+    let caller = match service.authenticate(call) {
         Ok(caller) => caller,
+        Err(_) if !budget.admits_call() => return Err(wire::no_memory()),
         Err(authentication_error) => {
             return Box::pin(refuse(method, request_stream, authentication_error)).await;
         }
@@ -335,6 +345,11 @@ async fn handle_call<S: MessagingService>(
         && let Some(memory) = service.user_memory(&caller)
     {
         budget.user_memory.get_or_init(|| memory);
+    }
+
+    budget.is_authenticated.store(true, Ordering::Relaxed);
+    if !budget.admits_call() {
+        return Err(wire::no_memory());
     }
 
     /// Dispatches on the gRPC method. Each argument pairs the name of a method that has a single

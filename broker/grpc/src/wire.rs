@@ -19,6 +19,7 @@ use prost::Message;
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand, shorten_explanation};
+use crate::open_calls::{CALL_BYTES, CallCharge};
 
 /// A stream of telemetry commands that the broker sends to a client.
 pub type TelemetryCommandStream =
@@ -90,7 +91,7 @@ impl From<DecodeError> for GrpcError {
     }
 }
 
-fn no_memory() -> GrpcError {
+pub(crate) fn no_memory() -> GrpcError {
     GrpcError::resource_exhausted("no memory for this request now")
 }
 
@@ -107,12 +108,23 @@ pub struct GrpcRequestStream {
     decoded_memory: DecodeReservation,
     /// Size limit for one message.
     max_message_bytes: usize,
+    /// The memory by which the call's headers exceed those of a stock client.
+    excess_header_bytes: usize,
+    /// Covers the call itself, its headers, and received bytes that `memory` does not cover.
+    charge: CallCharge,
 }
 
 impl GrpcRequestStream {
-    pub(crate) fn new(body: Incoming, budget: Arc<ConnectionBudget>, max_bytes: usize) -> Self {
+    pub(crate) fn new(
+        body: Incoming,
+        budget: Arc<ConnectionBudget>,
+        max_bytes: usize,
+        excess_header_bytes: usize,
+    ) -> Self {
         Self {
             body,
+            excess_header_bytes,
+            charge: budget.open_calls.charge(CALL_BYTES + excess_header_bytes),
             max_message_bytes: max_bytes,
             buffer: BytesMut::new(),
             budget,
@@ -178,6 +190,11 @@ impl GrpcRequestStream {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     self.buffer.extend_from_slice(data);
+
+                    // Beyond one frame, the buffer grows only with reserved memory.
+                    let unreserved_bytes = self.buffer.len().min(SMALL_BYTES);
+                    self.charge
+                        .resize(CALL_BYTES + self.excess_header_bytes + unreserved_bytes);
                 }
                 Ok(true)
             }
@@ -223,12 +240,13 @@ impl GrpcRequestStream {
         Ok(())
     }
 
-    /// Reads the rest of the request and drops it, but gives up after `max_request_bytes`. Call
-    /// this before an early response: some clients mistake a response that arrives before the end
-    /// of their request for a connection failure.
+    /// Reads the rest of the request and drops it, but gives up after `max_request_bytes` or
+    /// [`STALL_TIMEOUT`]. Call this before an early response: some clients mistake a response that
+    /// arrives before the end of their request for a connection failure.
     pub(crate) async fn discard(&mut self) {
         let mut remaining_bytes = self.budget.max_request_bytes;
-        while let Some(Ok(frame)) = self.body.frame().await
+        let deadline = tokio::time::Instant::now() + STALL_TIMEOUT;
+        while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(deadline, self.body.frame()).await
             && let Some(rest) = remaining_bytes.checked_sub(frame.data_ref().map_or(0, Bytes::len))
         {
             remaining_bytes = rest;
@@ -264,6 +282,9 @@ impl GrpcRequestStream {
                 // The empty buffer still shares the message's allocation, and would keep it alive
                 // until the call ends. Replace the buffer.
                 self.buffer = BytesMut::new();
+
+                // The call no longer waits for the client.
+                self.charge.resize(self.excess_header_bytes);
                 return self.decode(encoded).await;
             }
         }

@@ -35,6 +35,7 @@ mod listeners;
 mod lite;
 mod memory;
 mod namespaces;
+mod open_calls;
 mod owners;
 mod proxy_protocol;
 mod resending;
