@@ -1793,8 +1793,39 @@ fn resume_offset(checkpoint: &TimerCheckpoint) -> i64 {
     }
 }
 
-/// Identifies a timer message by its real topic and its `UNIQ_KEY`.
-type TimerMessageKey = (Vec<u8>, Vec<u8>);
+/// Identifies a timer message by a digest of its real topic and its `UNIQ_KEY`. A client chooses the
+/// length of that key, and the keys of a whole slot are in memory together.
+#[derive(PartialEq, Eq, Hash)]
+struct TimerMessageKey([u8; 16]);
+
+impl TimerMessageKey {
+    fn new(topic: &[u8], unique_key: &[u8]) -> Self {
+        let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+        context.update(&topic.len().to_be_bytes());
+        context.update(topic);
+        context.update(unique_key);
+        let digest = context.finish();
+        Self(std::array::from_fn(|index| digest.as_ref()[index]))
+    }
+
+    /// The key of the message with these properties.
+    fn of_message(properties: &[u8]) -> Option<Self> {
+        let topic = find_property(properties, property::REAL_TOPIC)?;
+        let unique_key = find_property(properties, property::UNIQ_KEY)?;
+        Some(Self::new(topic, unique_key))
+    }
+
+    /// The key of the message that the record with these properties recalls.
+    fn of_recalled_message(properties: &[u8]) -> Option<Self> {
+        let topic = find_property(properties, property::REAL_TOPIC)?;
+        let name = find_property(properties, TIMER_DEL_UNIQKEY)?;
+
+        // A recall names its message as `<topic>+<UNIQ_KEY>`, or in some versions of upstream by
+        // the key alone.
+        let unique_key = name.strip_prefix(&*[topic, b"+"].concat()).unwrap_or(name);
+        Some(Self::new(topic, unique_key))
+    }
+}
 
 /// Identifies the messages of a slot that must not be delivered, because they were recalled or
 /// superseded by a copy. A record cancels only messages of its own topic.
@@ -1808,19 +1839,11 @@ struct Cancellations {
 }
 
 impl Cancellations {
-    fn key(properties: &[u8], name: &str) -> Option<TimerMessageKey> {
-        let value = |name| find_property(properties, name).map(<[u8]>::to_vec);
-        Some((value(property::REAL_TOPIC)?, value(name)?))
-    }
-
     /// Takes note of the record with these properties, which is a recall or a copy of a message.
     fn add(&mut self, properties: &[u8]) {
-        if let Some((topic, key)) = Self::key(properties, TIMER_DEL_UNIQKEY) {
-            // A recall names its message as `<topic>+<UNIQ_KEY>`, or in some versions of upstream
-            // by the key alone.
-            let key = key.strip_prefix(&*[&*topic, b"+"].concat()).unwrap_or(&key);
-            self.recalled.insert((topic, key.to_vec()));
-        } else if let Some(key) = Self::key(properties, property::UNIQ_KEY) {
+        if let Some(key) = TimerMessageKey::of_recalled_message(properties) {
+            self.recalled.insert(key);
+        } else if let Some(key) = TimerMessageKey::of_message(properties) {
             let times = self.max_roll_times_by_message.entry(key).or_default();
             *times = (*times).max(roll_times(properties));
         }
@@ -1835,7 +1858,7 @@ impl Cancellations {
         if self.is_empty() {
             return false;
         }
-        Self::key(properties, property::UNIQ_KEY).is_some_and(|key| {
+        TimerMessageKey::of_message(properties).is_some_and(|key| {
             self.recalled.contains(&key)
                 || self
                     .max_roll_times_by_message
