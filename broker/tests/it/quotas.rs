@@ -65,6 +65,7 @@ impl QuotaFixture {
         let directory = tempfile::tempdir().unwrap();
         let settings = BrokerSettings::new(BrokerConfig {
             grpc_server_port: free_port(),
+            recall_message_enable: true,
             ..secured(small_config(directory.path()))
         });
         let clock = Arc::<StoppedClock>::default();

@@ -103,16 +103,33 @@ async fn unfinished_requests_and_unread_responses_are_charged_until_the_connecti
 }
 
 #[apply(simulated_test!)]
-async fn a_connection_with_unread_responses_is_closed_if_there_is_no_memory_for_them() {
+async fn a_refused_call_does_not_wait_forever_for_the_end_of_its_request() {
     let (rig, port) = rig(&Arc::default()).await;
+    let pool = pool_of(&rig, "");
     let mut client = RawClient::connect(port).await;
     client.start_calls("", false).await;
     assert!(!client.is_closed().await);
+    let bytes_of_requests = pool.used();
 
-    // The broker stops waiting for the end of the refused requests, and responds to them.
-    let pool = pool_of(&rig, "");
-    let _others = pool.charge(pool.limit());
+    // Afterwards, only the unread responses remain.
     tokio::time::sleep(STALL_TIMEOUT).await;
+    assert!(pool.used() < bytes_of_requests / 2);
+    rig.stop().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_connection_is_closed_if_its_unfinished_calls_outgrow_the_pool() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let pool = pool_of(&rig, "client");
+    let mut client = RawClient::connect(port).await;
+    client.start_calls("client", false).await;
+    assert!(!client.is_closed().await);
+
+    let _others = pool.charge(pool.limit());
+    let message = [&[0, 0, 0, 4, 0], &[0; 1024][..]].concat();
+    for stream in (1..2 * CALLS).step_by(2) {
+        client.send(DATA, 0, stream, &message).await;
+    }
     assert!(client.is_closed().await);
     assert_eq!(pool.evictions(), 1);
     rig.stop().await;
