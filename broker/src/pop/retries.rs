@@ -7,12 +7,14 @@
 //! only the kind of retry topic that matches its mode. Without the migration, a group that switches
 //! modes would leave retries unconsumed.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::{MAX_RETRY_TOPIC_BYTES, Topic};
 use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopSourceTopicKind};
+use broker_core::quota::QuotaLimiter;
 use bytes::Bytes;
 use protocol::body::{SubscriptionGroupConfig, TopicConfig};
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -30,6 +32,10 @@ use crate::append::properties::{LIGHT_QUEUE_PROPERTIES, remove_properties};
 const POP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of messages that are moved between retry topics in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
+/// The size at which a batch of moved messages is full.
+const BATCH_BYTES: usize = 1 << 20;
+/// How many batches of one queue are moved before the thread returns to its other work.
+const BATCHES_PER_TURN: usize = 16;
 /// The timeout for flushing moved messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The property that says when a message was first popped, in ms since 1970, as in upstream.
@@ -223,7 +229,10 @@ fn returned_properties(
 /// only those of its current mode.
 ///
 /// `became_master_at` is when this broker became master, on the monotonic clock.
-pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Duration) {
+///
+/// One call moves only a part of a long queue. Returns whether any message was moved, in which case
+/// the caller should call again soon.
+pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Duration) -> bool {
     let now = broker.node.clock.monotonic();
     let was_popped_recently = |topic_leases: &GroupTopicPopLeases| {
         let last_pop_at = topic_leases
@@ -233,16 +242,17 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
     };
 
     // From pull to pop: a group that pops gets the messages that remain in its pull retry topic.
+    let mut has_moved = false;
     for topic_leases in broker.pop_leases.all() {
         if was_popped_recently(&topic_leases) {
-            migrate_to_pop(broker, &topic_leases);
+            has_moved |= migrate_to_pop(broker, &topic_leases);
         }
     }
 
     // The move from pop to pull requires that the group has not popped recently. A new master knows
     // of no earlier pops, so it first gives popping consumers time to show up.
     if now.saturating_sub(became_master_at) < POP_IDLE_TIMEOUT {
-        return;
+        return has_moved;
     }
 
     // From pop to pull: a group pulls if its members subscribe to its pull retry topic. For each
@@ -268,32 +278,34 @@ pub(super) fn migrate_retries(broker: &Arc<BrokerState>, became_master_at: Durat
                 // subscribes to that topic when it lets the broker assign its queues
                 // (QUERY_ASSIGNMENT).
                 if members.subscription(&pop_retry_topic).is_none() {
-                    migrate_to_pull(broker, &group, &topic, topic_kind);
+                    has_moved |= migrate_to_pull(broker, &group, &topic, topic_kind);
                 }
             }
         }
     }
+    has_moved
 }
 
 /// Moves the messages in a group's pop retry topic for `topic` to the group's pull retry topic.
 /// This is needed after the group has switched from popping `topic` to pulling it, because the
 /// group then no longer reads its pop retry topic. `topic_kind` selects the naming scheme of the
-/// pop retry topic.
+/// pop retry topic. Returns whether any message was moved.
 fn migrate_to_pull(
     broker: &Arc<BrokerState>,
     group: &str,
     topic: &str,
     topic_kind: PopSourceTopicKind,
-) {
+) -> bool {
     let source_name = topic_kind.topic(group, topic);
     let Some(source) = broker.metadata.topics.get(&source_name) else {
-        return;
+        return false;
     };
     if !broker.metadata.owns_pop_retry_topic(&source_name, group) {
-        return;
+        return false;
     }
 
     let pull_retry_topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
+    let mut has_moved = false;
     for id in 0..source.config.read_queue_nums {
         let queue = PopQueueId { topic_kind, id };
         let next_pop_offset = || {
@@ -304,12 +316,20 @@ fn migrate_to_pull(
 
         // Move only the messages that were never popped. A popped message is *on lease* to its
         // consumer until it is acknowledged, and is redelivered anyway when that lease expires.
-        let start_offset = next_pop_offset();
-        let new_offset = move_queue_messages(broker, group, &source, id, start_offset, |_record| {
+        let migration = QueueMigration {
+            group,
+            source: &source,
+            queue_id: id,
+            start_offset: next_pop_offset(),
+            // These messages were charged when they entered the pop retry topic.
+            quota: None,
+        };
+        let new_offset = move_queue_messages(broker, &migration, |_record| {
             let target = on_demand_topic(broker, &pull_retry_topic)?;
             let original_topic = topic.to_owned();
             Ok((target, original_topic))
         });
+        has_moved |= new_offset.is_some();
 
         // Later pops must skip the moved messages.
         if let Some(new_offset) = new_offset
@@ -320,6 +340,7 @@ fn migrate_to_pull(
             leases.advance(new_offset);
         }
     }
+    has_moved
 }
 
 /// Moves the messages in a group's pull retry topic to the group's pop retry topics. This is needed
@@ -328,23 +349,35 @@ fn migrate_to_pull(
 ///
 /// Does nothing while a member still pulls the pull retry topic. Also does nothing if the topic
 /// with that name is really a pop retry topic of another group, since the two kinds of names can
-/// collide.
-fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) {
+/// collide. Returns whether any message was moved.
+fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases) -> bool {
     let group = &*topic_leases.group;
     let source_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group}");
     let members = broker.clients.consumers.group(group);
     let is_still_pulled =
         members.is_some_and(|members| members.subscription(&source_name).is_some());
     if is_still_pulled || broker.metadata.is_retry_topic_of_other(&source_name, group) {
-        return;
+        return false;
     }
     let Some(source) = broker.metadata.topics.get(&source_name) else {
-        return;
+        return false;
     };
 
+    // A group can switch back and forth, so the copies count in the quota like retries.
+    let quota = topic_leases
+        .lock()
+        .and_then(|lease_queues| lease_queues.retry_quota.clone());
+
+    let mut has_moved = false;
     for queue_id in 0..source.config.read_queue_nums {
-        let start_offset = None; // Start at the committed offset.
-        move_queue_messages(broker, group, &source, queue_id, start_offset, |record| {
+        let migration = QueueMigration {
+            group,
+            source: &source,
+            queue_id,
+            start_offset: None,
+            quota: quota.as_deref(),
+        };
+        let new_offset = move_queue_messages(broker, &migration, |record| {
             // The pull retry topic holds the retries of all topics of the group, so each retry
             // names its original topic in a property. Without that property, assume the topic that
             // the group pops. If the original topic cannot have a pop retry topic, the retry
@@ -360,7 +393,9 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
             };
             Ok((target, original_topic.to_owned()))
         });
+        has_moved |= new_offset.is_some();
     }
+    has_moved
 }
 
 /// Whether `group` may have a pop retry topic for `topic`. That is the case if the group already
@@ -384,23 +419,40 @@ fn dead_letter_topic(broker: &BrokerState, group: &str) -> Result<Arc<Topic>, Pu
     on_demand_topic(broker, &format!("{DLQ_GROUP_TOPIC_PREFIX}{group}"))
 }
 
-/// Moves the retry messages in one queue of `source` to other topics, and commits the group's
-/// offset past the moved messages. Starts at `start_offset`, or at the committed offset if that is
-/// `None`.
+/// A queue of a retry topic whose messages have to be moved.
+#[derive(Clone, Copy)]
+struct QueueMigration<'a> {
+    group: &'a str,
+    source: &'a Topic,
+    queue_id: i32,
+    /// The offset of the first message to move, or `None` to start at the committed offset.
+    start_offset: Option<i64>,
+    /// The quota to which the copies are charged.
+    quota: Option<&'a QuotaLimiter>,
+}
+
+/// Moves the retry messages in one queue to other topics, and commits the group's offset past the
+/// moved messages.
 ///
 /// For each message, `target_of` returns the destination topic and the name of the topic to which
 /// the message was originally sent.
 ///
-/// Stops at the first error; a later call moves the rest. Returns the offset after the last moved
-/// message, or `None` if nothing was moved.
+/// Stops at the first error, when the quota is used up, or after [`BATCHES_PER_TURN`] batches. A
+/// later call moves the rest. Returns the offset after the last moved message, or `None` if nothing
+/// was moved.
 fn move_queue_messages(
     broker: &Arc<BrokerState>,
-    group: &str,
-    source: &Topic,
-    queue_id: i32,
-    start_offset: Option<i64>,
+    migration: &QueueMigration<'_>,
     target_of: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Option<i64> {
+    let QueueMigration {
+        group,
+        source,
+        queue_id,
+        start_offset,
+        quota,
+    } = *migration;
+    let clock = &broker.node.clock;
     let store = &broker.store;
     let offsets = &broker.metadata.offsets;
     let source_name = source.name();
@@ -412,17 +464,24 @@ fn move_queue_messages(
         .max(min_offset);
 
     let mut cursor = first_offset;
-    while cursor < max_offset {
-        let batch_end = max_offset.min(cursor + i64::try_from(MAX_BATCH_MESSAGES).unwrap_or(1));
-        let records: Result<Vec<Bytes>, _> = (cursor..batch_end)
-            .filter_map(|offset| record_at(broker, source_name, queue_id, offset).transpose())
-            .collect();
-        let Ok(records) = records else { break };
+    for _ in 0..BATCHES_PER_TURN {
+        let is_over_quota =
+            quota.is_some_and(|quota| !quota.redelivery_delay(clock.monotonic()).is_zero());
+        if cursor >= max_offset || is_over_quota {
+            break;
+        }
+        let Some((records, batch_end)) = read_batch(broker, migration, cursor..max_offset) else {
+            break;
+        };
 
         if let Err(error) = copy_to_targets(broker, &records, &target_of) {
             tracing::warn!(group, topic = source_name, %error, "cannot move the retries of a group that has switched between pulling and popping; will try again");
             break;
         }
+        if let Some(quota) = quota {
+            quota.charge_retry(records.iter().map(Bytes::len).sum(), clock.monotonic());
+        }
+
         cursor = batch_end;
         offsets.advance(group, source_name, queue_id, cursor);
     }
@@ -437,6 +496,28 @@ fn move_queue_messages(
         "moved retries, because the group has changed between pulls and pops"
     );
     Some(cursor)
+}
+
+/// Reads the first batch of the records at `offsets`. Returns the records and the offset after the
+/// batch, or `None` if a read has failed.
+fn read_batch(
+    broker: &Arc<BrokerState>,
+    migration: &QueueMigration<'_>,
+    offsets: Range<i64>,
+) -> Option<(Vec<Bytes>, i64)> {
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    let mut batch_end = offsets.start;
+    for offset in offsets.take(MAX_BATCH_MESSAGES) {
+        let record = record_at(broker, migration.source.name(), migration.queue_id, offset).ok()?;
+        bytes += record.as_ref().map_or(0, Bytes::len);
+        records.extend(record);
+        batch_end = offset + 1;
+        if bytes >= BATCH_BYTES {
+            break;
+        }
+    }
+    Some((records, batch_end))
 }
 
 /// Copies each record to another topic. For each record, `target_of` returns that topic, and the

@@ -83,6 +83,8 @@ struct RunningPopReviveService {
     became_master_at: Duration,
     /// When the periodic work was last done.
     last_housekeeping_at: Duration,
+    /// Whether the next step looks for retries that have to be moved to another retry topic.
+    is_migration_due: bool,
     replay_offset: ReplayOffsetState,
 }
 
@@ -125,15 +127,22 @@ impl Service for RunningPopReviveService {
             // Redeliver the expired messages that were popped while Apache's broker used this
             // store.
             checkpoints::redeliver_expired(state, leases.signal());
+            self.is_migration_due = true;
+        }
 
-            // Move the retries of groups that have switched between pulling and popping.
-            retries::migrate_retries(state, self.became_master_at);
+        // Move the retries of groups that have switched between pulling and popping. That can take
+        // many steps, so that other groups' expired messages are redelivered in between.
+        if self.is_migration_due {
+            self.is_migration_due = retries::migrate_retries(state, self.became_master_at);
         }
 
         // Redeliver the expired messages. `revive` returns the time at which it must run again, or
         // `i64::MAX` if there is nothing to wait for.
         let now = clock.now_ms();
         let next_run_ms = leases.scan_and_arm_timer(|| self.service.revive(now));
+        if self.is_migration_due {
+            return NextStep::After(Duration::ZERO);
+        }
         if next_run_ms == i64::MAX {
             return NextStep::After(HOUSEKEEPING_INTERVAL);
         }
@@ -214,6 +223,7 @@ impl PopReviveService {
             service: self,
             became_master_at: now,
             last_housekeeping_at: now,
+            is_migration_due: false,
             replay_offset: ReplayOffsetState::default(),
         }
     }

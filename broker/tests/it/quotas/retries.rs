@@ -122,3 +122,28 @@ async fn expired_pops_are_copied_no_faster_than_the_quota_allows() {
     assert_eq!(charged_copies(&rig), 2);
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn retries_move_to_the_pop_retry_topic_in_small_batches_as_the_quota_allows() {
+    const MESSAGE_BYTES: usize = 300_000;
+    let rig = QuotaFixture::start().await;
+    let (root, address) = admin(&rig.broker, "root", "first");
+    let retry_topic = TopicConfig::new("%RETRY%g", 1, 6);
+    root.create_topic(&address, &retry_topic).await.unwrap();
+    let noisy = rig.remoting("noisy");
+    noisy.call(pull(0, 0)).await;
+    for _ in 0..6 {
+        let response = noisy.call(send("%RETRY%g", MESSAGE_BYTES)).await;
+        assert_eq!(response.code, SUCCESS, "{:?}", response.remark);
+    }
+
+    // The first batch takes about 12 s of the quota.
+    rig.limit("noisy", &[(BytesIn, 100_000)]).await;
+    noisy.call(pop_request("g", "T", "1", "0")).await;
+    for expected in [4, 4, 6] {
+        rig.pass(6_000);
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert_eq!(rig.stored("%RETRY%g_T"), expected);
+    }
+    rig.broker.shutdown().await;
+}
