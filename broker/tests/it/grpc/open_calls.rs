@@ -114,6 +114,12 @@ async fn a_refused_call_does_not_wait_forever_for_the_end_of_its_request() {
     // Afterwards, only the unread responses remain.
     tokio::time::sleep(STALL_TIMEOUT).await;
     assert!(pool.used() < bytes_of_requests / 2);
+
+    // The responses are released when the client takes them.
+    let initial_window_size = [0, 4, 0, 0, 4, 0];
+    client.send(SETTINGS, 0, 0, &initial_window_size).await;
+    assert!(!client.is_closed().await);
+    assert_eq!(pool.used(), 0);
     rig.stop().await;
 }
 
