@@ -528,10 +528,7 @@ fn copy_to_targets(
     records: &[Bytes],
     target_of: impl Fn(&MessageRecordView<'_>) -> Result<(Arc<Topic>, String), PutError>,
 ) -> Result<(), PutError> {
-    // If the *ack epoch* changes before the copies are written, the log may have lost them, and
-    // `wait_written` fails.
-    let ack_epoch = broker.pending_send_acks.epoch();
-    let mut log_end = 0;
+    let mut copies = Vec::new();
     for bytes in records {
         let Ok(record) = MessageRecordView::parse(bytes) else {
             continue;
@@ -545,10 +542,23 @@ fn copy_to_targets(
         if target_topic.name().starts_with(DLQ_GROUP_TOPIC_PREFIX) {
             remove_properties(&mut properties, LIGHT_QUEUE_PROPERTIES);
         }
-        let properties = String::from_utf8_lossy(&properties);
-        let message = copy_of(&record, &target_topic, &properties);
-        log_end = append_inner(broker, &[message])?.end_phy_offset;
+        let properties = String::from_utf8_lossy(&properties).into_owned();
+        copies.push((record, target_topic, properties));
     }
+    if copies.is_empty() {
+        return Ok(());
+    }
+
+    // If the *ack epoch* changes before the copies are written, the log may have lost them, and
+    // `wait_written` fails.
+    let ack_epoch = broker.pending_send_acks.epoch();
+
+    // Append all copies or none. A part of the batch would be copied again by the next attempt.
+    let messages: Vec<_> = copies
+        .iter()
+        .map(|(record, topic, properties)| copy_of(record, topic, properties))
+        .collect();
+    let log_end = append_inner(broker, &messages)?.end_phy_offset;
 
     let is_durable = broker.wait_written(log_end, ack_epoch)
         && broker.store.wait_flushed(log_end, FLUSH_TIMEOUT);
