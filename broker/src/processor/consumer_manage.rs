@@ -25,6 +25,7 @@ use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, body, 
 use crate::append::static_topics::physical_queue;
 use crate::authorization::Principal;
 use crate::blocking::run_blocking;
+use crate::pop::send_back::{retry_quota, wait_for_retry_quota};
 use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
@@ -659,6 +660,9 @@ pub(crate) async fn lock_batch_mq(
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let lock_request: LockBatchRequestBody = body(&request)?;
+    if broker.node.elects_master() {
+        charge_new_locks(&broker, &principal, &lock_request).await;
+    }
 
     // `still_leads` below detects a change of the master by comparing two counters with the values
     // that are read here. One is the term of this broker's role. The other is the *ack epoch*,
@@ -703,6 +707,36 @@ pub(crate) async fn lock_batch_mq(
     ok_json(&LockBatchResponseBody {
         lock_ok_mq_set: locked_queues,
     })
+}
+
+/// Charges the locks that `request` would gain to the user's quota, because they are written to the
+/// log. Like a send-back, such a request first waits until the quota allows it. A request that only
+/// renews locks never waits, so a consumer does not lose its locks because of a quota.
+async fn charge_new_locks(
+    broker: &BrokerState,
+    principal: &Principal,
+    request: &LockBatchRequestBody,
+) {
+    let Some(quota) = retry_quota(principal) else {
+        return;
+    };
+    let clock = &broker.node.clock;
+    let new_lock_bytes = || {
+        let locks = &broker.clients.locks;
+        locks.new_lock_bytes(
+            &request.consumer_group,
+            &request.mq_set,
+            &request.client_id,
+            clock.monotonic(),
+        )
+    };
+    if new_lock_bytes() == 0 {
+        return;
+    }
+
+    // A consumer that has timed out asks again, so the locks may have been granted in the meantime.
+    let _turn = wait_for_retry_quota(broker, principal, || new_lock_bytes() > 0).await;
+    quota.charge_retry(new_lock_bytes(), clock.monotonic());
 }
 
 /// UNLOCK_BATCH_MQ (42).

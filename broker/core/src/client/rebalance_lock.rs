@@ -179,6 +179,28 @@ impl RebalanceLockManager {
         locked_queues
     }
 
+    /// Estimates the size of the locks that [`Self::try_lock_batch`] would grant anew, in bytes.
+    /// Renewals, and queues that other clients hold, do not count.
+    pub fn new_lock_bytes<'q>(
+        &self,
+        group: &str,
+        queues: impl IntoIterator<Item = &'q MessageQueue>,
+        client_id: &str,
+        now: Duration,
+    ) -> usize {
+        let groups = self.locks_by_group.lock();
+        let locks = groups.get(group);
+        let is_free = |queue: &&MessageQueue| {
+            let lock = locks.and_then(|locks| locks.get(*queue));
+            lock.is_none_or(|lock| lock.is_expired(now))
+        };
+
+        let free_queues = queues.into_iter().filter(is_free);
+        free_queues
+            .filter_map(|queue| lock_bytes(group, queue, client_id))
+            .sum()
+    }
+
     /// Creates a lock entry. Returns `None` if its names are too long, or if the table has no room
     /// for `user`.
     fn new_lock(

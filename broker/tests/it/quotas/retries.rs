@@ -147,3 +147,33 @@ async fn retries_move_to_the_pop_retry_topic_in_small_batches_as_the_quota_allow
     }
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn new_queue_locks_wait_for_the_quota_where_they_are_logged_and_renewals_do_not() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(BrokerConfig {
+        enable_dleger_commit_log: true,
+        d_leger_peers: format!("n0-127.0.0.1:{}", free_port()),
+        d_leger_self_id: "n0".to_owned(),
+        ..secured(small_config(directory.path()))
+    })
+    .await;
+    eventually("it is elected", async || broker.ready().is_ok()).await;
+    populate(&broker).await;
+    let root = admin(&broker, "root", "first");
+    set_quota(&root, "noisy", &[(BytesIn, 50)]).await.unwrap();
+
+    // A lock costs about four seconds of the quota.
+    let noisy = client(&broker, "noisy", PASSWORD);
+    for (queue_id, is_delayed) in [(0, false), (0, false), (1, true)] {
+        let queue = serde_json::json!({"topic": "T", "brokerName": "b", "queueId": queue_id});
+        let body = serde_json::json!({"consumerGroup": "g", "clientId": "c", "mqSet": [queue]});
+        let lock = request(request_code::LOCK_BATCH_MQ, &[]).with_body(body.to_string());
+
+        let begun = Instant::now();
+        let response = noisy.call(lock).await;
+        assert_eq!(response.code, SUCCESS, "{:?}", response.remark);
+        assert_eq!(begun.elapsed() > Duration::from_secs(1), is_delayed);
+    }
+    broker.shutdown().await;
+}
