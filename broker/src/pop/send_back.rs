@@ -9,6 +9,7 @@ use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
 use broker_core::delay::delivery::EscapeMessage;
 use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
+use broker_core::quota::QuotaLimiter;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{MessageRecordView, find_property, property, set_property};
 use protocol::{request_code, response_code};
@@ -238,8 +239,14 @@ pub(crate) fn send_back(
     };
     let message_count = 1;
     stats.put(&stats.topic(stored_topic), message_count, appended_bytes);
-    let original_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
-    stats.record_send_back(&String::from_utf8_lossy(original_topic), group_name);
+
+    // A client that sends to a retry topic can put any text into `RETRY_TOPIC`, so that text must
+    // not become a key of the statistics unless it names a topic.
+    let claimed_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
+    let claimed_name = String::from_utf8_lossy(claimed_topic);
+    if let Some(original_topic) = broker.metadata.topics.get(&claimed_name) {
+        stats.record_send_back(original_topic.name(), group_name);
+    }
     Ok(())
 }
 

@@ -9,7 +9,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
@@ -113,9 +112,6 @@ pub(crate) struct AppendedMessage<'a> {
     pub(crate) response_code: i32,
     /// The handle with which the producer can later commit, roll back or recall the message.
     pub(crate) handle: Option<ProducerHandle>,
-    /// How long the response must be delayed because of a quota. Responses are delayed only in the
-    /// throttle mode [`SendThrottleMode::DelayedResponse`].
-    pub(crate) quota_delay: Duration,
 }
 
 /// The handle with which a producer can later commit, roll back or recall its message.
@@ -231,7 +227,7 @@ impl<'a> MessageAppender<'a> {
             return Err(busy().into());
         }
 
-        let delay = quotas::admit_send(self.broker, request, &topic)?;
+        quotas::admit_send(self.broker, request, &topic)?;
         let was_topic_registered = topic.is_registered();
 
         let mut stored = if request.is_batch {
@@ -244,7 +240,6 @@ impl<'a> MessageAppender<'a> {
             send.count(&stored.appended, stored.ack_level, request.in_flight_bytes);
         }
 
-        stored.quota_delay = delay;
         // Also check the topic in which the message was stored. That topic differs from the
         // requested topic if a retried message went to the dead-letter topic.
         stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
@@ -968,7 +963,6 @@ impl<'a> MessageAppender<'a> {
             ack_level: level,
             response_code: code,
             handle,
-            quota_delay: Duration::ZERO,
         }
     }
 

@@ -31,6 +31,7 @@ use crate::pops::pop_request;
 use crate::support::{TestClient, metric};
 use crate::users::{acl, admin, secured, user};
 
+mod replies_and_recalls;
 mod retries;
 
 const PASSWORD: &str = "secret-1";
@@ -64,6 +65,7 @@ impl QuotaFixture {
         let directory = tempfile::tempdir().unwrap();
         let settings = BrokerSettings::new(BrokerConfig {
             grpc_server_port: free_port(),
+            recall_message_enable: true,
             ..secured(small_config(directory.path()))
         });
         let clock = Arc::<StoppedClock>::default();

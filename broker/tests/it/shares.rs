@@ -29,6 +29,7 @@ use crate::users::{acl, admin, secured, user};
 mod enumeration;
 mod memory_pools;
 mod metadata;
+mod relays;
 
 const PASSWORD: &str = "secret-1";
 const USERS: [&str; 4] = ["noisy", "quiet", "third", "fourth"];

@@ -142,3 +142,58 @@ async fn expired_pops_are_copied_no_faster_than_the_quota_allows() {
     assert_eq!(charged_copies(&rig), 2);
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn retries_move_to_the_pop_retry_topic_in_small_batches_as_the_quota_allows() {
+    const MESSAGE_BYTES: usize = 300_000;
+    let rig = QuotaFixture::start().await;
+    let (root, address) = admin(&rig.broker, "root", "first");
+    let retry_topic = TopicConfig::new("%RETRY%g", 1, 6);
+    root.create_topic(&address, &retry_topic).await.unwrap();
+    let noisy = rig.remoting("noisy");
+    noisy.call(pull(0, 0)).await;
+    for _ in 0..6 {
+        let response = noisy.call(send("%RETRY%g", MESSAGE_BYTES)).await;
+        assert_eq!(response.code, SUCCESS, "{:?}", response.remark);
+    }
+
+    // The first batch takes about 12 s of the quota.
+    rig.limit("noisy", &[(BytesIn, 100_000)]).await;
+    noisy.call(pop_request("g", "T", "1", "0")).await;
+    for expected in [4, 4, 6] {
+        rig.pass(6_000);
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert_eq!(rig.stored("%RETRY%g_T"), expected);
+    }
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn new_queue_locks_wait_for_the_quota_where_they_are_logged_and_renewals_do_not() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(BrokerConfig {
+        enable_dleger_commit_log: true,
+        d_leger_peers: format!("n0-127.0.0.1:{}", free_port()),
+        d_leger_self_id: "n0".to_owned(),
+        ..secured(small_config(directory.path()))
+    })
+    .await;
+    eventually("it is elected", async || broker.ready().is_ok()).await;
+    populate(&broker).await;
+    let root = admin(&broker, "root", "first");
+    set_quota(&root, "noisy", &[(BytesIn, 50)]).await.unwrap();
+
+    // A lock costs about four seconds of the quota.
+    let noisy = client(&broker, "noisy", PASSWORD);
+    for (queue_id, is_delayed) in [(0, false), (0, false), (1, true)] {
+        let queue = serde_json::json!({"topic": "T", "brokerName": "b", "queueId": queue_id});
+        let body = serde_json::json!({"consumerGroup": "g", "clientId": "c", "mqSet": [queue]});
+        let lock = request(request_code::LOCK_BATCH_MQ, &[]).with_body(body.to_string());
+
+        let begun = Instant::now();
+        let response = noisy.call(lock).await;
+        assert_eq!(response.code, SUCCESS, "{:?}", response.remark);
+        assert_eq!(begun.elapsed() > Duration::from_secs(1), is_delayed);
+    }
+    broker.shutdown().await;
+}
