@@ -15,6 +15,7 @@ mod layout;
 pub mod message;
 mod server;
 mod service;
+mod time_slice;
 mod wire;
 
 pub use budget::GrpcConnectionProtection;

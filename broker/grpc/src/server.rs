@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use hyper::body::Incoming;
 use hyper::rt::Executor;
@@ -23,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, ConnectionBudget};
 use crate::service::{GrpcAuthenticationError, GrpcCallContext, MessagingService};
+use crate::time_slice::{self, SlicedCall};
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
@@ -166,11 +166,11 @@ struct ShutdownSignal {
 /// task instead of being spawned. Most calls wait only briefly, so spawning a task would cost more
 /// than the call itself.
 #[derive(Clone, Default)]
-struct InlineExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+struct InlineExecutor(Arc<Mutex<Vec<SlicedCall>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineExecutor {
     fn execute(&self, call: F) {
-        self.0.lock().push(Box::pin(call));
+        self.0.lock().push(SlicedCall(Box::pin(call)));
     }
 }
 
@@ -229,6 +229,8 @@ async fn serve_connection<
     let mut calls = FuturesUnordered::new();
     let mut stall_check_timer = None;
     let driver = std::future::poll_fn(|cx| {
+        time_slice::begin();
+
         // On shutdown, accept no new calls, but let the running calls finish.
         //
         // A shutdown sets the flag `is_triggered` and cancels the token. Reading the flag is
@@ -261,6 +263,8 @@ async fn serve_connection<
             tracing::debug!(%peer, "closed a gRPC connection that does not take its responses");
             return Poll::Ready(Ok(()));
         }
+
+        time_slice::end(cx);
         connection_poll
     });
 

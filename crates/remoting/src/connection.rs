@@ -1,7 +1,8 @@
 //! A connection: the task that owns the socket, and the handle that other threads use.
 //!
 //! The task reads into a reused buffer, passes every complete frame of a read to the service, and
-//! writes all responses with one call.
+//! writes all responses with one call. If the peer sends more requests than the task can handle in
+//! one time slice, the task lets other connections run before it continues.
 //!
 //! Other threads can also send frames. If the task is asleep and has no unsent output, the sending
 //! thread writes its frame directly to the socket. Otherwise the frame goes into the outbox, a
@@ -16,6 +17,7 @@
 mod input;
 mod output;
 mod service;
+mod time_slice;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -47,6 +49,7 @@ use tokio_util::sync::CancellationToken;
 use self::input::ConnectionReadBuffer;
 use self::output::ConnectionWriteQueue;
 pub use self::service::{RemotingService, ServerConfig};
+use self::time_slice::TimeSlice;
 use crate::log_throttle::LogThrottle;
 use crate::signature::Credentials;
 use crate::tls::{self, MaybeTlsStream};
@@ -812,6 +815,8 @@ enum WakeEvent {
     Timer,
     /// The signal for which a deferred request waits has arrived.
     Resumed,
+    /// The task has used up its time slice.
+    TimeSliceOver,
     Shutdown,
     Failed(std::io::Error),
     EndOfStream,
@@ -871,6 +876,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         partial_frame_since: None,
         are_first_bytes_checked: false,
         has_undispatched_frames: false,
+        time_slice: TimeSlice::default(),
         request_deferred_until: None,
         resume_signal: None,
         service_timer: None,
@@ -999,8 +1005,9 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     /// Whether the first bytes of the connection have passed [`ConnectionTask::check_first_bytes`].
     are_first_bytes_checked: bool,
     /// Whether complete frames are waiting in the read buffer. Frames wait if there is too much
-    /// unsent output, or if the first frame is a deferred request.
+    /// unsent output, if the time slice is over, or if the first frame is a deferred request.
     has_undispatched_frames: bool,
+    time_slice: TimeSlice,
     /// When the deferred request is passed to the service again. See [`Connection::defer_request`].
     request_deferred_until: Option<Instant>,
     /// The signal that ends the deferral early. See [`Connection::defer_request_until`].
@@ -1080,6 +1087,16 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     }
                     self.reset_timer(timer.as_mut());
                 }
+                WakeEvent::TimeSliceOver => {
+                    // tokio polls the sockets before it wakes this task again, so the requests that
+                    // have arrived on other connections are served first.
+                    tokio::task::yield_now().await;
+                    self.time_slice = TimeSlice::default();
+                    self.last_active_at = Instant::now();
+                    if let Err(reason) = self.dispatch_frames(service_state) {
+                        return reason;
+                    }
+                }
                 WakeEvent::Shutdown => {
                     // Stop reading, and keep writing until the output is empty or the deadline
                     // passes.
@@ -1153,17 +1170,13 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.resume(now, local)?;
         }
 
-        // While frames wait to be dispatched, this side has stopped reading, so an incomplete frame
-        // is not the peer's fault.
-        let idle_timeout = self.config.idle_timeout;
-        let is_frame_overdue = !self.has_undispatched_frames
-            && self
-                .partial_frame_since
-                .is_some_and(|since| since + idle_timeout <= now);
-        if is_frame_overdue {
+        if self
+            .frame_deadline()
+            .is_some_and(|deadline| deadline <= now)
+        {
             return Err(ConnectionCloseReason::SlowFrame);
         }
-        if self.last_active_at + idle_timeout <= now {
+        if self.last_active_at + self.config.idle_timeout <= now {
             return Err(ConnectionCloseReason::Idle);
         }
         self.review_memory(now)
@@ -1176,6 +1189,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.registered_waker = None;
     }
 
+    /// Returns when the incomplete frame in the buffer times out. While frames wait to be
+    /// dispatched, this side has stopped reading, so an incomplete frame is not the peer's fault.
+    fn frame_deadline(&self) -> Option<Instant> {
+        if self.has_undispatched_frames {
+            return None;
+        }
+        Some(self.partial_frame_since? + self.config.idle_timeout)
+    }
+
     /// Returns when the task's timer must fire next.
     fn deadline(&self) -> Instant {
         let idle_timeout = self.config.idle_timeout;
@@ -1186,8 +1208,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             earlier_of(resume_at, self.next_memory_check_at)
         } else {
             let idle_deadline = self.last_active_at + idle_timeout;
-            let frame_deadline = self.partial_frame_since.map(|since| since + idle_timeout);
-            let timeout_deadline = earlier_of(idle_deadline, frame_deadline);
+            let timeout_deadline = earlier_of(idle_deadline, self.frame_deadline());
             earlier_of(timeout_deadline, self.next_memory_check_at)
         };
         earlier_of(connection_deadline, self.service_timer)
@@ -1305,7 +1326,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     }
 
     /// Polls for the next event, in this order of priority: writing, reading, the timer, the stop
-    /// signal and the outbox.
+    /// signal, the end of the time slice and the outbox.
     fn poll_event(
         &mut self,
         cx: &mut Context<'_>,
@@ -1327,6 +1348,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             self.resume_signal = None;
             return Poll::Ready(WakeEvent::Resumed);
         }
+        if self.time_slice.is_over() {
+            return Poll::Ready(WakeEvent::TimeSliceOver);
+        }
 
         // Check the outbox last. A waker in the outbox tells other threads that this task is
         // asleep, so store the waker only when there is nothing left to do.
@@ -1338,6 +1362,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             Some(waker) => waker.clone_from(cx.waker()),
             empty => *empty = Some(cx.waker().clone()),
         }
+        self.time_slice = TimeSlice::default();
         Poll::Pending
     }
 
@@ -1463,22 +1488,30 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     /// Handles each complete frame in the read buffer, and then tells the service that this batch
     /// of frames has ended.
     ///
-    /// Stops early if there is too much unsent output, or if the service defers a request. The
-    /// remaining frames then stay in the buffer, and `has_undispatched_frames` is set.
+    /// Stops early if there is too much unsent output, if the time slice is over, or if the service
+    /// defers a request. The remaining frames then stay in the buffer, and
+    /// `has_undispatched_frames` is set.
     fn dispatch_frames(
         &mut self,
         service_state: &mut S::ConnectionState,
     ) -> Result<(), ConnectionCloseReason> {
         let mut consumed_bytes = 0;
         self.has_undispatched_frames = false;
+        // Every caller has just set `last_active_at`, which saves reading the clock here.
+        self.time_slice.update(self.last_active_at);
 
         let result = loop {
-            if self.connection.needs_backpressure(self.output.len()) {
+            if self.time_slice.is_over() || self.connection.needs_backpressure(self.output.len()) {
                 self.has_undispatched_frames = true;
                 break Ok(());
             }
             match self.dispatch_frame(consumed_bytes, service_state) {
-                Ok(FrameOutcome::Handled { frame_len }) => consumed_bytes += frame_len,
+                Ok(FrameOutcome::Handled { frame_len }) => {
+                    consumed_bytes += frame_len;
+                    if consumed_bytes < self.input.bytes.len() {
+                        self.time_slice.measure();
+                    }
+                }
                 Ok(
                     FrameOutcome::Incomplete
                     | FrameOutcome::Deferred
@@ -1571,6 +1604,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             request,
             &mut self.output.tail,
         );
+        self.time_slice.count_request(header.code);
         if header.is_oneway() {
             // A oneway request is never answered, whatever the handler wrote.
             self.output.tail.truncate(response_start);

@@ -6,6 +6,7 @@ use protocol::response_code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::time_slice::TIME_SLICE;
 use super::*;
 use crate::client::{ClientConfig, RemotingClient};
 
@@ -14,6 +15,8 @@ const LATER: i32 = 11;
 const CALL_BACK: i32 = 12;
 const BIG: i32 = 13;
 const DEFERRED: i32 = 14;
+/// A request that takes one time slice of the paused clock.
+const SLOW: i32 = 15;
 const DEFERRAL: Duration = Duration::from_secs(300);
 const BIG_RESPONSE: usize = 64 * 1024;
 
@@ -72,6 +75,12 @@ impl RemotingService for EchoService {
             }
             DEFERRED if connection.is_resumed() => answer(body).encode(out),
             DEFERRED => connection.defer_request(DEFERRAL),
+            SLOW => {
+                // The first poll of this future advances the clock.
+                let advance = pin!(tokio::time::advance(TIME_SLICE));
+                let _ = advance.poll(&mut Context::from_waker(Waker::noop()));
+                answer(body).encode(out);
+            }
             BIG => answer(vec![7; BIG_RESPONSE].into()).encode(out),
             code => RemotingCommand::not_supported(code)
                 .reply_to(&request)
@@ -138,7 +147,7 @@ async fn expect_end(peer: &mut DuplexStream) {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pipelined_requests_are_answered_as_one_batch() {
     let mut rig = rig(ServerConfig::default(), 1 << 16);
     let mut frames = BytesMut::new();
@@ -156,6 +165,53 @@ async fn pipelined_requests_are_answered_as_one_batch() {
     }
     assert_eq!(rig.service.requests.load(Ordering::Relaxed), 20);
     assert_eq!(rig.service.batches.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_between_slow_pipelined_requests() {
+    const REQUESTS: usize = 20;
+    let mut rig = rig(ServerConfig::default(), 1 << 16);
+    let mut frames = BytesMut::new();
+    for opaque in 0..REQUESTS {
+        request(SLOW, opaque as i32, b"").encode(&mut frames);
+    }
+    rig.peer.write_all(&frames).await.unwrap();
+    rig.peer.shutdown().await.unwrap();
+
+    let mut previous_count = 0;
+    while previous_count < REQUESTS {
+        tokio::task::yield_now().await;
+        let count = rig.service.requests.load(Ordering::Relaxed);
+        assert!(count - previous_count <= 2, "{previous_count} to {count}");
+        previous_count = count;
+    }
+
+    // The pauses change nothing else, although the peer has already finished sending.
+    for opaque in 0..REQUESTS {
+        assert_eq!(read_frame(&mut rig.peer).await.opaque, opaque as i32);
+    }
+    expect_end(&mut rig.peer).await;
+}
+
+/// The paused clock advances only while all tasks wait, so this test hangs if the connection's timer
+/// keeps firing for a deadline that does not apply.
+#[tokio::test(start_paused = true)]
+async fn the_frame_timeout_does_not_wake_a_connection_that_has_stopped_reading() {
+    let config = ServerConfig {
+        outbox_backpressure_bytes: SMALL_BYTES,
+        ..ServerConfig::default()
+    };
+    let idle_timeout = config.idle_timeout;
+    let mut rig = rig(config, 1 << 10);
+    let frames = request(BIG, 1, b"").to_frame().repeat(2);
+    rig.peer.write_all(&frames).await.unwrap();
+
+    for _ in 0..4 {
+        tokio::time::sleep(idle_timeout / 2).await;
+        rig.peer.read_exact(&mut [0; 1 << 10]).await.unwrap();
+    }
+    assert!(rig.connection.is_open());
+    assert_eq!(rig.service.requests.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]

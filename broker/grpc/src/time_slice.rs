@@ -1,0 +1,127 @@
+//! Limits how long the calls of one connection run before other connections get their turn.
+//!
+//! The calls run in the task of their connection, and thousands of them can be ready at once. Each
+//! poll of that task is one *time slice*. A call that is ready after the slice has ended waits for
+//! the next slice.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::task::coop;
+use tokio::time::Instant;
+
+/// How long a connection may run calls without a pause. The slice is long enough for the
+/// acknowledgements of a batch of messages, so that they share one write to the log.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+/// The cooperative budget of a tokio task.
+const COOP_BUDGET: usize = 128;
+
+#[derive(Clone, Copy)]
+enum SliceState {
+    Unused,
+    /// One call has been polled. Most slices end here, so the clock has not been read yet.
+    Unmeasured,
+    EndsAt(Instant),
+    Over,
+}
+
+thread_local! {
+    /// The time slice of the connection that this thread is polling.
+    static SLICE: Cell<SliceState> = const { Cell::new(SliceState::Unused) };
+}
+
+/// Begins a time slice. Call this at the start of each poll of a connection's task.
+#[inline]
+pub(crate) fn begin() {
+    SLICE.set(SliceState::Unused);
+}
+
+/// Ends a time slice. Call this last in each poll of a connection's task.
+///
+/// A call that has to wait makes the task ready again at once, but other connections become ready
+/// only when tokio polls their sockets. So this function then uses up the cooperative budget, which
+/// makes the event loop yield to tokio.
+#[inline]
+pub(crate) fn end(cx: &mut Context<'_>) {
+    if !matches!(SLICE.get(), SliceState::Over) {
+        return;
+    }
+    for _ in 0..COOP_BUDGET {
+        match coop::poll_proceed(cx) {
+            Poll::Ready(budget_unit) => budget_unit.made_progress(),
+            Poll::Pending => break,
+        }
+    }
+}
+
+/// A call that runs only while the time slice of its connection lasts.
+pub(crate) struct SlicedCall(pub(crate) BoxFuture<'static, ()>);
+
+impl Future for SlicedCall {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        match SLICE.get() {
+            SliceState::Unused => SLICE.set(SliceState::Unmeasured),
+            SliceState::Unmeasured => SLICE.set(SliceState::EndsAt(Instant::now() + TIME_SLICE)),
+            SliceState::EndsAt(deadline) if Instant::now() < deadline => {}
+            SliceState::EndsAt(_) | SliceState::Over => {
+                SLICE.set(SliceState::Over);
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+        }
+        self.0.as_mut().poll(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::stream::FuturesUnordered;
+    use futures::{FutureExt, StreamExt};
+    use runtime::event_loop::EventLoop;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn other_tasks_run_between_the_slow_calls_of_a_connection() {
+        const CALLS: usize = 50;
+        let finished_count = Arc::new(AtomicUsize::new(0));
+        let slow_call = |_| {
+            let finished_count = Arc::clone(&finished_count);
+            SlicedCall(Box::pin(async move {
+                // The first poll of this future advances the clock.
+                let _ = tokio::time::advance(TIME_SLICE).now_or_never();
+                finished_count.fetch_add(1, Ordering::Relaxed);
+            }))
+        };
+        let mut calls: FuturesUnordered<_> = (0..CALLS).map(slow_call).collect();
+        let connection = std::future::poll_fn(move |cx| {
+            begin();
+            while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
+            end(cx);
+            if calls.is_empty() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        });
+        let event_loop = EventLoop::default();
+        event_loop.spawn(connection);
+
+        // This task is not on the event loop, so it runs only when the loop yields to tokio.
+        let mut previous_count = 0;
+        while previous_count < CALLS {
+            tokio::task::yield_now().await;
+            let count = finished_count.load(Ordering::Relaxed);
+            assert!(count - previous_count <= 8, "{previous_count} to {count}");
+            previous_count = count;
+        }
+    }
+}
