@@ -3,6 +3,16 @@
 //! The functions that make decisions take `&self` and return a [`PopLeaseChange`]. The caller
 //! stores the change in the log and passes it to [`QueuePopLeases::apply`]. A new master restores
 //! the leases by applying the logged changes in the same way.
+//!
+//! A queue can have millions of batches, so no request may visit them all. Batches are sorted by
+//! their first offset, and only a few of them overlap:
+//!
+//! - New messages form a batch that begins after all earlier messages.
+//! - A message whose lease is extended forms a batch of its own.
+//! - An ordered pop redelivers only the [`MAX_BATCH`] oldest messages on lease. So there are at most
+//!   that many ordered batches, and they are among the first batches of the queue.
+//!
+//! A request therefore has to search only [`SEARCHED_BATCHES`] adjacent batches.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -10,6 +20,10 @@ use std::num::NonZeroU64;
 /// Maximum number of messages in a batch, as in upstream. Each has one bit in
 /// [`LeasedPopBatch::unacked_bits`].
 pub const MAX_BATCH: usize = 32;
+/// How many batches a search visits. Between a message and the start of its batch, other batches
+/// can begin only for the other messages of that batch, for ordered redeliveries, and for one batch
+/// from which a redelivery has taken messages.
+pub const SEARCHED_BATCHES: usize = 2 * MAX_BATCH + 2;
 /// The maximum number of entries in [`QueuePopLeases::unconfirmed_revives`]. At this limit, a new
 /// entry is merged into the last one.
 const MAX_UNCONFIRMED_REVIVES: usize = 16;
@@ -122,8 +136,13 @@ impl LeasedPopBatch {
     /// Returns the bit index of the message at the queue offset `offset`. Returns `None` if the
     /// message is already acknowledged, or does not belong to this batch.
     fn bit_of_offset(&self, start: i64, offset: i64) -> Option<usize> {
-        let mut messages = self.unacked_messages(start);
-        messages.find_map(|(bit, message_offset)| (message_offset == offset).then_some(bit))
+        let distance = u32::try_from(offset.checked_sub(start)?).ok()?;
+        let bit = if self.offset_diffs.is_empty() {
+            distance as usize
+        } else {
+            self.offset_diffs.binary_search(&distance).ok()?
+        };
+        (bit < MAX_BATCH && self.unacked_bits & 1 << bit != 0).then_some(bit)
     }
 
     /// How many times the message with this bit has been redelivered. Always 0 for a batch that is
@@ -260,9 +279,27 @@ impl QueuePopLeases {
 
     /// Whether the message was handed out and is not on lease any more.
     pub fn has_lease_ended(&self, offset: i64) -> bool {
-        let mut batches = self.batches.iter();
-        offset < self.next_pop_offset
-            && !batches.any(|(id, batch)| batch.bit_of_offset(id.start_offset, offset).is_some())
+        offset < self.next_pop_offset && self.find_lease(offset).is_none()
+    }
+
+    /// Returns the batch in which the message at `offset` is on lease, and the message's bit index.
+    fn find_lease(&self, offset: i64) -> Option<(PopBatchId, usize)> {
+        let last_candidate = PopBatchId {
+            start_offset: offset,
+            pop_time: i64::MAX,
+        };
+        self.batches
+            .range(..=last_candidate)
+            .rev()
+            .take(SEARCHED_BATCHES)
+            .find_map(|(id, batch)| Some((*id, batch.bit_of_offset(id.start_offset, offset)?)))
+    }
+
+    /// The batches that decide what an ordered pop gets. They include all ordered batches, and hold
+    /// the [`MAX_BATCH`] oldest messages on lease. A queue has further batches only if it was also
+    /// consumed without order.
+    fn first_batches(&self) -> impl Iterator<Item = (&PopBatchId, &LeasedPopBatch)> {
+        self.batches.iter().take(SEARCHED_BATCHES)
     }
 
     /// When the next lease expires, in ms since 1970.
@@ -376,28 +413,24 @@ impl QueuePopLeases {
     /// Returns the batch that was handed out at `pop_time` and contains the unacknowledged message
     /// at `offset`.
     pub fn batch_of(&self, pop_time: i64, offset: i64) -> Option<PopBatchId> {
-        self.batches
-            .iter()
-            .find(|(id, batch)| {
-                id.pop_time == pop_time && batch.bit_of_offset(id.start_offset, offset).is_some()
-            })
-            .map(|(id, _)| *id)
+        let (id, _) = self.find_lease(offset)?;
+        (id.pop_time == pop_time).then_some(id)
     }
 
-    /// Whether any lease has not expired yet.
+    /// Whether a lease that blocks ordered pops has not expired yet.
     pub fn has_unexpired_lease(&self, now: i64) -> bool {
-        self.batches
-            .values()
-            .any(|batch| batch.invisible_until_ms > now)
+        self.first_batches()
+            .any(|(_, batch)| batch.invisible_until_ms > now)
     }
 
-    /// Registers all unexpired leases again, so that [`Self::collect_expired`] reports them when
-    /// they expire. This includes ordered leases that were already reported once. Returns the time
-    /// at which the next lease expires.
+    /// Registers unexpired ordered leases again, so that [`Self::collect_expired`] reports them
+    /// when they expire, even if they were already reported once. Returns the time at which the
+    /// next lease expires.
     pub fn rearm_expiry_reports(&mut self, now: i64) -> Option<i64> {
         let unexpired_batches = self
             .batches
             .iter()
+            .take(SEARCHED_BATCHES)
             .filter(|(_, batch)| batch.invisible_until_ms > now);
         self.batches_by_expiry
             .extend(unexpired_batches.map(|(id, batch)| (batch.invisible_until_ms, *id)));
@@ -440,18 +473,17 @@ impl QueuePopLeases {
         }
 
         let has_unexpired_lease = self.has_unexpired_lease(now);
-        let is_same_attempt = |batch: &LeasedPopBatch| {
+        let is_same_attempt = |(_, batch): (_, &LeasedPopBatch)| {
             let order = batch.ordered_pop_info.as_deref();
             !attempt_id.is_empty() && order.is_some_and(|order| *order.attempt_id == *attempt_id)
         };
-        if has_unexpired_lease && !self.batches.values().any(is_same_attempt) {
+        if has_unexpired_lease && !self.first_batches().any(is_same_attempt) {
             return OrderedPopDecision::Blocked;
         }
 
         // Redeliver the oldest unacknowledged messages, each as `(offset, redelivery count)`.
         let mut messages: Vec<(i64, u16)> = self
-            .batches
-            .iter()
+            .first_batches()
             .flat_map(|(id, batch)| {
                 // The redelivery count grows by one, with two exceptions. First, a lease may still
                 // last, which means that this is a repeated pop. Second, the consumer may have
@@ -480,8 +512,7 @@ impl QueuePopLeases {
         now: i64,
         max_retries: i32,
     ) -> impl Iterator<Item = (PopBatchId, Vec<i64>)> {
-        self.batches
-            .iter()
+        self.first_batches()
             .filter(move |(_, batch)| {
                 batch.invisible_until_ms <= now && !batch.skips_reconsume_increment
             })
@@ -645,7 +676,7 @@ impl QueuePopLeases {
     /// Records that the queue is no longer consumed in order. From now on, a message whose lease
     /// expires goes to the retry topic.
     pub fn forget_order(&mut self) {
-        for (id, batch) in &mut self.batches {
+        for (id, batch) in self.batches.iter_mut().take(SEARCHED_BATCHES) {
             if batch.ordered_pop_info.take().is_some() {
                 self.batches_by_expiry
                     .insert((batch.invisible_until_ms, *id));
@@ -713,12 +744,8 @@ impl QueuePopLeases {
     /// Removes the lease on the message at this offset, for example because the message is no
     /// longer in the log.
     pub fn remove_lease(&mut self, offset: i64) {
-        let lease = self.batches.iter().find_map(|(id, batch)| {
-            let bit = batch.bit_of_offset(id.start_offset, offset)?;
-            Some((*id, 1 << bit))
-        });
-        if let Some((id, messages)) = lease {
-            self.release_bits(id, messages);
+        if let Some((id, bit)) = self.find_lease(offset) {
+            self.release_bits(id, 1 << bit);
         }
     }
 }

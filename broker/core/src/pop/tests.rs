@@ -165,6 +165,81 @@ fn an_ordered_queue_is_blocked_until_its_leases_are_acknowledged_or_expire() {
 }
 
 #[test]
+fn an_ordered_pop_looks_only_at_the_first_batches_of_a_long_queue() {
+    let mut queue = QueuePopLeases::new(0);
+    let batch_count = 10 * SEARCHED_BATCHES as i64;
+    for offset in 0..batch_count {
+        leased(&mut queue, &[offset], offset + 1, 0);
+    }
+    leased(&mut queue, &[batch_count], batch_count + 1, INVISIBLE);
+
+    assert_eq!(queue.next_ordered("a", 0), OrderedPopDecision::Blocked);
+    let oldest_messages = (0..MAX_BATCH as i64).map(|offset| (offset, 1)).collect();
+    assert_eq!(
+        queue.next_ordered("a", INVISIBLE),
+        OrderedPopDecision::Redeliver(oldest_messages)
+    );
+    assert_eq!(
+        queue.exhausted_messages(INVISIBLE, 0).count(),
+        SEARCHED_BATCHES
+    );
+}
+
+/// Pops, redeliveries and extensions make batches overlap. The model knows the batch of each message
+/// on lease.
+#[test]
+fn a_search_among_adjacent_batches_finds_every_lease() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut queue = QueuePopLeases::new(0);
+    let mut model: BTreeMap<i64, PopBatchId> = BTreeMap::new();
+
+    for now in 0..700 {
+        let next = queue.next_pop_offset();
+        let count = random.usize(1..=MAX_BATCH);
+        let mut changes = Vec::new();
+        match (random.u8(..20), queue.next_ordered("a", i64::MAX)) {
+            (0, _) | (_, OrderedPopDecision::Next(_)) => {
+                let offsets: Vec<i64> = (next..).step_by(random.usize(1..3)).take(count).collect();
+                let end = offsets[count - 1] + 1;
+                changes.extend(queue.prepare_lease(&offsets, end, (now, now), None));
+            }
+            (1..=3, OrderedPopDecision::Redeliver(messages)) => {
+                let offsets: Vec<i64> = messages.iter().map(|(offset, _)| *offset).collect();
+                assert!(model.keys().take(MAX_BATCH).eq(&offsets));
+                let offsets = &offsets[..count.min(offsets.len())];
+                let order = Some(OrderedPopBatchInfo::default());
+                changes.extend(queue.prepare_lease(offsets, next, (now, now), order));
+            }
+            (action, _) => {
+                let index = random.usize(..model.len().min(3 * MAX_BATCH));
+                let (&offset, &id) = model.iter().nth(index).unwrap();
+                if action < 8 {
+                    assert!(release(&mut queue, id, offset));
+                    model.remove(&offset);
+                    assert!(queue.has_lease_ended(offset));
+                } else {
+                    changes.extend(queue.extend(id, offset, (now, now)).unwrap().1);
+                }
+            }
+        }
+
+        for change in &changes {
+            queue.apply(change);
+            if let PopLeaseChange::Leased { id, batch, .. } = change {
+                let messages = batch.unacked_messages(id.start_offset);
+                model.extend(messages.map(|(_, offset)| (offset, *id)));
+            }
+        }
+        assert_eq!(queue.message_count(), model.len() as u64);
+        for (offset, id) in model.iter().take(4 * MAX_BATCH) {
+            assert_eq!(queue.batch_of(id.pop_time, *offset), Some(*id));
+            assert!(!queue.has_lease_ended(*offset));
+        }
+    }
+    assert!(queue.batch_count() > SEARCHED_BATCHES);
+}
+
+#[test]
 fn records_are_read_back_and_damaged_ones_are_refused() {
     let id = PopBatchId {
         start_offset: 7,
