@@ -334,7 +334,7 @@ impl Broker {
     ) -> Result<(Arc<Self>, RegistrarInputs), BrokerStartError> {
         // If the store has detected a power cut, record it before anything else can fail. If this
         // start failed first, the next start could no longer detect the power cut.
-        ha::ReplicaStateFiles::new(&settings)
+        ha::ReplicaStateFiles::new(&settings, store.disk())
             .record_power_loss(store)
             .map_err(BrokerStartError::ReplicaStateFiles)?;
 
@@ -772,7 +772,7 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     let store = MessageStore::open(store_config(&settings, &settings.raw_config), clock.clone())?;
 
     let export = || {
-        ha::ReplicaStateFiles::new(&settings)
+        ha::ReplicaStateFiles::new(&settings, store.disk())
             .record_power_loss(&store)
             .map_err(BrokerStartError::ReplicaStateFiles)?;
         let store = Arc::clone(&store);
@@ -1085,10 +1085,11 @@ fn user_cipher(settings: &BrokerSettings) -> Option<AclUserRecordCipher> {
 /// Starts the writer of the JSON files. In a simulation, where the store has no threads, the writer
 /// has none either.
 fn start_config_writer(store: &MessageStore) -> Result<ConfigFileWriter, BrokerStartError> {
+    let disk = Arc::clone(store.disk());
     if store.config().spawns_background_threads {
-        ConfigFileWriter::start().map_err(BrokerStartError::Thread)
+        ConfigFileWriter::start_on(disk).map_err(BrokerStartError::Thread)
     } else {
-        Ok(ConfigFileWriter::without_thread())
+        Ok(ConfigFileWriter::without_thread_on(disk))
     }
 }
 

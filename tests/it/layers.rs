@@ -1,6 +1,8 @@
 //! Checks the structure of the code: which crates may depend on which others, that modules and
-//! files have no import cycles, and that errors are not plain strings.
+//! files have no import cycles, that errors are not plain strings, and that the broker's file
+//! operations go through its `Disk`.
 
+mod file_access;
 mod imports;
 pub(crate) mod source;
 mod string_errors;

@@ -16,6 +16,7 @@ use remoting::LogThrottle;
 use runtime::sync::{Condvar, Mutex, MutexGuard};
 use runtime::thread::JoinHandle;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use store::{DirectoryUpdate, Disk};
 use tokio::time::Instant;
 
 /// How long to wait before retrying a failed write. A new save request ends the wait early.
@@ -126,36 +127,35 @@ pub(crate) fn if_exists<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>
 }
 
 /// Replaces the content of `path` durably, and keeps the old content as `.bak`.
-pub fn write(path: &Path, text: &str) -> io::Result<()> {
+pub fn write(disk: &dyn Disk, path: &Path, text: &str) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(directory)?;
+    disk.create_dir_all(directory)?;
 
     let backup = backup_path(path);
     if path.exists() {
         // Link or copy the old file to the backup instead of renaming it, so that `path` exists
         // with complete content at all times.
-        match fs::remove_file(&backup) {
+        match disk.remove_file(&backup) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        if fs::hard_link(path, &backup).is_err() {
-            fs::copy(path, &backup)?;
-        }
+        disk.update_directory(DirectoryUpdate::LinkOrCopy(path, &backup))?;
     }
 
-    store::replace_file(path, text.as_bytes())
+    store::replace_file(disk, path, text.as_bytes())
 }
 
 /// Creates an empty file that only the broker's user can read, unless the file exists. Later writes
 /// preserve these permissions.
-pub fn ensure_private_file(path: &Path) {
+pub fn ensure_private_file(disk: &dyn Disk, path: &Path) {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
 
-    let created = fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
-        .and_then(|()| options.open(path).map(drop));
+    let created = disk
+        .create_dir_all(path.parent().unwrap_or(Path::new(".")))
+        .and_then(|()| disk.open(path, &options).map(drop));
     if let Err(error) = created
         && error.kind() != io::ErrorKind::AlreadyExists
     {
@@ -180,8 +180,9 @@ pub struct ConfigFileWriter {
     has_thread: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct SharedConfigWriterState {
+    disk: Arc<dyn Disk>,
     state: Mutex<ConfigWriterState>,
     changed: Condvar,
 }
@@ -242,8 +243,8 @@ impl ConfigWriterState {
 
 impl ConfigFileWriter {
     /// Creates a writer and starts its thread.
-    pub fn start() -> io::Result<Self> {
-        let shared = Arc::new(SharedConfigWriterState::default());
+    pub fn start_on(disk: Arc<dyn Disk>) -> io::Result<Self> {
+        let shared = Arc::new(SharedConfigWriterState::new(disk));
         let thread = runtime::thread::spawn("config-saver", {
             let shared = Arc::clone(&shared);
             move || shared.run()
@@ -257,12 +258,26 @@ impl ConfigFileWriter {
 
     /// Creates a writer without a thread, for simulations. Only [`Self::flush`] and [`Self::stop`]
     /// write, so dropping the writer loses the pending files, as `kill -9` does.
-    pub fn without_thread() -> Self {
+    pub fn without_thread_on(disk: Arc<dyn Disk>) -> Self {
         Self {
-            shared: Arc::default(),
+            shared: Arc::new(SharedConfigWriterState::new(disk)),
             thread: Mutex::new(None),
             has_thread: false,
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn start() -> io::Result<Self> {
+        Self::start_on(Arc::new(store::RealDisk))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn without_thread() -> Self {
+        Self::without_thread_on(Arc::new(store::RealDisk))
+    }
+
+    pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
+        &self.shared.disk
     }
 
     /// Schedules a write that replaces the content of `path` with `text`. The last call wins, so
@@ -299,7 +314,7 @@ impl ConfigFileWriter {
             if self.has_thread {
                 self.shared.changed.wait(&mut state);
             } else {
-                SharedConfigWriterState::write_next(&mut state);
+                self.shared.write_next(&mut state);
             }
         }
 
@@ -329,6 +344,14 @@ impl Drop for ConfigFileWriter {
 }
 
 impl SharedConfigWriterState {
+    fn new(disk: Arc<dyn Disk>) -> Self {
+        Self {
+            disk,
+            state: Mutex::default(),
+            changed: Condvar::default(),
+        }
+    }
+
     /// The main loop of the writer thread.
     fn run(&self) {
         let mut state = self.state.lock();
@@ -346,7 +369,7 @@ impl SharedConfigWriterState {
                 continue;
             }
 
-            if Self::write_next(&mut state) {
+            if self.write_next(&mut state) {
                 self.changed.notify_all();
             } else if let Some((delay, _)) = state.next_due() {
                 self.changed.wait_for(&mut state, delay);
@@ -360,7 +383,7 @@ impl SharedConfigWriterState {
     /// the write fails, the file is queued again.
     ///
     /// Returns whether a write was attempted, which is false only if no file is due.
-    fn write_next(state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
+    fn write_next(&self, state: &mut MutexGuard<'_, ConfigWriterState>) -> bool {
         let due_path = state
             .next_due()
             .filter(|(delay, _)| delay.is_zero())
@@ -377,7 +400,7 @@ impl SharedConfigWriterState {
                 FileContent::Ready(text) => text,
                 FileContent::Later(build_text) => build_text(),
             };
-            let result = write(&path, &text);
+            let result = write(&*self.disk, &path, &text);
             (text, result)
         });
         state.is_writing = false;
@@ -412,8 +435,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config/x.json");
         assert!(read::<TestTable>(&path).unwrap().is_none());
-        write(&path, r#"{"offsetTable":{"a":1}}"#).unwrap();
-        write(&path, r#"{"offsetTable":{"a":2}}"#).unwrap();
+        write(&store::RealDisk, &path, r#"{"offsetTable":{"a":1}}"#).unwrap();
+        write(&store::RealDisk, &path, r#"{"offsetTable":{"a":2}}"#).unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             2
@@ -472,7 +495,7 @@ mod tests {
         let path = directory.path().join("a");
         let save = |text: &'static str| {
             writer.save_later(path.clone(), || text.repeat(2 << 20));
-            SharedConfigWriterState::write_next(&mut writer.shared.state.lock())
+            self.shared.write_next(&mut writer.shared.state.lock())
         };
         assert!(save("1"));
         tokio::time::advance(Duration::from_millis(900)).await;

@@ -28,7 +28,9 @@ use crate::commit_log::record::{PeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
 use crate::consume_queue::queue_table::{CheckpointedRange, CheckpointedRanges};
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, open_read_only, read_full_at, write_all_at, zero_from};
+use crate::fs::disk::{
+    DirectoryUpdate, Disk, open_existing, open_read_only, write_all_at, zero_from,
+};
 
 mod files;
 mod light_files;
@@ -135,7 +137,8 @@ impl ConsumeQueueStore {
         /// The cache of open files holds at least this many, however low `descriptor_limit` is.
         const MIN_OPEN_FILES: usize = 16;
 
-        fs::create_dir_all(&root).map_err(|e| StoreError::io("create", &root, e))?;
+        disk.create_dir_all(&root)
+            .map_err(|e| StoreError::io("create", &root, e))?;
         // A file holds a whole number of units.
         let mut file_size = configured_file_size.div_ceil(UNIT as u64) * UNIT as u64;
         let mut topics = ConsumeQueueTable::new();
@@ -623,7 +626,9 @@ impl ConsumeQueueStore {
             Err(e) => return Err(e),
         };
         let mut bytes = vec![0; count * UNIT];
-        let read_len = read_full_at(&file, &mut bytes, position - file_start)?;
+        let read_len = self
+            .disk
+            .read_at(&file, &mut bytes, position - file_start)?;
         out.extend(
             bytes[..read_len]
                 .chunks_exact(UNIT)
@@ -718,11 +723,13 @@ impl ConsumeQueueStore {
         }
         drop(inner);
 
-        remove_directory(&queue.dir)?;
+        remove_directory(&*self.disk, &queue.dir)?;
         if let Some(topic_dir) = queue.dir.parent() {
             // Also remove the topic's directory if it is now empty. The removal fails if the topic
             // has other queues, so ignore the error.
-            let _ = fs::remove_dir(topic_dir);
+            let _ = self
+                .disk
+                .update_directory(DirectoryUpdate::RemoveDir(topic_dir));
         }
         Ok(())
     }
@@ -769,7 +776,7 @@ impl ConsumeQueueStore {
             }
         }
 
-        remove_directory(&self.root.join(topic))
+        remove_directory(&*self.disk, &self.root.join(topic))
     }
 
     /// Deletes all queues before they are rebuilt from the log.
@@ -833,8 +840,8 @@ fn list_subdirectories(dir: &Path) -> Result<Vec<(String, PathBuf)>, StoreError>
     Ok(subdirectories)
 }
 
-fn remove_directory(dir: &Path) -> Result<(), StoreError> {
-    match retry_on_shortage(|| fs::remove_dir_all(dir)) {
+fn remove_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
+    match retry_on_shortage(|| disk.update_directory(DirectoryUpdate::RemoveDirAll(dir))) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", dir, e)),
         _ => Ok(()),
     }

@@ -344,7 +344,9 @@ pub fn checkpoint(bytes: &[u8]) {
         .and_then(|()| fs::write(dir.path().join("offsets"), second));
     written.unwrap_or_else(|e| panic!("{e}"));
 
-    let Ok((files, checkpoint, stored_offsets)) = StoreCheckpointFiles::open(dir.path()) else {
+    let Ok((files, checkpoint, stored_offsets)) =
+        StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path())
+    else {
         return;
     };
     assert!(checkpoint.safe_timestamp() >= 0);
@@ -355,7 +357,8 @@ pub fn checkpoint(bytes: &[u8]) {
     written.unwrap_or_else(|e| panic!("{e}"));
 
     let (_, reread_checkpoint, reread_offsets) =
-        StoreCheckpointFiles::open(dir.path()).unwrap_or_else(|e| panic!("{e}"));
+        StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path())
+            .unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(
         (reread_checkpoint, reread_offsets),
         (checkpoint, Some(offsets))

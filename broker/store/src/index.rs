@@ -16,7 +16,7 @@
 //! yet. Such slots are repaired when the file is opened. Queries also search the entries that are
 //! not written yet, so a query finds every visible record.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use runtime::sync::Mutex;
 use crate::clock::Clock;
 use crate::commit_log::record::{i32_at, i64_at};
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, read_full_at, write_all_at};
+use crate::fs::disk::{Disk, open_existing, open_or_create, write_all_at};
 
 const HEADER: u64 = 40;
 const ENTRY: usize = 20;
@@ -152,6 +152,7 @@ struct IndexHashSlotPage {
 }
 
 struct IndexFile {
+    disk: Arc<dyn Disk>,
     path: PathBuf,
     file: LongLivedFile,
     layout: IndexFileCapacity,
@@ -171,20 +172,24 @@ impl IndexFile {
         path: PathBuf,
         layout: IndexFileCapacity,
         header: IndexHeader,
-        disk: &dyn Disk,
+        disk: &Arc<dyn Disk>,
     ) -> Result<Self, StoreError> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false);
-        let file = disk
-            .open(&path, &options)
-            .and_then(|f| f.set_len(layout.len()).map(|()| f))
+        let file = open_or_create(&**disk, &path)
+            .and_then(|f| disk.set_len(&f, layout.len()).map(|()| f))
             .map_err(|e| StoreError::io("create", &path, e))?;
-        Ok(Self::new(path, file, layout, header))
+        Ok(Self::new(path, file, layout, header, disk))
     }
 
-    fn new(path: PathBuf, file: File, layout: IndexFileCapacity, header: IndexHeader) -> Self {
+    fn new(
+        path: PathBuf,
+        file: File,
+        layout: IndexFileCapacity,
+        header: IndexHeader,
+        disk: &Arc<dyn Disk>,
+    ) -> Self {
         let first_unwritten_entry_number = header.next_entry_number;
         Self {
+            disk: Arc::clone(disk),
             path,
             file: file.into(),
             layout,
@@ -200,12 +205,12 @@ impl IndexFile {
 
     /// Opens an existing index file. Returns `None` if the file's size does not match `layout`.
     /// Fails with [`StoreError::Damaged`] if the header has impossible values.
-    fn open(path: PathBuf, layout: IndexFileCapacity) -> Result<Option<Self>, StoreError> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(&path)
-            .map_err(|e| StoreError::io("open", &path, e))?;
+    fn open(
+        path: PathBuf,
+        layout: IndexFileCapacity,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Self>, StoreError> {
+        let file = open_existing(&**disk, &path).map_err(|e| StoreError::io("open", &path, e))?;
 
         let length = file
             .metadata()
@@ -217,7 +222,8 @@ impl IndexFile {
         }
 
         let mut bytes = [0; HEADER as usize];
-        read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
+        disk.read_at(&file, &mut bytes, 0)
+            .map_err(|e| StoreError::io("read", &path, e))?;
         let header = IndexHeader::decode(&bytes);
         let is_impossible = header.next_entry_number as u32 > layout.max_entries
             || header.begin_phy_offset < 0
@@ -228,7 +234,7 @@ impl IndexFile {
                 path.display()
             )));
         }
-        Ok(Some(Self::new(path, file, layout, header)))
+        Ok(Some(Self::new(path, file, layout, header, disk)))
     }
 
     /// The file's name as a number.
@@ -254,7 +260,7 @@ impl IndexFile {
         let cached_page = &mut self.hash_slot_pages[page_index];
         if cached_page.is_none() {
             let mut bytes = Box::new([0; PAGE]);
-            read_full_at(
+            self.disk.read_at(
                 &self.file,
                 &mut bytes[..len],
                 HEADER + (page_index * PAGE) as u64,
@@ -295,15 +301,9 @@ impl IndexFile {
 
     /// Adds an index entry for a record, in memory only. The entry becomes the head of its hash
     /// slot's chain (upstream `IndexFile.putKey`). If this fails, the entry has not been added.
-    fn put(
-        &mut self,
-        hash: i32,
-        phy_offset: i64,
-        store_timestamp: i64,
-        disk: &dyn Disk,
-    ) -> io::Result<()> {
+    fn put(&mut self, hash: i32, phy_offset: i64, store_timestamp: i64) -> io::Result<()> {
         if self.unwritten_entries.len() >= ENTRY_BUFFER {
-            self.write_entries(disk)?;
+            self.write_entries()?;
         }
 
         let slot = hash as u32 % self.layout.hash_slots;
@@ -342,10 +342,10 @@ impl IndexFile {
         Ok(())
     }
 
-    fn write_entries(&mut self, disk: &dyn Disk) -> io::Result<()> {
+    fn write_entries(&mut self) -> io::Result<()> {
         if !self.unwritten_entries.is_empty() {
             write_all_at(
-                disk,
+                &*self.disk,
                 &self.file,
                 &self.unwritten_entries,
                 self.layout.entry_at(self.first_unwritten_entry_number),
@@ -360,7 +360,7 @@ impl IndexFile {
     ///
     /// After [`IDLE_WRITES`] calls in a row without changes, frees the cached slot pages and the
     /// entry buffer.
-    fn write(&mut self, disk: &dyn Disk) -> io::Result<()> {
+    fn write(&mut self) -> io::Result<()> {
         if !self.has_unwritten_changes {
             self.idle_write_rounds += 1;
             if self.idle_write_rounds >= IDLE_WRITES {
@@ -370,9 +370,9 @@ impl IndexFile {
         }
 
         self.idle_write_rounds = 0;
-        self.write_entries(disk)?;
-        self.write_dirty_slot_pages(disk)?;
-        write_all_at(disk, &self.file, &self.header.encode(), 0)?;
+        self.write_entries()?;
+        self.write_dirty_slot_pages()?;
+        write_all_at(&*self.disk, &self.file, &self.header.encode(), 0)?;
 
         self.has_unwritten_changes = false;
         self.needs_fsync = true;
@@ -387,7 +387,7 @@ impl IndexFile {
 
     /// Writes the changed pages of the slot table, with as few calls as possible for each run of
     /// adjacent pages.
-    fn write_dirty_slot_pages(&mut self, disk: &dyn Disk) -> io::Result<()> {
+    fn write_dirty_slot_pages(&mut self) -> io::Result<()> {
         // Each hash slot has 4 bytes.
         let slot_table_len = self.layout.hash_slots as usize * 4;
         let is_dirty = |page: &Option<IndexHashSlotPage>| page.as_ref().is_some_and(|p| p.dirty);
@@ -406,7 +406,12 @@ impl IndexFile {
                 // The last page may be only partly filled with slots. Cut off the rest, which would
                 // overwrite the entries that follow the slot table in the file.
                 bytes.truncate(slot_table_len - offset_in_table);
-                write_all_at(disk, &self.file, &bytes, HEADER + offset_in_table as u64)?;
+                write_all_at(
+                    &*self.disk,
+                    &self.file,
+                    &bytes,
+                    HEADER + offset_in_table as u64,
+                )?;
                 pages
                     .iter_mut()
                     .flatten()
@@ -417,9 +422,9 @@ impl IndexFile {
         Ok(())
     }
 
-    fn sync(&mut self, disk: &dyn Disk) -> io::Result<()> {
+    fn sync(&mut self) -> io::Result<()> {
         if self.needs_fsync {
-            disk.sync_data(&self.file)?;
+            self.disk.sync_data(&self.file)?;
             self.needs_fsync = false;
         }
         Ok(())
@@ -434,7 +439,9 @@ impl IndexFile {
                 .and_then(IndexEntry::decode));
         }
         let mut bytes = [0; ENTRY];
-        let n = read_full_at(&self.file, &mut bytes, self.layout.entry_at(number))?;
+        let n = self
+            .disk
+            .read_at(&self.file, &mut bytes, self.layout.entry_at(number))?;
         Ok(if n == ENTRY {
             IndexEntry::decode(&bytes)
         } else {
@@ -450,7 +457,8 @@ impl IndexFile {
             ));
         }
         let mut bytes = [0; 4];
-        read_full_at(&self.file, &mut bytes, HEADER + u64::from(slot) * 4)?;
+        self.disk
+            .read_at(&self.file, &mut bytes, HEADER + u64::from(slot) * 4)?;
         Ok(self.checked_entry_number(i32::from_be_bytes(bytes)))
     }
 
@@ -502,12 +510,12 @@ impl IndexFile {
     /// the header does not count. After a power loss or a truncation, the caller passes a log
     /// position in `trusted_until`. The chains are then always rebuilt, and only the entries of
     /// records below that position are kept.
-    fn repair(&mut self, trusted_until: Option<u64>, disk: &dyn Disk) -> io::Result<()> {
+    fn repair(&mut self, trusted_until: Option<u64>) -> io::Result<()> {
         // Data that the previous broker process wrote may not be on disk yet.
         self.needs_fsync = true;
 
         let mut slots = vec![0; self.layout.hash_slots as usize * 4];
-        read_full_at(&self.file, &mut slots, HEADER)?;
+        self.disk.read_at(&self.file, &mut slots, HEADER)?;
         let count = self.header.next_entry_number;
         let is_out_of_range =
             |slot: &[u8]| i32_at(slot, 0).is_none_or(|n| !(0..count).contains(&n));
@@ -515,11 +523,11 @@ impl IndexFile {
             return Ok(());
         }
         tracing::warn!(path = %self.path.display(), entries = count - 1, "an index file is incomplete, rebuilding its chains");
-        self.rebuild_chains(&mut slots, trusted_until, disk)?;
+        self.rebuild_chains(&mut slots, trusted_until)?;
 
         self.first_unwritten_entry_number = self.header.next_entry_number;
-        write_all_at(disk, &self.file, &slots, HEADER)?;
-        write_all_at(disk, &self.file, &self.header.encode(), 0)?;
+        write_all_at(&*self.disk, &self.file, &slots, HEADER)?;
+        write_all_at(&*self.disk, &self.file, &self.header.encode(), 0)?;
         self.needs_fsync = true;
         Ok(())
     }
@@ -536,12 +544,7 @@ impl IndexFile {
     ///
     /// The rebuilt entries are written to the file. The hash slots are only built in `slots`, so
     /// the caller must write the slots and the header.
-    fn rebuild_chains(
-        &mut self,
-        slots: &mut [u8],
-        trusted_until: Option<u64>,
-        disk: &dyn Disk,
-    ) -> io::Result<()> {
+    fn rebuild_chains(&mut self, slots: &mut [u8], trusted_until: Option<u64>) -> io::Result<()> {
         const ENTRIES_PER_BATCH: usize = 4096;
 
         slots.fill(0);
@@ -557,7 +560,9 @@ impl IndexFile {
         while next_number < end_number {
             let batch_position = self.layout.entry_at(next_number);
             let max_len = ((end_number - next_number) as usize).min(ENTRIES_PER_BATCH) * ENTRY;
-            let read_len = read_full_at(&self.file, &mut buffer[..max_len], batch_position)?;
+            let read_len = self
+                .disk
+                .read_at(&self.file, &mut buffer[..max_len], batch_position)?;
             let batch_len = read_len / ENTRY * ENTRY;
 
             let mut kept_count = 0;
@@ -582,7 +587,7 @@ impl IndexFile {
             }
 
             let kept_len = kept_count as usize * ENTRY;
-            write_all_at(disk, &self.file, &buffer[..kept_len], batch_position)?;
+            write_all_at(&*self.disk, &self.file, &buffer[..kept_len], batch_position)?;
             next_number += kept_count;
 
             // Stop after a rejected entry, or if the file ends early.
@@ -661,7 +666,9 @@ impl IndexFileSet {
             self.active = match Arc::try_unwrap(last) {
                 Ok(file) => Some(file),
                 // A query still holds a reference to the file, so open the file a second time.
-                Err(shared) => retry_on_shortage(|| IndexFile::open(shared.path.clone(), layout))?,
+                Err(shared) => retry_on_shortage(|| {
+                    IndexFile::open(shared.path.clone(), layout, &shared.disk)
+                })?,
             };
         }
         Ok(())
@@ -697,21 +704,20 @@ impl IndexService {
             hash_slots: hash_slots.max(1),
             max_entries: max_entries.max(2),
         };
-        fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
+        disk.create_dir_all(&dir)
+            .map_err(|e| StoreError::io("create", &dir, e))?;
 
         // The newest file is *active*: it takes the new entries. All older files are *sealed*. Only
         // the active file can need a repair, because a file is synced before it is sealed. After a
         // power loss, the repair keeps only the entries of records before the log position
         // `trusted_until`.
-        let mut sealed = open_index_files(&dir, layout)?;
+        let mut sealed = open_index_files(&dir, layout, &disk)?;
         let mut active = sealed.pop();
         if let Some(file) = &mut active {
             let repair_result = match last_shutdown {
                 IndexShutdownKind::Clean => Ok(()),
-                IndexShutdownKind::Killed => file.repair(None, &*disk),
-                IndexShutdownKind::PowerLost(trusted_until) => {
-                    file.repair(Some(trusted_until), &*disk)
-                }
+                IndexShutdownKind::Killed => file.repair(None),
+                IndexShutdownKind::PowerLost(trusted_until) => file.repair(Some(trusted_until)),
             };
             repair_result.map_err(|e| StoreError::io("repair", &file.path, e))?;
         }
@@ -817,7 +823,6 @@ impl IndexService {
                 entry.key_hash,
                 entry.phy_offset as i64,
                 entry.store_timestamp,
-                &*self.disk,
             )
             .map_err(|e| StoreError::io("write", &active.path, e))?;
 
@@ -835,10 +840,10 @@ impl IndexService {
             return Ok(());
         };
         full_file
-            .write(&*self.disk)
+            .write()
             .map_err(|e| StoreError::io("write", &full_file.path, e))?;
         full_file
-            .sync(&*self.disk)
+            .sync()
             .map_err(|e| StoreError::sync(&full_file.path, e))?;
 
         full_file.free_buffers();
@@ -861,7 +866,7 @@ impl IndexService {
         let path = self.new_path(previous);
         let previous_header = previous.map(|file| file.header).unwrap_or_default();
         let new_file =
-            IndexFile::create(path, self.layout, previous_header.successor(), &*self.disk)?;
+            IndexFile::create(path, self.layout, previous_header.successor(), &self.disk)?;
         let active = vacancy.insert(new_file);
 
         // Write the header at once, in case this process is killed and Apache's broker opens the
@@ -898,7 +903,7 @@ impl IndexService {
         self.catch_up_locked(&mut files)?;
         match &mut files.active {
             Some(active) => active
-                .write(&*self.disk)
+                .write()
                 .map_err(|e| StoreError::io("write", &active.path, e)),
             None => Ok(()),
         }
@@ -986,7 +991,8 @@ impl IndexService {
             file.header.is_empty() || file.header.begin_phy_offset >= position as i64
         };
         while let Some(removed) = files.active.take_if(has_nothing_to_keep) {
-            fs::remove_file(&removed.path)
+            self.disk
+                .remove_file(&removed.path)
                 .map_err(|e| StoreError::io("remove", &removed.path, e))?;
             files.reactivate_newest_sealed(self.layout)?;
         }
@@ -999,11 +1005,9 @@ impl IndexService {
         {
             let to_store_error = |e| StoreError::io("cut", &self.dir, e);
             active.has_unwritten_changes = true;
-            active.write(&*self.disk).map_err(to_store_error)?;
+            active.write().map_err(to_store_error)?;
             active.hash_slot_pages = Vec::new();
-            active
-                .repair(Some(position), &*self.disk)
-                .map_err(to_store_error)?;
+            active.repair(Some(position)).map_err(to_store_error)?;
         }
 
         // `u64::MAX` means that the index is empty.
@@ -1026,7 +1030,9 @@ impl IndexService {
             .is_some_and(|f| f.header.end_phy_offset < log_min as i64)
         {
             let old = files.sealed.remove(0);
-            fs::remove_file(&old.path).map_err(|e| StoreError::io("remove", &old.path, e))?;
+            self.disk
+                .remove_file(&old.path)
+                .map_err(|e| StoreError::io("remove", &old.path, e))?;
         }
         Ok(())
     }
@@ -1081,7 +1087,7 @@ impl IndexService {
             .chain(&active)
             .map(|file| file.path.clone());
         for path in open_paths.chain(expected.iter().map(|name| self.path_of(*name))) {
-            match fs::remove_file(&path) {
+            match self.disk.remove_file(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {
                     return Err(StoreError::io("remove", path, e));
                 }
@@ -1108,7 +1114,11 @@ impl IndexService {
 
 /// Opens the index files in `dir`, oldest first. An index file is named after a timestamp of 17
 /// digits. Deletes damaged files, and skips files whose size does not match `layout`.
-fn open_index_files(dir: &Path, layout: IndexFileCapacity) -> Result<Vec<IndexFile>, StoreError> {
+fn open_index_files(
+    dir: &Path,
+    layout: IndexFileCapacity,
+    disk: &Arc<dyn Disk>,
+) -> Result<Vec<IndexFile>, StoreError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
         let file_name = entry
@@ -1126,14 +1136,15 @@ fn open_index_files(dir: &Path, layout: IndexFileCapacity) -> Result<Vec<IndexFi
     let mut files = Vec::new();
     for name in names {
         let path = dir.join(name);
-        match IndexFile::open(path.clone(), layout) {
+        match IndexFile::open(path.clone(), layout, disk) {
             Ok(Some(file)) => files.push(file),
             // The file's size does not match `layout`.
             Ok(None) => {}
             // Remove a damaged file. Its entries are rebuilt from the log.
             Err(StoreError::Damaged(text)) => {
                 tracing::warn!(text, "the file is removed");
-                fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+                disk.remove_file(&path)
+                    .map_err(|e| StoreError::io("remove", path, e))?;
             }
             Err(e) => return Err(e),
         }

@@ -542,6 +542,12 @@ impl MessageStore {
         Ok(store)
     }
 
+    /// Returns the disk of this store. The broker accesses its other files in the store's directory
+    /// through the same disk.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
     /// Builds a store that continues at the end of the recovered log. Starts no thread.
     fn from_components(
         components: RecoveredStoreComponents,
@@ -1296,7 +1302,7 @@ impl MessageStore {
             .files
             .write(&checkpoint.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", path, e))?;
-        remove_queue_table(&self.config)
+        remove_queue_table(&*self.disk, &self.config)
     }
 
     /// Reads the counters and asks the file system for the disk usage.
@@ -1373,7 +1379,7 @@ impl MessageStore {
             // The file `abort` marks an unclean stop. Once this file is removed, the next broker
             // that opens the store trusts all files in it. This also applies to Apache's Java
             // broker.
-            if let Err(error) = fs::remove_file(abort_file(&self.config)) {
+            if let Err(error) = self.disk.remove_file(&abort_file(&self.config)) {
                 tracing::warn!(%error, "the abort file could not be removed");
             }
         }
@@ -1406,9 +1412,9 @@ impl Drop for MessageStore {
     }
 }
 
-fn remove_queue_table(config: &StoreConfig) -> Result<(), StoreError> {
+fn remove_queue_table(disk: &dyn Disk, config: &StoreConfig) -> Result<(), StoreError> {
     let table = config.root.join(QUEUE_TABLE);
-    queue_table::remove(&table).map_err(|e| StoreError::io("remove", table, e))
+    queue_table::remove(disk, &table).map_err(|e| StoreError::io("remove", table, e))
 }
 
 /// Returns the content of the file `abort`. The first line is the process id, as in upstream. The

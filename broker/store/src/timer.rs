@@ -20,11 +20,11 @@ mod tests;
 mod upstream;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub use checkpoint::TimerCheckpoint;
 pub use progress::{
@@ -34,7 +34,8 @@ pub use upstream::{ApacheTimerWheelFiles, TimerWheelExportParams as TimerHandOve
 
 use crate::commit_log::record::{StoredRecord, i32_at, i64_at, java_hash};
 use crate::commit_log::segment::{file_name, numbered_files};
-use crate::fs::disk::read_full_at;
+use crate::fs::disk::{Disk, open_or_create, open_read_only, write_all_at};
+use crate::fs::slot_file::replace_file;
 
 /// Messages wait in queue 0 of this topic (upstream `TimerMessageStore.TIMER_TOPIC`).
 pub const TIMER_TOPIC: &str = "rmq_sys_wheel_timer";
@@ -233,6 +234,8 @@ struct TimerIndexPeriodFile {
     entry_count: u64,
     /// Whether the file must be synced.
     needs_fsync: bool,
+    /// Whether the last sync of the file has failed.
+    has_sync_failed: bool,
     pending_count_by_topic_hash: HashMap<i32, i64>,
     /// Of this file's entries, the one with the highest log position.
     newest: Option<TimerIndexEntry>,
@@ -266,6 +269,7 @@ impl TimerIndexPeriodFile {
 /// The index of waiting timer messages by their due time. The module documentation describes the
 /// index files.
 pub struct TimerIndex {
+    disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// The files by the start of their period.
     files_by_period_start_ms: BTreeMap<i64, TimerIndexPeriodFile>,
@@ -299,14 +303,15 @@ impl TimerIndex {
     /// # Errors
     ///
     /// If the directory cannot be created, read or cleaned up.
-    pub fn open(dir: PathBuf, delivered_until_ms: i64) -> io::Result<Self> {
-        fs::create_dir_all(&dir)?;
+    pub fn open(disk: Arc<dyn Disk>, dir: PathBuf, delivered_until_ms: i64) -> io::Result<Self> {
+        disk.create_dir_all(&dir)?;
         let mut index = Self {
             files_by_period_start_ms: BTreeMap::new(),
             loaded_entries_by_due_ms: BTreeMap::new(),
             loaded_until_ms: i64::MIN,
             delivered_until_ms,
             last_appended_entry: None,
+            disk,
             dir,
         };
 
@@ -319,7 +324,7 @@ impl TimerIndex {
                 continue;
             }
             if period_start.saturating_add(PERIOD_MS) <= delivered_until_ms {
-                fs::remove_file(index.path(period_start))?;
+                index.disk.remove_file(&index.path(period_start))?;
                 continue;
             }
 
@@ -356,12 +361,22 @@ impl TimerIndex {
     ///
     /// If a file cannot be deleted.
     pub fn clear(&mut self) -> io::Result<()> {
-        for period_start in std::mem::take(&mut self.files_by_period_start_ms).into_keys() {
-            fs::remove_file(self.path(period_start))?;
+        // Forget a file only after it is deleted, so that a repeated call deletes the other files.
+        while let Some((&period_start, _)) = self.files_by_period_start_ms.first_key_value() {
+            self.remove_period(period_start)?;
         }
         self.loaded_entries_by_due_ms.clear();
         self.last_appended_entry = None;
         self.loaded_until_ms = i64::MIN;
+        Ok(())
+    }
+
+    /// Deletes the index file of the period that begins at `period_start`.
+    fn remove_period(&mut self, period_start: i64) -> io::Result<()> {
+        match self.disk.remove_file(&self.path(period_start)) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => self.files_by_period_start_ms.remove(&period_start),
+        };
         Ok(())
     }
 
@@ -379,7 +394,7 @@ impl TimerIndex {
         mut visit: impl FnMut(TimerIndexEntry),
     ) -> io::Result<()> {
         let path = self.path(period_start);
-        let file = match File::open(&path) {
+        let file = match open_read_only(&*self.disk, &path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(e),
@@ -391,7 +406,7 @@ impl TimerIndex {
         while next_entry < entry_count {
             let wanted_len =
                 ENTRY_BYTES * ENTRIES_PER_READ.min((entry_count - next_entry) as usize);
-            let read_len = read_full_at(
+            let read_len = self.disk.read_at(
                 &file,
                 &mut buffer[..wanted_len],
                 next_entry * ENTRY_BYTES as u64,
@@ -455,12 +470,13 @@ impl TimerIndex {
             .files_by_period_start_ms
             .get(&period_start)
             .map_or(0, |period_file| period_file.entry_count);
-        OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(self.path(period_start))?
-            .write_all_at(&bytes, stored_count * ENTRY_BYTES as u64)?;
+        let file = open_or_create(&*self.disk, &self.path(period_start))?;
+        write_all_at(
+            &*self.disk,
+            &file,
+            &bytes,
+            stored_count * ENTRY_BYTES as u64,
+        )?;
 
         // Update the counts that are kept for the file.
         let period_file = self
@@ -567,7 +583,7 @@ impl TimerIndex {
     ///
     /// # Errors
     ///
-    /// If syncing fails; the data may then be lost.
+    /// If syncing fails. The call can be repeated.
     pub fn sync(&mut self) -> io::Result<()> {
         let dirty_periods: Vec<i64> = self
             .files_by_period_start_ms
@@ -577,10 +593,11 @@ impl TimerIndex {
             .collect();
 
         for period_start in &dirty_periods {
-            File::open(self.path(*period_start))?.sync_data()?;
+            self.sync_period(*period_start)?;
         }
         if !dirty_periods.is_empty() {
-            File::open(&self.dir)?.sync_data()?;
+            self.disk
+                .sync_data(&open_read_only(&*self.disk, &self.dir)?)?;
         }
 
         for period_start in dirty_periods {
@@ -589,6 +606,24 @@ impl TimerIndex {
             }
         }
         Ok(())
+    }
+
+    /// Syncs the index file of the period that begins at `period_start`.
+    fn sync_period(&mut self, period_start: i64) -> io::Result<()> {
+        let path = self.path(period_start);
+        let Some(period_file) = self.files_by_period_start_ms.get_mut(&period_start) else {
+            return Ok(());
+        };
+
+        // After a failed sync, Linux treats the unwritten pages as clean, so a second sync would
+        // succeed without writing them. Copy the content from the page cache to a new file instead.
+        let result = if period_file.has_sync_failed {
+            replace_file(&*self.disk, &path, &self.disk.read(&path)?)
+        } else {
+            self.disk.sync_data(&open_read_only(&*self.disk, &path)?)
+        };
+        period_file.has_sync_failed = result.is_err();
+        result
     }
 
     /// The next time at which a message may be due.
@@ -704,10 +739,7 @@ impl TimerIndex {
             if period_start > until.saturating_sub(PERIOD_MS) {
                 break;
             }
-            match fs::remove_file(self.path(period_start)) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => self.files_by_period_start_ms.remove(&period_start),
-            };
+            self.remove_period(period_start)?;
         }
         Ok(())
     }

@@ -202,7 +202,7 @@ fn a_save_after_a_failed_replacement_reaches_the_current_file() {
     let _alone = run_alone();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state");
-    let mut file = DoubleBufferedFile::new(path.clone());
+    let mut file = DoubleBufferedFile::new(Arc::new(store::RealDisk), path.clone());
     file.save(b"first").unwrap();
 
     // Leave one descriptor free. That is enough for `save` to replace the file, but not enough to

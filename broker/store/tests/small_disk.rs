@@ -304,7 +304,7 @@ fn above_its_disk_ratios_a_store_deletes_the_oldest_files_and_rejects_writes() {
 fn a_double_buffered_file_is_saved_on_a_full_disk() {
     let disk = SmallDisk::mount();
     let path = disk.path().join("state");
-    let mut file = store::DoubleBufferedFile::new(path.clone());
+    let mut file = store::DoubleBufferedFile::new(Arc::new(store::RealDisk), path.clone());
     file.save(&[0; 300]).unwrap();
     disk.leave(0);
     assert!(fs::write(disk.path().join("more"), [1; 4096]).is_err());
@@ -315,7 +315,7 @@ fn a_double_buffered_file_is_saved_on_a_full_disk() {
         assert_eq!(read.unwrap(), [round; 3000]);
         if round % 3 == 0 {
             // Simulate a restart.
-            file = store::DoubleBufferedFile::new(path.clone());
+            file = store::DoubleBufferedFile::new(Arc::new(store::RealDisk), path.clone());
         }
     }
 

@@ -26,7 +26,9 @@ async fn a_power_cut_under_async_flush_is_detected_after_a_switch_to_sync_flush(
         let state = node.store.join(format!("dledger-{}/state", node.name));
         let mut bytes = DoubleBufferedFile::read(&state).unwrap().unwrap();
         bytes[BOOT_ID] ^= 1;
-        DoubleBufferedFile::new(state).save(&bytes).unwrap();
+        DoubleBufferedFile::new(std::sync::Arc::new(store::RealDisk), state)
+            .save(&bytes)
+            .unwrap();
         let conf = fs::read_to_string(&node.conf).unwrap();
         fs::write(&node.conf, conf.replace("ASYNC_FLUSH", "SYNC_FLUSH")).unwrap();
     }

@@ -72,7 +72,7 @@ const SETUPS: [(Mode, Victim, Flush); 12] = [
     (Mode::FixedAsync, Victim::Master, Flush::Async),
 ];
 
-/// Each run of seven seeds covers all operations in one setup.
+/// Each run of ten seeds covers all operations in one setup.
 #[test]
 fn every_history_with_a_faulty_disk_keeps_its_promises() {
     let operation_count = DiskOperation::ALL.len() as u64;
@@ -207,6 +207,9 @@ fn prepare(history: &mut History, operation: DiskOperation) {
         DiskOperation::Open
         | DiskOperation::WriteAt
         | DiskOperation::SyncData
+        | DiskOperation::SyncAll
+        | DiskOperation::SetLen
+        | DiskOperation::UpdateDirectory
         | DiskOperation::Usage => {}
     }
 
@@ -312,7 +315,7 @@ impl<'a> DiskEpisode<'a> {
         let clients = &self.history.workload.clients;
         match self.operation {
             // Fill the log's files, so that the log needs a new one.
-            DiskOperation::Open => {
+            DiskOperation::Open | DiskOperation::SetLen => {
                 for _ in 0..6 {
                     let clients = Arc::clone(clients);
                     let master = self.target(self.first_master.1);
@@ -330,6 +333,8 @@ impl<'a> DiskEpisode<'a> {
             }
             DiskOperation::WriteAt
             | DiskOperation::SyncData
+            | DiskOperation::SyncAll
+            | DiskOperation::UpdateDirectory
             | DiskOperation::SyncFileSystem
             | DiskOperation::Usage => {}
         }
@@ -466,7 +471,7 @@ impl<'a> DiskEpisode<'a> {
         let needs_restart = !is_live(self.history, victim);
         let is_sync = matches!(
             self.operation,
-            DiskOperation::SyncData | DiskOperation::SyncFileSystem
+            DiskOperation::SyncData | DiskOperation::SyncAll | DiskOperation::SyncFileSystem
         );
         assert!(
             !needs_restart || is_sync && is_error(self.fault),

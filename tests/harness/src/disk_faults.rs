@@ -19,17 +19,23 @@ pub enum DiskOperation {
     ReadAt,
     WriteAt,
     SyncData,
+    SyncAll,
+    SetLen,
+    UpdateDirectory,
     DropPageCache,
     SyncFileSystem,
     Usage,
 }
 
 impl DiskOperation {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 10] = [
         Self::Open,
         Self::ReadAt,
         Self::WriteAt,
         Self::SyncData,
+        Self::SyncAll,
+        Self::SetLen,
+        Self::UpdateDirectory,
         Self::DropPageCache,
         Self::SyncFileSystem,
         Self::Usage,

@@ -1,7 +1,7 @@
 //! A simulated volume that may lose writes that were not synced.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use store::{Disk, DiskUsage, RealDisk};
+use store::{DirectoryUpdate, Disk, DiskUsage, RealDisk};
 
 use crate::disk_faults::{DiskFaultInjector, DiskOperation};
 
@@ -28,6 +28,9 @@ pub struct SimulatedDisk {
     /// The files with unsynced writes, by inode number.
     unsynced: Mutex<HashMap<u64, UnsyncedFile>>,
     writes: AtomicU64,
+    /// The inode numbers of the log's files.
+    log_inodes: Mutex<HashSet<u64>>,
+    /// Whether reads of the log's files fail.
     reads_fail: AtomicBool,
     failed_reads: AtomicU64,
     used_percent: AtomicU64,
@@ -46,12 +49,23 @@ struct UnsyncedFile {
 impl Disk for SimulatedDisk {
     fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
         self.faults.inject(DiskOperation::Open)?;
-        RealDisk.open(path, options)
+        let file = RealDisk.open(path, options)?;
+
+        // A new file may have the inode number of a deleted one.
+        let inode = file.metadata()?.ino();
+        if is_log_file(path) {
+            self.log_inodes.lock().insert(inode);
+        } else {
+            self.log_inodes.lock().remove(&inode);
+        }
+        Ok(file)
     }
 
     fn read_at(&self, file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         self.faults.inject(DiskOperation::ReadAt)?;
-        if self.reads_fail.load(Ordering::Relaxed) {
+        if self.reads_fail.load(Ordering::Relaxed)
+            && self.log_inodes.lock().contains(&file.metadata()?.ino())
+        {
             self.failed_reads.fetch_add(1, Ordering::Relaxed);
             return Err(io::Error::other("simulated read error"));
         }
@@ -102,6 +116,22 @@ impl Disk for SimulatedDisk {
             }
         }
         Ok(())
+    }
+
+    fn sync_all(&self, file: &File) -> io::Result<()> {
+        self.faults.inject(DiskOperation::SyncAll)?;
+        self.unsynced.lock().remove(&file.metadata()?.ino());
+        Ok(())
+    }
+
+    fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
+        self.faults.inject(DiskOperation::SetLen)?;
+        RealDisk.set_len(file, len)
+    }
+
+    fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {
+        self.faults.inject(DiskOperation::UpdateDirectory)?;
+        RealDisk.update_directory(update)
     }
 
     fn drop_page_cache(&self, _: &File, _: u64, _: u64) {
@@ -226,10 +256,7 @@ impl Volume {
     /// `fileReservedTime`.
     pub fn age_log_before(&self, position: u64) {
         let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
-        let logs = list(self.root.clone()).filter(|entry| {
-            let name = entry.file_name();
-            name == "commitlog" || name.to_string_lossy().starts_with("dledger-")
-        });
+        let logs = list(self.root.clone()).filter(|entry| is_log_directory(&entry.path()));
         for entry in logs.flat_map(|log| list(log.path())) {
             let base = entry.file_name().to_string_lossy().parse::<u64>();
             if base.is_ok_and(|base| base < position) {
@@ -258,6 +285,16 @@ impl Volume {
             }
         }
     }
+}
+
+fn is_log_directory(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name == "commitlog" || name.starts_with("dledger-")
+}
+
+fn is_log_file(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.parse::<u64>().is_ok() && path.parent().is_some_and(is_log_directory)
 }
 
 fn copy_directory(from: &Path, to: &Path) {

@@ -672,7 +672,7 @@ impl PlainAclManager {
             .add_file(&path, &new_text)
             .map_err(|error| PlainAclEditError::InvalidEdit(error.reason))?;
 
-        config_file::write(&path, &new_text)?;
+        config_file::write(&store::RealDisk, &path, &new_text)?;
         self.reload_if_changed(&mut loaded_files)?;
         Ok(())
     }

@@ -576,18 +576,26 @@ impl TimerMessageService {
         let was_power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
         let apache_wheel_files = ApacheTimerWheelFiles::new(&self.root);
         let apache_checkpoint = apache_wheel_files.checkpoint()?;
+        let disk = self.store.disk();
         let dir = timer_dir(&self.root);
-        let (mut progress_files, saved_progress) =
-            TimerProgressFiles::open(&dir, was_power_lost, apache_checkpoint.as_ref())?;
+        let (mut progress_files, saved_progress) = TimerProgressFiles::open(
+            Arc::clone(disk),
+            &dir,
+            was_power_lost,
+            apache_checkpoint.as_ref(),
+        )?;
 
         let (index, progress) = match saved_progress {
-            Some(progress) => (TimerIndex::open(dir, progress.read_time_ms)?, progress),
+            Some(progress) => (
+                TimerIndex::open(Arc::clone(disk), dir, progress.read_time_ms)?,
+                progress,
+            ),
             None => {
                 // There is no progress of this broker to resume from: either the store is new, or
                 // Apache's broker was its last user. Import the waiting messages from the *timer
                 // wheel*, which is Apache's equivalent of the index.
                 let earliest_read_time_ms = i64::MIN;
-                let mut index = TimerIndex::open(dir, earliest_read_time_ms)?;
+                let mut index = TimerIndex::open(Arc::clone(disk), dir, earliest_read_time_ms)?;
                 let progress =
                     self.import_timer_wheel(&mut index, &apache_wheel_files, apache_checkpoint)?;
                 progress_files.sync(&progress)?;
@@ -1032,9 +1040,10 @@ impl TimerMessageService {
         work: &mut TimerWorkerState,
         progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
+        let disk = self.store.disk();
         let dir = timer_dir(&self.root);
         self.with_index(|index| {
-            *index = TimerIndex::open(dir, progress.read_time_ms)?;
+            *index = TimerIndex::open(Arc::clone(disk), dir, progress.read_time_ms)?;
             Ok(())
         })?;
 

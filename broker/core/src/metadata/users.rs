@@ -502,8 +502,9 @@ impl AclUserManager {
         let table = self.table.load_full();
         let path = self.path.clone();
         let password_location = self.password_location;
+        let disk = Arc::clone(self.config_writer.disk());
         self.config_writer.save_later(self.path.clone(), move || {
-            config_file::ensure_private_file(&path);
+            config_file::ensure_private_file(&*disk, &path);
             json::to_string_pretty(&UsersFile {
                 password_location,
                 table: table.to_table(),

@@ -265,7 +265,7 @@ impl BrokerNode {
         let _writing = self.config_version.lock();
         let text = std::fs::read(path)?;
         let merged = config::broker::merge_file(&text, changes)?;
-        Ok(config_file::write(path, &merged)?)
+        Ok(config_file::write(&store::RealDisk, path, &merged)?)
     }
 
     /// The name of the broker group.

@@ -3,11 +3,11 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, io};
 
 use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
@@ -24,6 +24,8 @@ use tokio::time::Instant;
 
 /// How long the flush of the existing log may take at startup.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval at which a failed save of the state file is repeated.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a follower waits for its slow disk before it rejects the leader's entries.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 /// After a wait for the disk has timed out, a follower rejects the leader's entries for this long
@@ -399,6 +401,10 @@ pub struct RaftStateFile {
     store: Arc<MessageStore>,
     os_boot_id: [u8; 16],
     sync_flush: bool,
+    /// Whether a save has succeeded since the broker started.
+    has_saved: bool,
+    /// See [`Self::retry_while`].
+    should_retry: Box<dyn Fn() -> bool + Send>,
 }
 
 fn state_path(directory: &Path) -> PathBuf {
@@ -417,12 +423,24 @@ impl RaftStateFile {
     ) -> Self {
         Self {
             directory: directory.to_owned(),
-            file: DoubleBufferedFile::new(state_path(directory)),
+            file: DoubleBufferedFile::new(Arc::clone(store.disk()), state_path(directory)),
             committed_phy_offset: committed,
             store,
             os_boot_id: store::boot_id(),
             sync_flush: is_sync_flush,
+            has_saved: false,
+            should_retry: Box::new(|| false),
         }
+    }
+
+    /// Makes a failed save repeat itself as long as `condition` is true, because an error would
+    /// stop the member until the broker is restarted. The member sends nothing while it waits, so
+    /// the others never learn of a vote or term that is not on disk.
+    ///
+    /// The first save is not repeated, so that a broker that cannot write the file does not start.
+    pub fn retry_while(mut self, condition: impl Fn() -> bool + Send + 'static) -> Self {
+        self.should_retry = Box::new(condition);
+        self
     }
 
     /// Reads the state file in this directory. Returns `None` if there is none.
@@ -477,13 +495,31 @@ impl HardStateStore for RaftStateFile {
         bytes.push(u8::from(self.sync_flush));
         bytes.extend_from_slice(&state.encode());
 
-        fs::create_dir_all(&self.directory)?;
-        retry_on_shortage(|| self.file.save(&bytes))
+        if !self.has_saved {
+            self.store.disk().create_dir_all(&self.directory)?;
+            retry_on_shortage(|| self.file.save(&bytes))?;
+            self.has_saved = true;
+            return Ok(());
+        }
+
+        let mut log_throttle = LogThrottle::default();
+        while let Err(error) = self.file.save(&bytes) {
+            if !(self.should_retry)() {
+                return Err(error);
+            }
+            if log_throttle.record_failure(Instant::now(), &error.to_string()) {
+                tracing::error!(%error, "cannot save the Raft state: this member waits for its disk");
+            }
+            runtime::thread::sleep(SAVE_RETRY_INTERVAL);
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use broker_raft::entry::{Membership, RaftMemberDataLossState};
 
     use super::*;

@@ -9,6 +9,7 @@
 //! stored, although a message from another leader has replaced that message in the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -16,10 +17,10 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fs, io};
 
 use broker_core::BrokerState;
 use broker_core::leadership::{Leadership, RoleAfterStepDown};
+use broker_core::node::BrokerLifecyclePhase;
 use broker_core::node::role;
 use broker_core::node::role::MasterAddress;
 use broker_core::node::settings::{DLedgerConfig, display_name, name_of};
@@ -638,7 +639,7 @@ fn member_progress(status: &RaftStatus, id: u64) -> MemberProgress {
 /// which clients may see messages. The caller advances the counter. The state file reads the
 /// counter when it saves the position.
 fn open_member(
-    broker: &BrokerState,
+    broker: &Arc<BrokerState>,
     startup_state: &DLedgerStartupState,
     config: &DLedgerConfig,
     proposal_gate: Arc<RaftProposalGate>,
@@ -650,12 +651,24 @@ fn open_member(
         .committed_phy_offset
         .min(store.written_offset());
     let visible_phy_offset = Arc::new(AtomicU64::new(committed_phy_offset));
+
+    let weak_broker = Arc::downgrade(broker);
+    let can_recover = move || {
+        weak_broker.upgrade().is_some_and(|broker| {
+            let is_stopping = matches!(
+                broker.node.phase(),
+                BrokerLifecyclePhase::Draining | BrokerLifecyclePhase::Stopped
+            );
+            !is_stopping && broker.store.poisoned().is_none()
+        })
+    };
     let state_file = RaftStateFile::new(
         &startup_state.directory,
         Arc::clone(&visible_phy_offset),
         Arc::clone(store),
         sync_flush,
-    );
+    )
+    .retry_while(can_recover);
 
     // The member may have lost log entries that it had acknowledged. One cause is a crash. The
     // other cause is that the log was replaced with an older copy. The state file cannot show such
@@ -693,7 +706,10 @@ fn open_member(
     // A marker file says that the store was restored from a backup. The member has a state file
     // now, so remove the marker. Otherwise, if the member lost its state file, it would start as a
     // restored backup again.
-    match fs::remove_file(startup_state.directory.join(store::RESTORED)) {
+    match store
+        .disk()
+        .remove_file(&startup_state.directory.join(store::RESTORED))
+    {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok((member, visible_phy_offset)),
     }

@@ -7,11 +7,10 @@
 //! frozen for so long that a slave may have acted as master in its place.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use admin::AdminClient;
 use broker_core::BrokerState;
@@ -93,20 +92,16 @@ pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
         return;
     }
 
+    let disk = &**store.disk();
     let path = marker_path(config);
     let write_file = || -> io::Result<()> {
         // If an earlier start of the broker has already written the file, keep its content.
-        let mut file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path)?;
+        let file = store::open_or_create(disk, &path)?;
         if is_empty(store) {
-            file.write_all(VOLUME_LOST)?;
+            store::write_all_at(disk, &file, VOLUME_LOST, 0)?;
         }
-        file.sync_all()?;
-        path.parent()
-            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        disk.sync_all(&file)?;
+        store::sync_parent_dir(disk, &path)
     };
 
     if let Err(error) = write_file() {
@@ -540,8 +535,13 @@ fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
         // them.
         broker.store.mark_lost_tail();
     }
-    let _ = fs::remove_file(marker_path(config));
-    missing_log::clear_marker(config);
+    for path in [marker_path(config), missing_log::marker_path(config)] {
+        if let Err(error) = broker.store.disk().remove_file(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot remove the marker, so the next start will wait for the slaves again");
+        }
+    }
 
     tracing::info!(end = broker.store.written_offset(), "serving as master");
     let leadership = Leadership::of(broker);

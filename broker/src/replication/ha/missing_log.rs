@@ -1,7 +1,6 @@
 //! Decides whether a broker may start although its whole log is missing. The broker may start only
 //! if it can copy the log from another member of its group.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,7 +68,7 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
 /// decides to copy its missing log from a slave, and removes the marker when it starts serving. The
 /// consume queues are deleted in between. If the broker restarted at that point and found no
 /// marker, it would mistake its store for a new one.
-fn marker_path(config: &BrokerConfig) -> PathBuf {
+pub(super) fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("log-missing")
 }
 
@@ -82,17 +81,12 @@ pub(crate) fn require_log_copy(config: &BrokerConfig) -> io::Result<()> {
     }
 
     let path = marker_path(config);
-    File::create(&path)?;
-    store::sync_parent_dir(&path)
+    store::create_empty(&store::RealDisk, &path)?;
+    store::sync_parent_dir(&store::RealDisk, &path)
 }
 
 /// Whether this process or an earlier one has called [`require_log_copy`], and the marker has not
 /// been cleared since.
 pub(super) fn is_copy_required(config: &BrokerConfig) -> bool {
     marker_path(config).try_exists().unwrap_or(true)
-}
-
-/// Removes the marker that [`require_log_copy`] created.
-pub(super) fn clear_marker(config: &BrokerConfig) {
-    let _ = fs::remove_file(marker_path(config));
 }

@@ -20,9 +20,7 @@
 //! entry that retention deleted.
 
 use std::collections::VecDeque;
-use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,6 +29,7 @@ use runtime::sync::Mutex;
 use crate::commit_log::record::{i32_at, i64_at};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::error::{PutError, StoreError};
+use crate::fs::disk::{Disk, RealDisk, create_empty, open_or_create, write_all_at};
 use crate::fs::slot_file::DoubleBufferedFile;
 
 /// Size of a frame's header in bytes.
@@ -243,7 +242,7 @@ enum FrameLocation {
 pub(crate) fn prepare_recovery(
     log: &CommitLogSegments,
 ) -> Result<RaftCompactionPointFile, StoreError> {
-    let compaction_point_file = RaftCompactionPointFile::open(log.dir())?;
+    let compaction_point_file = RaftCompactionPointFile::open(&log.disk, log.dir())?;
     let last_compacted = compaction_point_file.last_compacted;
     let first_retained_position = compaction_point_file.first_retained_phy_offset;
 
@@ -287,7 +286,7 @@ pub(crate) fn prepare_recovery(
         .take_while(|f| f.index <= last_compacted.index)
     {
         log.remove_first()?;
-        remove_if_exists(&log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
+        remove_if_exists(log, &log.dir().join(sidecar_name(stale_frame.phy_offset)))?;
     }
     Ok(compaction_point_file)
 }
@@ -455,7 +454,7 @@ impl RaftFramePositionIndex {
             .is_some_and(|s| s.base_offset >= position)
         {
             if let Some(removed) = inner.segments.pop_back() {
-                remove_if_exists(&self.sidecar_path(removed.base_offset))?;
+                remove_if_exists(&self.commit_log, &self.sidecar_path(removed.base_offset))?;
             }
         }
 
@@ -506,7 +505,7 @@ impl RaftFramePositionIndex {
         // writes the whole file again.
         if segment.saved_frame_count > kept_count {
             segment.saved_frame_count = 0;
-            remove_if_exists(&self.sidecar_path(base))?;
+            remove_if_exists(&self.commit_log, &self.sidecar_path(base))?;
         }
         Ok(())
     }
@@ -520,7 +519,7 @@ impl RaftFramePositionIndex {
 
         let mut inner = self.inner.lock();
         for segment in std::mem::take(&mut inner.segments) {
-            remove_if_exists(&self.sidecar_path(segment.base_offset))?;
+            remove_if_exists(&self.commit_log, &self.sidecar_path(segment.base_offset))?;
         }
         inner.recent_headers.clear();
         inner.last_compacted = entry;
@@ -678,7 +677,7 @@ impl RaftFramePositionIndex {
 
         // Forget the segment's frames. Its sidecar file is a cache of their offsets.
         if let Some(removed) = inner.segments.pop_front() {
-            remove_if_exists(&self.sidecar_path(removed.base_offset))?;
+            remove_if_exists(&self.commit_log, &self.sidecar_path(removed.base_offset))?;
         }
         while inner
             .recent_headers
@@ -712,12 +711,12 @@ impl RaftFramePositionIndex {
         for unsaved in self.unsaved_offsets() {
             let path = self.sidecar_path(unsaved.segment_base_offset);
             let write = || {
-                let file = OpenOptions::new()
-                    .write(true)
-                    .create(true)
-                    .truncate(unsaved.frames.start == 0)
-                    .open(&path)?;
-                file.write_all_at(&unsaved.bytes, 4 * unsaved.frames.start as u64)
+                let disk = &*self.commit_log.disk;
+                let file = match unsaved.frames.start {
+                    0 => create_empty(disk, &path)?,
+                    _ => open_or_create(disk, &path)?,
+                };
+                write_all_at(disk, &file, &unsaved.bytes, 4 * unsaved.frames.start as u64)
             };
             write().map_err(|e| StoreError::io("write", &path, e))?;
 
@@ -812,12 +811,7 @@ impl RaftFramePositionIndex {
         for segment in inner.segments.range_mut(..last) {
             segment.relative_frame_offsets = None;
             segment.saved_frame_count = 0;
-            remove_if_exists(
-                &self
-                    .commit_log
-                    .dir()
-                    .join(sidecar_name(segment.base_offset)),
-            )?;
+            remove_if_exists(&self.commit_log, &self.sidecar_path(segment.base_offset))?;
         }
         Ok(())
     }
@@ -880,8 +874,8 @@ fn sidecar_name(base: u64) -> String {
     format!("{}.frames", file_name(base))
 }
 
-fn remove_if_exists(path: &Path) -> Result<(), StoreError> {
-    match fs::remove_file(path) {
+fn remove_if_exists(log: &CommitLogSegments, path: &Path) -> Result<(), StoreError> {
+    match log.disk.remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", path, e)),
         _ => Ok(()),
     }
@@ -972,7 +966,7 @@ fn load_table(
 /// cannot be read, or if its offsets do not increase from zero.
 fn read_sidecar(log: &CommitLogSegments, base: u64) -> Vec<u32> {
     let path = log.dir().join(sidecar_name(base));
-    let bytes = fs::read(&path).unwrap_or_else(|error| {
+    let bytes = log.disk.read(&path).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(file = %path.display(), %error, "a table of frames is rebuilt");
         }
@@ -1008,7 +1002,8 @@ pub(crate) fn write_compacted_mark(
     position: u64,
 ) -> Result<(), StoreError> {
     let path = dir.join(COMPACTED_FILE);
-    let saved = DoubleBufferedFile::new(path.clone()).save(&encode_compacted(entry, position));
+    let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
+    let saved = file.save(&encode_compacted(entry, position));
     saved.map_err(|e| StoreError::io("write", path, e))
 }
 
@@ -1025,7 +1020,7 @@ pub(crate) struct RaftCompactionPointFile {
 }
 
 impl RaftCompactionPointFile {
-    fn open(dir: &Path) -> Result<Self, StoreError> {
+    fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(COMPACTED_FILE);
         let (last_compacted, next_phy_offset) = match DoubleBufferedFile::read(&path) {
             Ok(Some(bytes)) => Self::decode(&bytes),
@@ -1036,7 +1031,7 @@ impl RaftCompactionPointFile {
         .ok_or_else(|| StoreError::Damaged(format!("{} is damaged", path.display())))?;
 
         let mut compacted = Self {
-            file: DoubleBufferedFile::new(path.clone()),
+            file: DoubleBufferedFile::new(Arc::clone(disk), path.clone()),
             path,
             last_compacted,
             first_retained_phy_offset: next_phy_offset,

@@ -16,7 +16,7 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::record::blank;
 use crate::error::{ReadErrorLogger, StoreError};
-use crate::fs::disk::{Disk, create_empty, read_full_at, write_all_at, zero_from};
+use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at, zero_from};
 
 /// The page cache stores a file in pages of this size, or in larger ones of up to [`LARGEST_PAGE`]
 /// bytes. Each page is aligned to its size, and can only be evicted as a whole.
@@ -39,9 +39,9 @@ pub(crate) struct CommitLogSegment {
 
 impl CommitLogSegment {
     /// Deletes the file, if there is one.
-    fn remove(&self) -> Result<(), StoreError> {
+    fn remove(&self, disk: &dyn Disk) -> Result<(), StoreError> {
         runtime::blocking::debug_assert_may_block();
-        match fs::remove_file(&self.path) {
+        match disk.remove_file(&self.path) {
             Err(e) if self.is_missing && e.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result.map_err(|e| StoreError::io("remove", &self.path, e)),
         }
@@ -105,7 +105,7 @@ pub(crate) struct CommitLogSegments {
     /// The log's directory. It stays open, so that syncing the log needs no free file descriptor.
     dir_handle: File,
     segment_size: u64,
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     segments: RwLock<Vec<Arc<CommitLogSegment>>>,
     create_lock: Mutex<()>,
     min_offset: AtomicU64,
@@ -130,7 +130,8 @@ impl CommitLogSegments {
         configured_size: u64,
         disk: Arc<dyn Disk>,
     ) -> Result<Self, StoreError> {
-        fs::create_dir_all(&dir).map_err(|e| StoreError::io("create", &dir, e))?;
+        disk.create_dir_all(&dir)
+            .map_err(|e| StoreError::io("create", &dir, e))?;
         let mut files = list_files(&dir)?;
 
         let size = match files[..] {
@@ -159,9 +160,10 @@ impl CommitLogSegments {
             is_aligned
         });
 
-        let segments = open_segments(&dir, &files, size)?;
+        let segments = open_segments(&*disk, &dir, &files, size)?;
         let min_offset = segments.first().map_or(0, |first| first.base_offset);
-        let dir_handle = File::open(&dir).map_err(|e| StoreError::io("open", &dir, e))?;
+        let dir_handle =
+            open_read_only(&*disk, &dir).map_err(|e| StoreError::io("open", &dir, e))?;
         Ok(Self {
             dir,
             dir_handle,
@@ -231,7 +233,7 @@ impl CommitLogSegments {
                 "the commit log file {path} {problem}: the messages in it are skipped; to restore them, put the file back from a \
                  copy while the broker is stopped"
             );
-            segment.file.set_len(segment.size).map_err(io)?;
+            self.disk.set_len(&segment.file, segment.size).map_err(io)?;
         }
         Ok(())
     }
@@ -298,7 +300,7 @@ impl CommitLogSegments {
     fn create(&self, base_offset: u64) -> Result<CommitLogSegment, StoreError> {
         let path = self.dir.join(file_name(base_offset));
         let file = create_empty(&*self.disk, &path)
-            .and_then(|file| file.set_len(self.segment_size).map(|()| file))
+            .and_then(|file| self.disk.set_len(&file, self.segment_size).map(|()| file))
             .map_err(|e| StoreError::io("create", &path, e))?;
         if !self.is_read_ahead_enabled.load(Ordering::Relaxed) {
             crate::fs::platform::set_read_ahead(&file, false);
@@ -326,7 +328,7 @@ impl CommitLogSegments {
 
     /// Makes the creation and the deletion of segments durable.
     pub(crate) fn sync_directory(&self) -> io::Result<()> {
-        self.dir_handle.sync_all()
+        self.disk.sync_all(&self.dir_handle)
     }
 
     /// Syncs the directory, so that this file's name is on disk.
@@ -362,7 +364,7 @@ impl CommitLogSegments {
         while file_offset < end {
             let piece_start = file_offset / LARGEST_PAGE * LARGEST_PAGE;
             let piece = &mut buffer[..(end.min(piece_start + LARGEST_PAGE) - file_offset) as usize];
-            if read_full_at(&segment.file, piece, file_offset)? < piece.len() {
+            if self.disk.read_at(&segment.file, piece, file_offset)? < piece.len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
 
@@ -417,7 +419,7 @@ impl CommitLogSegments {
                 .store(list[0].base_offset, Ordering::Release);
             first
         };
-        first.remove()?;
+        first.remove(&*self.disk)?;
         Ok(true)
     }
 
@@ -426,7 +428,7 @@ impl CommitLogSegments {
         let _creating = self.create_lock.lock();
         let old = std::mem::take(&mut *self.segments.write());
         for segment in old.iter().rev() {
-            segment.remove()?;
+            segment.remove(&*self.disk)?;
         }
         self.min_offset.store(position, Ordering::Release);
         Ok(())
@@ -441,7 +443,12 @@ impl CommitLogSegments {
         let _creating = self.create_lock.lock();
 
         while let Some(last) = self.pop_segment_from(position) {
-            last.remove()?;
+            if let Err(error) = last.remove(&*self.disk) {
+                // Keep the segment, so that the next truncation tries again. Otherwise a restart
+                // would find the file, and treat its records as part of the log.
+                self.segments.write().push(last);
+                return Err(error);
+            }
         }
 
         if let Some(segment) = self.at(position) {
@@ -513,6 +520,7 @@ fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
 /// is replaced by a *placeholder*, a segment without messages. `files` has the base offset and the
 /// length of each file, in log order.
 fn open_segments(
+    disk: &dyn Disk,
     dir: &Path,
     files: &[(u64, u64)],
     size: u64,
@@ -545,18 +553,14 @@ fn open_segments(
         }
 
         let path = dir.join(file_name(base_offset));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(&path)
-            .map_err(|e| StoreError::io("open", &path, e))?;
+        let file = open_existing(disk, &path).map_err(|e| StoreError::io("open", &path, e))?;
         if length > size {
             tracing::warn!(path = %path.display(), length, size, "a commit log file is longer than the others, ignoring the rest of it");
         }
         // A crash can leave the last file short, so extend that file. A short file in the middle
         // has lost data. It stays short here, so that `check_complete` can report the loss.
         if length < size && is_last {
-            file.set_len(size)
+            disk.set_len(&file, size)
                 .map_err(|e| StoreError::io("extend", &path, e))?;
         }
 

@@ -112,7 +112,7 @@ impl ConsumeQueueStore {
 
         let path = queue.dir.join(file_name(file_start));
         if create {
-            fs::create_dir_all(&queue.dir)?;
+            self.disk.create_dir_all(&queue.dir)?;
         }
         let mut options = OpenOptions::new();
         options
@@ -124,7 +124,7 @@ impl ConsumeQueueStore {
         // If the process is out of file descriptors, this closes the cached files and retries.
         let file = self.open_with_cache_as_reserve(|| self.disk.open(&path, &options))?;
         if create && file.metadata()?.len() < self.file_size {
-            file.set_len(self.file_size)?;
+            self.disk.set_len(&file, self.file_size)?;
         }
 
         let file = Arc::new(file);
@@ -168,7 +168,7 @@ impl ConsumeQueueStore {
             Err(e) => return Err(e),
         };
 
-        let n = read_full_at(&file, &mut bytes, position - base)?;
+        let n = self.disk.read_at(&file, &mut bytes, position - base)?;
         Ok(if n == UNIT {
             CqUnit::decode(&bytes)
         } else {
@@ -343,7 +343,7 @@ impl ConsumeQueueStore {
                 .lock()
                 .files_by_queue_and_position
                 .remove(&(queue.instance_id, old_base));
-            let _ = fs::remove_file(queue.dir.join(file_name(old_base)));
+            let _ = self.disk.remove_file(&queue.dir.join(file_name(old_base)));
         }
     }
 
@@ -590,7 +590,9 @@ impl ConsumeQueueStore {
                     .lock()
                     .files_by_queue_and_position
                     .remove(&(queue.instance_id, file_start));
-                fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+                self.disk
+                    .remove_file(&path)
+                    .map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
         self.light_queue_index.expire(log_start)

@@ -105,7 +105,9 @@ impl ConsumeQueueStore {
                     .files_by_queue_and_position
                     .remove(&(queue.instance_id, file_start));
                 let path = queue.dir.join(file_name(file_start));
-                fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+                self.disk
+                    .remove_file(&path)
+                    .map_err(|e| StoreError::io("remove", path, e))?;
             }
         }
 
@@ -149,10 +151,8 @@ impl ConsumeQueueStore {
 
             // Extend the file, because Apache's broker rejects short files. The units that were cut
             // off are rebuilt later.
-            OpenOptions::new()
-                .write(true)
-                .open(&path)?
-                .set_len(self.file_size)?;
+            let file = open_existing(&*self.disk, &path)?;
+            self.disk.set_len(&file, self.file_size)?;
 
             let is_last_file = index + 1 == file_starts.len();
             if !is_last_file {
@@ -233,7 +233,7 @@ impl ConsumeQueueStore {
             let page_end = from.next_multiple_of(PAGE as u64).min(self.file_size);
             let mut buffer = [0; PAGE];
             let rest_of_page = &mut buffer[..(page_end - from) as usize];
-            let n = read_full_at(&file, rest_of_page, from)?;
+            let n = self.disk.read_at(&file, rest_of_page, from)?;
             let has_leftovers = rest_of_page[..n].iter().any(|b| *b != 0)
                 || (page_end < self.file_size
                     && crate::fs::platform::has_data_from(&file, page_end));

@@ -12,6 +12,8 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::{fs, io};
 
+use crate::fs::disk::Disk;
+
 const MAGIC: &[u8; 8] = b"RCqtab02";
 
 /// The range of offsets that a queue had at the last checkpoint. After a restart, the queue must
@@ -90,7 +92,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<QueueTable> {
     Some(table)
 }
 
-pub(crate) fn write(path: &Path, table: &QueueTable) -> io::Result<()> {
+pub(crate) fn write(disk: &dyn Disk, path: &Path, table: &QueueTable) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend_from_slice(&(table.index_file_names.len() as u32).to_be_bytes());
     for name in &table.index_file_names {
@@ -106,11 +108,11 @@ pub(crate) fn write(path: &Path, table: &QueueTable) -> io::Result<()> {
     }
 
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_be_bytes());
-    crate::fs::slot_file::replace_file(path, &bytes)
+    crate::fs::slot_file::replace_file(disk, path, &bytes)
 }
 
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
+pub(crate) fn remove(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    match disk.remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
     }
@@ -119,6 +121,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::RealDisk;
 
     #[test]
     fn a_table_round_trips_and_a_damaged_one_reads_as_empty() {
@@ -137,7 +140,7 @@ mod tests {
             queues,
             index_file_names: index_files,
         };
-        write(&path, &expected).unwrap();
+        write(&RealDisk, &path, &expected).unwrap();
 
         assert_eq!(read(&path).unwrap(), expected);
         let mut bytes = fs::read(&path).unwrap();

@@ -1,12 +1,11 @@
 //! File operations that tests can replace to simulate failing disks.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-/// The file operations that tests can replace: creating, writing and syncing log, queue and index
-/// files, opening queue files, evicting pages from the page cache, and reading the log. Everything
-/// else uses `std::fs`.
+/// The file operations of a running broker in its store. Tests replace them to simulate a faulty
+/// disk. `tests/it/layers/file_access.rs` lists the code that may use `std::fs` instead.
 pub trait Disk: Send + Sync + 'static {
     /// Opens or creates a file, or opens a directory.
     ///
@@ -37,6 +36,39 @@ pub trait Disk: Send + Sync + 'static {
     ///
     /// If syncing fails; the data may then be lost.
     fn sync_data(&self, file: &File) -> io::Result<()>;
+    /// Makes the data and the metadata of a file or directory durable, like `fsync`.
+    ///
+    /// # Errors
+    ///
+    /// If syncing fails; the data may then be lost.
+    fn sync_all(&self, file: &File) -> io::Result<()> {
+        self.sync_data(file)
+    }
+    /// Truncates or extends a file.
+    ///
+    /// # Errors
+    ///
+    /// If the length cannot be changed.
+    fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
+        file.set_len(len)
+    }
+    /// Adds, removes or renames an entry of a directory.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be changed.
+    fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {
+        match update {
+            DirectoryUpdate::CreateDirAll(path) => fs::create_dir_all(path),
+            DirectoryUpdate::RemoveFile(path) => fs::remove_file(path),
+            DirectoryUpdate::RemoveDir(path) => fs::remove_dir(path),
+            DirectoryUpdate::RemoveDirAll(path) => fs::remove_dir_all(path),
+            DirectoryUpdate::Rename(from, to) => fs::rename(from, to),
+            DirectoryUpdate::LinkOrCopy(from, to) => {
+                fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
+            }
+        }
+    }
     /// Removes a part of a file from the page cache, except data that is not written to disk yet.
     fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
         crate::fs::platform::drop_page_cache(file, at, len);
@@ -57,6 +89,60 @@ pub trait Disk: Send + Sync + 'static {
             total_bytes: (stat.f_blocks - (stat.f_bfree - stat.f_bavail)) * stat.f_frsize,
             free_bytes: stat.f_bavail * stat.f_frsize,
         })
+    }
+}
+
+/// The argument of [`Disk::update_directory`].
+#[derive(Clone, Copy, Debug)]
+pub enum DirectoryUpdate<'a> {
+    /// Creates a directory and its missing parents.
+    CreateDirAll(&'a Path),
+    /// Removes a file.
+    RemoveFile(&'a Path),
+    /// Removes an empty directory.
+    RemoveDir(&'a Path),
+    /// Removes a directory with its content.
+    RemoveDirAll(&'a Path),
+    /// Renames the first path to the second.
+    Rename(&'a Path, &'a Path),
+    /// Creates the second path as a hard link to the first, or as a copy if linking fails.
+    LinkOrCopy(&'a Path, &'a Path),
+}
+
+impl std::fmt::Debug for dyn Disk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Disk")
+    }
+}
+
+/// Equivalents of the functions of `std::fs` that have the same names.
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "the errors are those of `std::fs`"
+)]
+impl dyn Disk {
+    /// Creates a directory and its missing parents.
+    pub fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.update_directory(DirectoryUpdate::CreateDirAll(path))
+    }
+
+    /// Removes a file.
+    pub fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.update_directory(DirectoryUpdate::RemoveFile(path))
+    }
+
+    /// Renames a file, and replaces any file that has the new name.
+    pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.update_directory(DirectoryUpdate::Rename(from, to))
+    }
+
+    /// Reads a whole file.
+    pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = open_read_only(self, path)?;
+        let mut bytes = vec![0; file.metadata()?.len() as usize];
+        let read_len = self.read_at(&file, &mut bytes, 0)?;
+        bytes.truncate(read_len);
+        Ok(bytes)
     }
 }
 
@@ -97,6 +183,11 @@ impl Disk for RealDisk {
         runtime::blocking::debug_assert_may_block();
         file.sync_data()
     }
+
+    fn sync_all(&self, file: &File) -> io::Result<()> {
+        runtime::blocking::debug_assert_may_block();
+        file.sync_all()
+    }
 }
 
 /// Opens a file or directory for reading. That is enough to sync it.
@@ -105,14 +196,42 @@ pub(crate) fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<File> {
 }
 
 /// Creates an empty file for reading and writing. An existing file is truncated.
-pub(crate) fn create_empty(disk: &dyn Disk, path: &Path) -> io::Result<File> {
+///
+/// # Errors
+///
+/// If the file cannot be created.
+pub fn create_empty(disk: &dyn Disk, path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(true);
     disk.open(path, &options)
 }
 
+/// Opens a file for reading and writing. Creates the file if it is missing.
+///
+/// # Errors
+///
+/// If the file cannot be opened or created.
+pub fn open_or_create(disk: &dyn Disk, path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    disk.open(path, &options)
+}
+
+/// Opens an existing file for reading and writing.
+///
+/// # Errors
+///
+/// If the file is missing or cannot be opened.
+pub fn open_existing(disk: &dyn Disk, path: &Path) -> io::Result<File> {
+    disk.open(path, OpenOptions::new().read(true).write(true))
+}
+
 /// Writes all bytes. Continues after a short write, or when a signal interrupts the write.
-pub(crate) fn write_all_at(
+///
+/// # Errors
+///
+/// If a write fails.
+pub fn write_all_at(
     disk: &dyn Disk,
     file: &File,
     mut bytes: &[u8],
@@ -151,7 +270,7 @@ pub(crate) fn zero_from(
 
     while position < end {
         let step_len = (end - position).min(STEP) as usize;
-        let n = read_full_at(file, &mut buffer[..step_len], position)?;
+        let n = disk.read_at(file, &mut buffer[..step_len], position)?;
         if n == 0 {
             break;
         }

@@ -1,9 +1,11 @@
 //! Small files whose content is always replaced as a whole and synced.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at};
 
 /// Replaces a file, or creates it. After a crash, the file has either its old or its new content.
 /// The content is durable when the function returns. The new content is first written to a file
@@ -12,26 +14,25 @@ use std::path::{Path, PathBuf};
 /// # Errors
 ///
 /// If writing, syncing or renaming fails.
-pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut temporary_path = path.as_os_str().to_owned();
-    temporary_path.push(".tmp");
+pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary_path = path.with_added_extension("tmp");
 
     let write = || {
-        let mut file = File::create(&temporary_path)?;
+        let file = create_empty(disk, &temporary_path)?;
         if let Ok(old_metadata) = fs::metadata(path) {
             file.set_permissions(old_metadata.permissions())?;
         }
-        file.write_all(bytes)?;
+        write_all_at(disk, &file, bytes, 0)?;
         runtime::blocking::debug_assert_may_block();
-        file.sync_all()?;
-        fs::rename(&temporary_path, path)
+        disk.sync_all(&file)?;
+        disk.rename(&temporary_path, path)
     };
 
     write().inspect_err(|_| {
         // Usually the disk is full. Do not leave the incomplete file there.
-        let _ = fs::remove_file(&temporary_path);
+        let _ = disk.remove_file(&temporary_path);
     })?;
-    sync_parent_dir(path)
+    sync_parent_dir(disk, path)
 }
 
 /// Makes the creation, renaming or removal of this file durable.
@@ -39,9 +40,9 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 ///
 /// If its directory cannot be opened or synced.
-pub fn sync_parent_dir(path: &Path) -> io::Result<()> {
+pub fn sync_parent_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|p| !p.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+    disk.sync_all(&open_read_only(disk, directory.unwrap_or(Path::new(".")))?)
 }
 
 /// Size of the header of a slot. A slot has this layout:
@@ -57,6 +58,7 @@ const SLOT: usize = 4096;
 /// A crash during a write damages only the slot that is being written, so the previous content
 /// survives in the other slot.
 pub struct DoubleBufferedFile {
+    disk: Arc<dyn Disk>,
     path: PathBuf,
     handle: Option<OpenSlots>,
 }
@@ -112,8 +114,12 @@ fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
 
 impl DoubleBufferedFile {
     /// Creates the object for the file at `path`, without creating or reading the file.
-    pub fn new(path: PathBuf) -> Self {
-        Self { path, handle: None }
+    pub fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+        Self {
+            disk,
+            path,
+            handle: None,
+        }
     }
 
     /// Returns the content, or `None` if the file does not exist.
@@ -135,15 +141,15 @@ impl DoubleBufferedFile {
 
     /// Opens the file and reads it from disk instead of the page cache. The page cache may hold
     /// content that an earlier save wrote, but that never reached the disk.
-    fn open(path: &Path) -> io::Result<Option<OpenSlots>> {
-        let file = match OpenOptions::new().read(true).write(true).open(path) {
+    fn open(&self) -> io::Result<Option<OpenSlots>> {
+        let file = match open_existing(&*self.disk, &self.path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e),
         };
-        file.sync_data()?;
-        crate::fs::platform::drop_page_cache(&file, 0, file.metadata()?.len());
-        let bytes = fs::read(path)?;
+        self.disk.sync_data(&file)?;
+        self.disk.drop_page_cache(&file, 0, file.metadata()?.len());
+        let bytes = self.disk.read(&self.path)?;
         Ok(newest(&bytes).map(|(newest_slot, sequence, _)| OpenSlots {
             file,
             slot_len: bytes.len() / 2,
@@ -156,8 +162,9 @@ impl DoubleBufferedFile {
     /// error, the next process that opens the file may read either the old or the new content.
     ///
     /// The file has two slots, and a save normally overwrites the slot with the older content. A
-    /// crash then damages only that slot. In two cases, the save replaces the whole file instead:
+    /// crash then damages only that slot. In three cases, the save replaces the whole file instead:
     /// - The content does not fit into a slot.
+    /// - The sync of the previous save has failed.
     /// - This is the first save of the process, so `handle` is `None`. The previous process may
     ///   have died before it synced the newer slot. The older slot is then the only valid slot on
     ///   disk, so overwriting it is not safe.
@@ -183,9 +190,9 @@ impl DoubleBufferedFile {
         // Drop the handle first. `replace_file` can fail after it has already replaced the file,
         // and the handle would then refer to the deleted old file.
         self.handle = None;
-        match replace_file(&self.path, &bytes) {
+        match replace_file(&*self.disk, &self.path, &bytes) {
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {
-                self.handle = Self::open(&self.path)?;
+                self.handle = self.open()?;
                 if self.handle.as_ref().is_some_and(fits) {
                     self.save_in_place(content)
                 } else {
@@ -194,7 +201,7 @@ impl DoubleBufferedFile {
             }
             Err(e) => Err(e),
             Ok(()) => {
-                self.handle = Self::open(&self.path)?;
+                self.handle = self.open()?;
                 Ok(())
             }
         }
@@ -207,10 +214,13 @@ impl DoubleBufferedFile {
         let target_slot = 1 - slots.newest_slot;
         let number = slots.newest_slot_sequence + 1;
         let position = (target_slot * slots.slot_len) as u64;
-        slots
-            .file
-            .write_all_at(&encode(number, content), position)?;
-        slots.file.sync_data()?;
+        write_all_at(&*self.disk, &slots.file, &encode(number, content), position)?;
+        if let Err(error) = self.disk.sync_data(&slots.file) {
+            // A later sync of the same pages may succeed without writing them. Without a handle,
+            // the next save creates a new file instead.
+            self.handle = None;
+            return Err(error);
+        }
         slots.newest_slot = target_slot;
         slots.newest_slot_sequence = number;
         Ok(())
@@ -219,14 +229,17 @@ impl DoubleBufferedFile {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+    use crate::RealDisk;
 
     #[test]
     fn each_content_is_read_back_and_the_file_grows_only_when_it_must() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         assert_eq!(DoubleBufferedFile::read(&path).unwrap(), None);
-        let mut file = DoubleBufferedFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
         let length = || fs::metadata(&path).unwrap().len();
         for round in 0..10u8 {
             file.save(&vec![round; 100 + usize::from(round)]).unwrap();
@@ -234,7 +247,7 @@ mod tests {
             assert_eq!(read, vec![round; 100 + usize::from(round)]);
             assert_eq!(length(), 2 * SLOT as u64);
             if round % 3 == 0 {
-                file = DoubleBufferedFile::new(path.clone());
+                file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
             }
         }
 
@@ -249,7 +262,7 @@ mod tests {
     fn a_crash_anywhere_in_a_save_leaves_the_old_or_the_new_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let mut file = DoubleBufferedFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
         file.save(b"first").unwrap();
         file.save(b"second").unwrap();
         let before = fs::read(&path).unwrap();
@@ -269,7 +282,9 @@ mod tests {
                 b"third" => new += 1,
                 other => panic!("{other:?}"),
             }
-            DoubleBufferedFile::new(path.clone()).save(b"next").unwrap();
+            DoubleBufferedFile::new(Arc::new(RealDisk), path.clone())
+                .save(b"next")
+                .unwrap();
             assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"next");
         }
 
@@ -283,7 +298,7 @@ mod tests {
     fn the_first_save_of_a_process_overwrites_neither_slot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let mut file = DoubleBufferedFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
         file.save(b"first").unwrap();
         file.save(b"second").unwrap();
         let before = File::open(&path).unwrap();
@@ -294,7 +309,7 @@ mod tests {
             bytes
         };
         let kept = read();
-        let mut file = DoubleBufferedFile::new(path.clone());
+        let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
         file.save(b"third").unwrap();
 
         assert_eq!(read(), kept);
@@ -322,7 +337,9 @@ mod tests {
             let error = DoubleBufferedFile::read(&path).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         }
-        DoubleBufferedFile::new(path.clone()).save(b"new").unwrap();
+        DoubleBufferedFile::new(Arc::new(RealDisk), path.clone())
+            .save(b"new")
+            .unwrap();
         assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"new");
     }
 

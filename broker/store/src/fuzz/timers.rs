@@ -2,9 +2,11 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use super::{temp_dir, with_crc, write};
 use crate::commit_log::segment::file_name;
+use crate::fs::disk::RealDisk;
 use crate::timer::{
     ApacheTimerWheelFiles, TimerCheckpoint, TimerDeliveryProgress, TimerIndex, TimerIndexEntry,
     TimerProgressFiles,
@@ -32,7 +34,7 @@ pub fn timers(bytes: &[u8]) {
     let file: Vec<u8> = entries.chunks(ENTRY).flat_map(with_crc).collect();
     write(&dir.join(file_name(u64::from_be_bytes(*name))), &file);
 
-    let opened = TimerProgressFiles::open(dir, false, None);
+    let opened = TimerProgressFiles::open(Arc::new(RealDisk), dir, false, None);
     let Ok((_, Some(stored))) = opened else {
         panic!("any bytes are a progress");
     };
@@ -47,7 +49,7 @@ pub fn timers(bytes: &[u8]) {
 /// Opens the timer index and adds `entries` to it. Also adds a duplicate of each entry that the
 /// index already has. Then takes all entries out of the index.
 fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io::Result<()> {
-    let mut index = TimerIndex::open(dir.to_owned(), from_ms)?;
+    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.to_owned(), from_ms)?;
     entries.extend(index.entries_stored_only_in(from_ms, 0..u64::MAX)?);
     index.add(&entries)?;
     index.for_each(from_ms, |_| Ok(()))?;

@@ -1,13 +1,13 @@
 //! The two files that record how much of the store is on disk: upstream's `checkpoint`, and this
 //! broker's more precise `offsets`.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::error::StoreError;
-use crate::fs::disk::read_full_at;
+use crate::fs::disk::{Disk, open_or_create, write_all_at};
 
 const CHECKPOINT_LEN: u64 = 4096;
 const CHECKPOINT_FIELDS: usize = 40;
@@ -223,6 +223,7 @@ fn is_known_and_equal(saved_id: &[u8; 16], current_id: &[u8; 16]) -> bool {
 
 /// The open files `checkpoint` and `offsets`.
 pub(crate) struct StoreCheckpointFiles {
+    disk: Arc<dyn Disk>,
     checkpoint_file: File,
     offsets_file: File,
 }
@@ -236,28 +237,26 @@ impl StoreCheckpointFiles {
     /// The saved offsets are `None` if they are missing or damaged, or if they were saved together
     /// with a different checkpoint.
     pub(crate) fn open(
+        disk: Arc<dyn Disk>,
         root: &Path,
     ) -> Result<(Self, StoreCheckpoint, Option<CrashRecoveryCheckpoint>), StoreError> {
         let open = |name: &str| {
             let path = root.join(name);
-            OpenOptions::new()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(&path)
-                .map_err(|e| StoreError::io("open", path, e))
+            open_or_create(&*disk, &path).map_err(|e| StoreError::io("open", path, e))
         };
         let files = Self {
             checkpoint_file: open("checkpoint")?,
             offsets_file: open("offsets")?,
+            disk,
         };
 
         let checkpoint_path = root.join("checkpoint");
 
         // A new, empty file gives a checkpoint of zeros.
         let mut checkpoint_bytes = [0; CHECKPOINT_FIELDS];
-        read_full_at(&files.checkpoint_file, &mut checkpoint_bytes, 0)
+        files
+            .disk
+            .read_at(&files.checkpoint_file, &mut checkpoint_bytes, 0)
             .map_err(|e| StoreError::io("read", &checkpoint_path, e))?;
 
         // Extend the file `checkpoint` to the length that it has in Apache's broker.
@@ -268,14 +267,16 @@ impl StoreCheckpointFiles {
             .len();
         if length < CHECKPOINT_LEN {
             files
-                .checkpoint_file
-                .set_len(CHECKPOINT_LEN)
+                .disk
+                .set_len(&files.checkpoint_file, CHECKPOINT_LEN)
                 .map_err(|e| StoreError::io("extend", &checkpoint_path, e))?;
         }
         let checkpoint = StoreCheckpoint::decode(&checkpoint_bytes);
 
         let mut offsets_bytes = [0; OFFSETS_LEN];
-        read_full_at(&files.offsets_file, &mut offsets_bytes, 0)
+        files
+            .disk
+            .read_at(&files.offsets_file, &mut offsets_bytes, 0)
             .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
         let offsets = CrashRecoveryCheckpoint::decode(&offsets_bytes)
             .filter(|saved| saved.apache_checkpoint == checkpoint);
@@ -283,25 +284,28 @@ impl StoreCheckpointFiles {
     }
 
     pub(crate) fn write(&self, offsets: &CrashRecoveryCheckpoint) -> io::Result<()> {
-        self.checkpoint_file
-            .write_all_at(&offsets.apache_checkpoint.encode(), 0)?;
-        self.offsets_file.write_all_at(&offsets.encode(), 0)
+        let apache_bytes = offsets.apache_checkpoint.encode();
+        write_all_at(&*self.disk, &self.checkpoint_file, &apache_bytes, 0)?;
+        write_all_at(&*self.disk, &self.offsets_file, &offsets.encode(), 0)
     }
 
     /// Invalidates the saved offsets by overwriting them with zeros.
     pub(crate) fn invalidate_recovery_checkpoint(&self) -> io::Result<()> {
-        self.offsets_file.write_all_at(&[0; OFFSETS_LEN], 0)
+        write_all_at(&*self.disk, &self.offsets_file, &[0; OFFSETS_LEN], 0)
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.checkpoint_file.sync_data()?;
-        self.offsets_file.sync_data()
+        self.disk.sync_data(&self.checkpoint_file)?;
+        self.disk.sync_data(&self.offsets_file)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+    use crate::RealDisk;
 
     #[test]
     fn an_unknown_boot_is_never_the_same() {
@@ -313,7 +317,8 @@ mod tests {
     #[test]
     fn saved_offsets_are_valid_only_if_intact_and_matching_the_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, checkpoint, none) = StoreCheckpointFiles::open(dir.path()).unwrap();
+        let (files, checkpoint, none) =
+            StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!((checkpoint, none), (StoreCheckpoint::default(), None));
         let checkpoint = StoreCheckpoint {
             physic_msg_timestamp: 9_000,
@@ -335,7 +340,8 @@ mod tests {
         };
         files.write(&offsets).unwrap();
 
-        let (files, read, own) = StoreCheckpointFiles::open(dir.path()).unwrap();
+        let (files, read, own) =
+            StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!((read.safe_timestamp(), own), (5_000, Some(offsets)));
         assert_eq!(
             fs::metadata(dir.path().join("checkpoint")).unwrap().len(),
@@ -343,7 +349,12 @@ mod tests {
         );
 
         files.offsets_file.write_all_at(&[0xff], 60).unwrap();
-        assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
+        assert_eq!(
+            StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path())
+                .unwrap()
+                .2,
+            None
+        );
 
         files
             .write(&CrashRecoveryCheckpoint {
@@ -352,6 +363,11 @@ mod tests {
             })
             .unwrap();
         files.checkpoint_file.write_all_at(&[1], 30).unwrap();
-        assert_eq!(StoreCheckpointFiles::open(dir.path()).unwrap().2, None);
+        assert_eq!(
+            StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path())
+                .unwrap()
+                .2,
+            None
+        );
     }
 }

@@ -19,15 +19,15 @@
 //!
 //! [`CommitLogSegments::rewrite`]: crate::commit_log::segment::CommitLogSegments::rewrite
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use runtime::sync::Mutex;
 
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, read_full_at};
+use crate::fs::disk::{Disk, open_or_create, open_read_only, write_all_at};
 use crate::recovery::checkpoint::boot_id;
 
 const MAGIC: &[u8; 8] = b"RCflsh01";
@@ -87,6 +87,7 @@ impl SavedCommitLogFlushState {
 
 /// The open file `flushed`, with a copy of its content.
 pub(crate) struct CommitLogFlushStateFile {
+    disk: Arc<dyn Disk>,
     path: PathBuf,
     file: File,
     os_boot_id: [u8; 16],
@@ -97,23 +98,20 @@ impl CommitLogFlushStateFile {
     /// Opens the file in the store's directory, and returns its content if that is valid for this
     /// boot. Call [`CommitLogFlushStateFile::begin`] before writing to the log.
     pub(crate) fn open(
+        disk: Arc<dyn Disk>,
         root: &Path,
     ) -> Result<(Self, Option<SavedCommitLogFlushState>), StoreError> {
         let path = root.join(FILE);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path)
-            .map_err(|e| StoreError::io("open", &path, e))?;
+        let file = open_or_create(&*disk, &path).map_err(|e| StoreError::io("open", &path, e))?;
 
         let mut bytes = [0; LEN];
-        read_full_at(&file, &mut bytes, 0).map_err(|e| StoreError::io("read", &path, e))?;
+        disk.read_at(&file, &mut bytes, 0)
+            .map_err(|e| StoreError::io("read", &path, e))?;
         let boot = boot_id();
         let saved_state = SavedCommitLogFlushState::decode(&bytes, boot);
 
         let state_file = Self {
+            disk,
             path,
             file,
             os_boot_id: boot,
@@ -133,7 +131,7 @@ impl CommitLogFlushStateFile {
     }
 
     fn write(&self, state: SavedCommitLogFlushState) -> io::Result<()> {
-        self.file.write_all_at(&state.encode(self.os_boot_id), 0)
+        write_all_at(&*self.disk, &self.file, &state.encode(self.os_boot_id), 0)
     }
 
     /// Records, at the start of a process, that the log is on disk up to `flushed_offset`. If the
@@ -185,7 +183,7 @@ pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Resu
             continue;
         }
 
-        let file = File::open(entry.path())?;
+        let file = open_read_only(disk, &entry.path())?;
         // Sync the file first, because dirty pages cannot be dropped from the page cache. Pages
         // whose write has failed count as clean, so they are dropped even if the sync fails.
         if let Err(error) = disk.sync_data(&file) {
@@ -199,11 +197,12 @@ pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::RealDisk;
 
     #[test]
     fn flush_state_is_ignored_after_a_reboot_or_if_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        let (mark, none) = CommitLogFlushStateFile::open(dir.path()).unwrap();
+        let (mark, none) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(none, None);
         mark.begin(5).unwrap();
         mark.record_sync(9);
@@ -212,13 +211,13 @@ mod tests {
             flushed_offset: 9,
             io_failed: true,
         };
-        let (mark, read) = CommitLogFlushStateFile::open(dir.path()).unwrap();
+        let (mark, read) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(read, Some(noted));
 
         mark.begin(7).unwrap();
         mark.record_truncation(8).unwrap();
         assert!(
-            CommitLogFlushStateFile::open(dir.path())
+            CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path())
                 .unwrap()
                 .1
                 .unwrap()
@@ -227,7 +226,7 @@ mod tests {
 
         mark.record_sync(7);
         mark.record_truncation(6).unwrap();
-        let (_, read) = CommitLogFlushStateFile::open(dir.path()).unwrap();
+        let (_, read) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(
             read.map(|n| (n.flushed_offset, n.io_failed)),
             Some((6, false))

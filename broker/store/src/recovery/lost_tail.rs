@@ -4,29 +4,32 @@
 //! The marker must survive restarts until a master has handled the loss, so the marker is an empty
 //! file in the store's directory. An administrator may also set the marker by creating that file.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use runtime::sync::Mutex;
 
 use crate::error::StoreError;
+use crate::fs::disk::{Disk, create_empty};
 
 const FILE: &str = "tail-lost";
 
 pub(crate) struct LostTailMarker {
+    disk: Arc<dyn Disk>,
     path: PathBuf,
     /// Where the log ended when the marker was set or found.
     log_end: Mutex<Option<u64>>,
 }
 
 impl LostTailMarker {
-    pub(crate) fn open(root: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn open(disk: Arc<dyn Disk>, root: &Path) -> Result<Self, StoreError> {
         let path = root.join(FILE);
         let exists = path
             .try_exists()
             .map_err(|e| StoreError::io("look at", &path, e))?;
         Ok(Self {
+            disk,
             path,
             log_end: Mutex::new(exists.then_some(0)),
         })
@@ -40,7 +43,7 @@ impl LostTailMarker {
     /// ends.
     pub(crate) fn set(&self, log_end: u64) {
         let was_set = self.log_end.lock().replace(log_end).is_some();
-        if !was_set && let Err(error) = File::create(&self.path) {
+        if !was_set && let Err(error) = create_empty(&*self.disk, &self.path) {
             let path = self.path.display();
             tracing::warn!(%path, %error, "a restart will not know that the log may have lost its tail");
         }
@@ -48,7 +51,7 @@ impl LostTailMarker {
 
     pub(crate) fn clear(&self) {
         *self.log_end.lock() = None;
-        match fs::remove_file(&self.path) {
+        match self.disk.remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(path = %self.path.display(), %error, "cannot remove the file");
             }

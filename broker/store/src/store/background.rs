@@ -260,7 +260,7 @@ impl MessageStore {
 
         if let Some(new_queue_table) = new_queue_table {
             let table_path = self.config.root.join(QUEUE_TABLE);
-            queue_table::write(&table_path, &new_queue_table)
+            queue_table::write(&*self.disk, &table_path, &new_queue_table)
                 .map_err(|e| StoreError::io("write", table_path, e))?;
             checkpoint_writer
                 .files

@@ -109,7 +109,8 @@ impl RecoveredStoreComponents {
         // Find out how the previous process ended. `flush_state` is what that process recorded
         // about its syncs, and is `None` after a reboot. If one of its writes or syncs failed
         // (`io_failed`), the page cache may show data that is not on disk.
-        let (flush_state_file, flush_state) = CommitLogFlushStateFile::open(root)?;
+        let (flush_state_file, flush_state) =
+            CommitLogFlushStateFile::open(Arc::clone(disk), root)?;
         let io_failed = flush_state.is_some_and(|state| state.io_failed);
         let was_clean = !abort_file(config).exists() && !io_failed;
         if io_failed {
@@ -124,7 +125,7 @@ impl RecoveredStoreComponents {
         //
         // Every broker writes the file `checkpoint`, but no backup contains it. So a log without
         // that file was restored. Detect this now, because the next step creates the file.
-        let lost_tail = LostTailMarker::open(root)?;
+        let lost_tail = LostTailMarker::open(Arc::clone(disk), root)?;
         if log.last_end() > 0 && !root.join("checkpoint").exists() {
             // The marker holds the end of the log, which is filled in after the recovery.
             let placeholder_log_end = 0;
@@ -132,7 +133,7 @@ impl RecoveredStoreComponents {
         }
 
         let (checkpoint_files, saved_checkpoint, mut recovery_checkpoint) =
-            StoreCheckpointFiles::open(root)?;
+            StoreCheckpointFiles::open(Arc::clone(disk), root)?;
         if io_failed && let Some(recovery_checkpoint) = &mut recovery_checkpoint {
             // After an I/O failure, unsynced data may be missing, just as after a power cut. Clear
             // the saved boot id, so that the recovery acts as if the machine had rebooted.
@@ -218,6 +219,7 @@ impl RecoveredStoreComponents {
 
         // Save the results of the recovery, and mark the store as running.
         let checkpoint = invalidate_stale_checkpoints(
+            &**disk,
             &checkpoint_files,
             &recovery_result,
             saved_checkpoint,
@@ -514,6 +516,7 @@ fn certainly_flushed_offset(
 /// - The *recovery checkpoint*, in the file `offsets`, tells this broker where to resume after a
 ///   crash.
 pub(super) fn invalidate_stale_checkpoints(
+    disk: &dyn Disk,
     files: &StoreCheckpointFiles,
     recovered: &StoreRecoveryResult,
     mut checkpoint: StoreCheckpoint,
@@ -539,7 +542,7 @@ pub(super) fn invalidate_stale_checkpoints(
         files
             .invalidate_recovery_checkpoint()
             .map_err(|e| StoreError::io("write", config.root.join("offsets"), e))?;
-        super::remove_queue_table(config)?;
+        super::remove_queue_table(disk, config)?;
     }
     Ok(checkpoint)
 }

@@ -73,7 +73,7 @@ impl MessageStore {
         // The *queue table* is a file that records each queue's range of offsets. Remove it first.
         // Otherwise the next start would find the queues shorter than recorded, and conclude that
         // data was lost.
-        remove_queue_table(&self.config)?;
+        remove_queue_table(&*self.disk, &self.config)?;
         let last_record_position = match retry_on_shortage(|| self.queues.truncate_to(position)) {
             // `u64::MAX` means that no queue points to any record.
             Ok(last_record_position) => last_record_position.unwrap_or(u64::MAX),

@@ -1,14 +1,15 @@
 //! The stored progress of the delivery of timer messages.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::TimerCheckpoint;
+use crate::fs::disk::{Disk, open_or_create, write_all_at};
 use crate::fs::slot_file::DoubleBufferedFile;
 
 /// The maximum number of clock rollbacks that are remembered. A rollback must be remembered until
@@ -191,6 +192,7 @@ pub fn synced_timer_progress(synced: &Path) -> io::Result<Option<Vec<u8>>> {
 /// The two files that store the delivery progress. The file `newest` is used after `kill -9`, and
 /// the file `synced` is used after a power cut.
 pub struct TimerProgressFiles {
+    disk: Arc<dyn Disk>,
     latest_unsynced_file: File,
     synced_file: DoubleBufferedFile,
     encoded_apache_checkpoint: [u8; TimerCheckpoint::LEN],
@@ -210,11 +212,12 @@ impl TimerProgressFiles {
     ///
     /// If the files cannot be created or read.
     pub fn open(
+        disk: Arc<dyn Disk>,
         dir: &Path,
         power_lost: bool,
         checkpoint: Option<&TimerCheckpoint>,
     ) -> io::Result<(Self, Option<TimerDeliveryProgress>)> {
-        std::fs::create_dir_all(dir)?;
+        disk.create_dir_all(dir)?;
         let newest_path = dir.join("newest");
         let synced_path = dir.join("synced");
 
@@ -226,7 +229,7 @@ impl TimerProgressFiles {
                 _ => Err(e),
             })?
         } else {
-            match std::fs::read(&newest_path) {
+            match disk.read(&newest_path) {
                 Ok(bytes) => Some(bytes),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => None,
                 Err(e) => return Err(e),
@@ -245,15 +248,11 @@ impl TimerProgressFiles {
             })
             .and_then(|bytes| TimerDeliveryProgress::decode(&bytes));
 
-        let newest_file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&newest_path)?;
+        let newest_file = open_or_create(&*disk, &newest_path)?;
         let files = Self {
             latest_unsynced_file: newest_file,
-            synced_file: DoubleBufferedFile::new(synced_path),
+            synced_file: DoubleBufferedFile::new(Arc::clone(&disk), synced_path),
+            disk,
             encoded_apache_checkpoint: apache_checkpoint,
         };
         Ok((files, progress))
@@ -273,8 +272,8 @@ impl TimerProgressFiles {
     ///
     /// If the write fails, for example on a full disk.
     pub fn save(&self, progress: &TimerDeliveryProgress) -> io::Result<()> {
-        self.latest_unsynced_file
-            .write_all_at(&self.content(progress), 0)
+        let content = self.content(progress);
+        write_all_at(&*self.disk, &self.latest_unsynced_file, &content, 0)
     }
 
     /// Writes and syncs the progress, so that it survives a power cut. The index and the delivered

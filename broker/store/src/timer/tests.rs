@@ -1,8 +1,11 @@
 use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt;
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::RealDisk;
 
 const MINUTE: i64 = 60_000;
 
@@ -61,7 +64,7 @@ proptest! {
     fn each_timer_message_is_delivered_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
         let mut now = 20 * MINUTE;
-        let mut index = TimerIndex::open(dir.path().join("timers"), now).unwrap();
+        let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), now).unwrap();
         let mut model = BTreeSet::new();
         let mut log = 0;
         let mut added: Vec<TimerIndexEntry> = Vec::new();
@@ -100,7 +103,7 @@ proptest! {
                     index.delete_files_before(now).unwrap();
                 }
                 TimerOp::Kill(again) => {
-                    index = TimerIndex::open(dir.path().join("timers"), now).unwrap();
+                    index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), now).unwrap();
                     let again: Vec<_> = added.iter().rev().take(again).rev()
                         .filter(|unit| unit.due_ms >= now).copied().collect();
                     for batch in again.chunk_by(|unit, _| unit.kind == TimerRecordKind::Replaced) {
@@ -124,7 +127,7 @@ proptest! {
     fn pending_messages_round_trip_through_upstream_timer_files(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
         let dir = tempfile::tempdir().unwrap();
         let now = 1_797_550_900_000;
-        let mut index = TimerIndex::open(timer_dir(dir.path()), now).unwrap();
+        let mut index = TimerIndex::open(Arc::new(RealDisk), timer_dir(dir.path()), now).unwrap();
         let units: Vec<_> = minutes.iter().zip(1..)
             .map(|(minutes, phy)| message(now + minutes * MINUTE, phy * 300)).collect();
         index.add(&units).unwrap();
@@ -156,7 +159,7 @@ proptest! {
 #[test]
 fn pending_messages_are_counted_by_topic_except_recalled_ones() {
     let dir = tempfile::tempdir().unwrap();
-    let mut index = TimerIndex::open(dir.path().join("timers"), 0).unwrap();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), 0).unwrap();
     let other = TimerIndexEntry {
         topic_hash: 8,
         ..message(MINUTE, 3)
@@ -178,14 +181,15 @@ fn pending_messages_are_counted_by_topic_except_recalled_ones() {
 
     index.take_due(MINUTE).unwrap().unwrap();
     assert_eq!(waiting(&index), []);
-    let index = TimerIndex::open(dir.path().join("timers"), 2 * MINUTE).unwrap();
+    let index =
+        TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), 2 * MINUTE).unwrap();
     assert_eq!(waiting(&index), []);
 }
 
 #[test]
 fn duplicate_index_entries_of_a_record_are_delivered_once() {
     let directory = tempfile::tempdir().unwrap();
-    let mut index = TimerIndex::open(directory.path().to_owned(), 0).unwrap();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), directory.path().to_owned(), 0).unwrap();
     let imported = message(MINUTE, 500);
     let mut rolled = imported;
     let mut without_hash = imported;
@@ -201,7 +205,7 @@ fn duplicate_index_entries_of_a_record_are_delivered_once() {
 fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let open = |power_lost, checkpoint: Option<&TimerCheckpoint>| {
-        TimerProgressFiles::open(dir.path(), power_lost, checkpoint).unwrap()
+        TimerProgressFiles::open(Arc::new(RealDisk), dir.path(), power_lost, checkpoint).unwrap()
     };
     let at = |read_time_ms| TimerDeliveryProgress {
         read_time_ms,
@@ -233,7 +237,7 @@ fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
 fn timer_units_lost_in_a_power_cut_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("timers");
-    let mut index = TimerIndex::open(path.clone(), 0).unwrap();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), path.clone(), 0).unwrap();
     index
         .add(&[message(5, 1), message(5, 2), message(5, 3)])
         .unwrap();
@@ -244,7 +248,7 @@ fn timer_units_lost_in_a_power_cut_are_skipped() {
     file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
         .unwrap();
     file.set_len(3 * ENTRY_BYTES as u64 - 5).unwrap();
-    let mut index = TimerIndex::open(path, 0).unwrap();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), path, 0).unwrap();
     index.add(&[message(5, 2), message(5, 3)]).unwrap();
     let (_, units) = index.take_due(5).unwrap().unwrap();
     assert_eq!(units, [message(5, 1), message(5, 2), message(5, 3)]);
@@ -254,13 +258,13 @@ fn timer_units_lost_in_a_power_cut_are_skipped() {
 fn a_unit_that_a_power_cut_has_damaged_is_added_again() {
     let dir = tempfile::tempdir().unwrap();
     let units = [300, 600, 900].map(|phy_offset| message(MINUTE, phy_offset));
-    let mut index = TimerIndex::open(dir.path().to_owned(), 0).unwrap();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().to_owned(), 0).unwrap();
     index.add(&units).unwrap();
     let file = OpenOptions::new().write(true).open(index.path(0)).unwrap();
     file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
         .unwrap();
 
-    let mut index = TimerIndex::open(dir.path().to_owned(), 0).unwrap();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().to_owned(), 0).unwrap();
     index.add(&units).unwrap();
     assert_eq!(index.waiting()[&7], 3);
     assert_eq!(index.take_due(MINUTE).unwrap().unwrap().1, units);

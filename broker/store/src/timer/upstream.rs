@@ -19,7 +19,7 @@ use super::checkpoint::TimerCheckpoint;
 use super::{TimerDeliveryProgress, TimerIndex, TimerIndexEntry, TimerRecordKind};
 use crate::commit_log::record::{BLANK_MAGIC, i32_at, i64_at};
 use crate::commit_log::segment::{file_name, numbered_files};
-use crate::fs::disk::read_full_at;
+use crate::fs::disk::{RealDisk, read_full_at};
 use crate::fs::slot_file::replace_file;
 
 /// Number of slots in the wheel: twice the seconds of seven days.
@@ -302,7 +302,7 @@ impl ApacheTimerWheelFiles {
         let mut bytes = checkpoint.encode().to_vec();
         bytes.resize(CHECKPOINT_FILE, 0);
         fs::create_dir_all(self.root.join("config"))?;
-        replace_file(&self.checkpoint_path(), &bytes)?;
+        replace_file(&RealDisk, &self.checkpoint_path(), &bytes)?;
         Ok(checkpoint)
     }
 

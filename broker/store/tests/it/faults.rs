@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use store::{
-    BoundaryType, ConfirmMode, Disk, DiskUsage, FlushDiskType, GetMessageStatus, LogStall,
-    MessageStore, NotWritableReason, PutError, RealDisk, StoreBackgroundTaskKind,
+    BoundaryType, ConfirmMode, DirectoryUpdate, Disk, DiskUsage, DoubleBufferedFile, FlushDiskType,
+    GetMessageStatus, LogStall, MessageStore, NotWritableReason, PutError, RealDisk,
+    StoreBackgroundTaskKind, TimerIndex, TimerIndexEntry, TimerRecordKind,
 };
 
 use crate::common::*;
@@ -23,6 +24,8 @@ struct FaultyDisk {
     stall: AtomicBool,
     has_stalled: AtomicBool,
     reads_fail: AtomicBool,
+    /// Whether the files of the log and of the timer index cannot be removed.
+    removals_fail: AtomicBool,
     /// Whether the disk reports that 99 % of it are used. Otherwise it reports that it is empty.
     is_nearly_full: AtomicBool,
 }
@@ -41,6 +44,16 @@ impl Disk for FaultyDisk {
             return Err(io::Error::from_raw_os_error(5));
         }
         RealDisk.read_at(file, buffer, position)
+    }
+
+    fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {
+        let is_numbered = |path: &std::path::Path| path.file_name().unwrap().len() == 20;
+        if matches!(update, DirectoryUpdate::RemoveFile(path) if is_numbered(path))
+            && self.removals_fail.load(Ordering::SeqCst)
+        {
+            return Err(io::Error::from_raw_os_error(5));
+        }
+        RealDisk.update_directory(update)
     }
 
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
@@ -277,6 +290,94 @@ fn a_caller_of_drive_does_not_keep_writing_when_the_rounds_are_slow() {
     append(&store, "t", 0, &[TestMessage::default()]).unwrap();
     store.drive();
     assert_eq!(store.max_offset("t", 0), 2);
+}
+
+fn file_count(dir: &std::path::Path) -> usize {
+    std::fs::read_dir(dir).unwrap().count()
+}
+
+#[test]
+fn a_repeated_truncation_removes_the_log_files_that_could_not_be_removed_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, store) = faulty_without_threads(dir.path());
+    let kept_end = put(&store, "t", 0, b"kept").end_phy_offset;
+    for _ in 0..4 {
+        put(&store, "t", 0, &[7; 7_000]);
+    }
+    let log_dir = dir.path().join("commitlog");
+    assert!(file_count(&log_dir) > 1);
+
+    disk.removals_fail.store(true, Ordering::SeqCst);
+    assert!(store.truncate_to(kept_end).is_err());
+    disk.removals_fail.store(false, Ordering::SeqCst);
+    store.truncate_to(kept_end).unwrap();
+    assert_eq!(file_count(&log_dir), 1);
+}
+
+/// Opens a timer index that has one file with one entry. Also returns the path of that file.
+fn timer_index(dir: &std::path::Path) -> (Arc<FaultyDisk>, TimerIndex, std::path::PathBuf) {
+    let disk = Arc::new(FaultyDisk::default());
+    let mut index = TimerIndex::open(disk.clone(), dir.to_owned(), 0).unwrap();
+    let entry = TimerIndexEntry {
+        due_ms: 1_000,
+        phy_offset: 0,
+        size: 300,
+        topic_hash: 7,
+        kind: TimerRecordKind::Message,
+    };
+    index.add(&[entry]).unwrap();
+    (disk, index, dir.join("0".repeat(20)))
+}
+
+#[test]
+fn a_repeated_clear_removes_the_timer_files_that_could_not_be_removed_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, mut index, _) = timer_index(dir.path());
+
+    disk.removals_fail.store(true, Ordering::SeqCst);
+    assert!(index.clear().is_err());
+    disk.removals_fail.store(false, Ordering::SeqCst);
+    index.clear().unwrap();
+    assert_eq!(file_count(dir.path()), 0);
+}
+
+/// Calls `sync` with a failing disk and then with a working one, and checks that the second call
+/// creates a new file. Another sync of the old file could succeed without writing anything.
+fn check_failed_sync_replaces_file(
+    disk: &FaultyDisk,
+    path: &std::path::Path,
+    mut sync: impl FnMut() -> io::Result<()>,
+) {
+    let old_file = File::open(path).unwrap();
+    disk.sync.store(1, Ordering::SeqCst);
+    assert!(sync().is_err());
+
+    disk.sync.store(0, Ordering::SeqCst);
+    sync().unwrap();
+    let link_count = std::os::unix::fs::MetadataExt::nlink(&old_file.metadata().unwrap());
+    assert_eq!(link_count, 0, "the old file is still in use");
+}
+
+#[test]
+fn a_timer_file_is_replaced_after_a_failed_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, mut index, path) = timer_index(dir.path());
+    let content = std::fs::read(&path).unwrap();
+
+    check_failed_sync_replaces_file(&disk, &path, || index.sync());
+    assert_eq!(std::fs::read(&path).unwrap(), content);
+}
+
+#[test]
+fn a_double_buffered_file_is_replaced_after_a_failed_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state");
+    let disk = Arc::new(FaultyDisk::default());
+    let mut file = DoubleBufferedFile::new(disk.clone(), path.clone());
+    file.save(b"old").unwrap();
+
+    check_failed_sync_replaces_file(&disk, &path, || file.save(b"new"));
+    assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"new");
 }
 
 #[test]

@@ -59,9 +59,15 @@ impl TornDisk {
         }
     }
 
-    /// Number of pages that a power cut would lose.
-    fn at_risk(&self) -> usize {
-        self.files.lock().values().map(|f| f.pages.len()).sum()
+    /// Number of pages of the log, the queues and the index that a power cut would lose.
+    fn at_risk(&self, root: &Path) -> usize {
+        let state_inodes = ["flushed", "offsets", "checkpoint"]
+            .map(|name| fs::metadata(root.join(name)).unwrap().ino());
+        let files = self.files.lock();
+        let data_files = files
+            .iter()
+            .filter(|(inode, _)| !state_inodes.contains(inode));
+        data_files.map(|(_, file)| file.pages.len()).sum()
     }
 
     pub(crate) fn power_cut(&self) {
@@ -260,12 +266,12 @@ fn queues_that_a_killed_broker_did_not_sync_are_synced_by_the_next_one() {
     assert!(store.wait_flushed(store.written_offset(), TIMEOUT));
     crash(store);
     assert!(
-        disk.at_risk() > 0,
+        disk.at_risk(dir.path()) > 0,
         "some pages of the queues are not synced yet"
     );
     let store = open_on(&disk, config(dir.path()));
     store.shutdown();
-    assert_eq!(disk.at_risk(), 0);
+    assert_eq!(disk.at_risk(dir.path()), 0);
 }
 
 /// The file `abort`, which marks a store as running, must be durable. Otherwise a power cut soon

@@ -2,16 +2,16 @@
 //! our own `memberState`, and copies of the bytes that were truncated from its log.
 
 use std::convert::Infallible;
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
 
 use broker_core::node::settings::BrokerSettings;
 use controller::epochs::MasterEpochHistory;
 use controller::member::{PersistentReplicaState, ReplicaStateMachine};
 use protocol::controller::ReplicaId;
-use store::{LastShutdown, MessageStore};
+use store::{Disk, LastShutdown, MessageStore};
 
 /// The maximum number of truncated bytes that are saved when the log is truncated.
 const MAX_KEPT_BYTES: u64 = 64 << 20;
@@ -44,6 +44,7 @@ impl PersistedMemberState {
 /// The paths of a member's state files, and their last saved content.
 #[derive(Debug)]
 pub(crate) struct ReplicaStateFiles {
+    disk: Arc<dyn Disk>,
     identity_path: PathBuf,
     epochs_path: PathBuf,
     state_path: PathBuf,
@@ -53,13 +54,14 @@ pub(crate) struct ReplicaStateFiles {
 }
 
 impl ReplicaStateFiles {
-    pub(crate) fn new(settings: &BrokerSettings) -> Self {
+    pub(crate) fn new(settings: &BrokerSettings, disk: &Arc<dyn Disk>) -> Self {
         let config = &settings.raw_config;
         let path = |configured: &str, name| match configured {
             "" => settings.store_root.join(name),
             configured => configured.into(),
         };
         Self {
+            disk: Arc::clone(disk),
             identity_path: path(&config.store_path_broker_identity, "brokerIdentity"),
             epochs_path: path(&config.store_path_epoch_file, "epochFileCheckpoint"),
             state_path: settings.store_root.join("memberState"),
@@ -81,8 +83,8 @@ impl ReplicaStateFiles {
             // The saved epochs belong to the old log, and would cause the new log to be truncated
             // at the wrong position. Without epochs, the member compares its log with the master's
             // by checksums.
-            remove(&self.epochs_backup())?;
-            remove(&self.epochs_path)?;
+            remove(&*self.disk, &self.epochs_backup())?;
+            remove(&*self.disk, &self.epochs_path)?;
         }
 
         if store.last_shutdown() != LastShutdown::PowerLost || !self.state_path.exists() {
@@ -93,11 +95,11 @@ impl ReplicaStateFiles {
             let mut state: PersistentReplicaState =
                 read(&self.state_path, |t| serde_json::from_str(t))?;
             state.is_trusted = false;
-            write(&self.state_path, &serde_json::to_vec(&state)?)
+            write(&*self.disk, &self.state_path, &serde_json::to_vec(&state)?)
         };
         // If the write fails, remove the file instead. That works even on a full disk, and a member
         // without the file is untrusted too.
-        distrust().or_else(|_| remove(&self.state_path))
+        distrust().or_else(|_| remove(&*self.disk, &self.state_path))
     }
 
     /// Reads this broker's member id, its master epochs and its member state from their files. An
@@ -183,14 +185,22 @@ impl ReplicaStateFiles {
     pub(super) fn save(&mut self, content: &PersistedMemberState) -> io::Result<()> {
         if content.id != self.saved.id {
             let identity = format!("{}{}", self.cluster_and_broker_name_prefix, content.id);
-            write(&self.identity_path, identity.as_bytes())?;
+            write(&*self.disk, &self.identity_path, identity.as_bytes())?;
         }
         if content.epochs != self.saved.epochs {
-            write(&self.epochs_path, content.epochs.encode().as_bytes())?;
-            remove(&self.epochs_backup())?;
+            write(
+                &*self.disk,
+                &self.epochs_path,
+                content.epochs.encode().as_bytes(),
+            )?;
+            remove(&*self.disk, &self.epochs_backup())?;
         }
         if content.state != self.saved.state {
-            write(&self.state_path, &serde_json::to_vec(&content.state)?)?;
+            write(
+                &*self.disk,
+                &self.state_path,
+                &serde_json::to_vec(&content.state)?,
+            )?;
         }
         self.saved = content.clone();
         Ok(())
@@ -200,18 +210,19 @@ impl ReplicaStateFiles {
     /// because the messages of such a broker belong to no epoch.
     pub(super) fn remove(&self) -> io::Result<()> {
         let paths = [&self.state_path, &self.epochs_backup(), &self.epochs_path];
-        paths
-            .into_iter()
-            .try_for_each(|path| remove(path).and(remove(&spare_path(path))))
+        paths.into_iter().try_for_each(|path| {
+            remove(&*self.disk, path).and(remove(&*self.disk, &spare_path(path)))
+        })
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if !path.exists() {
         return Ok(());
     }
-    fs::remove_file(path).map_err(|error| with_path(path, &error))?;
-    store::sync_parent_dir(path)
+    disk.remove_file(path)
+        .map_err(|error| with_path(path, &error))?;
+    store::sync_parent_dir(disk, path)
 }
 
 fn with_path(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
@@ -236,27 +247,28 @@ fn read<T: Default, E: std::fmt::Display>(
 ///
 /// Writing must work on a full disk, because this member may have the only complete log. The member
 /// must then be able to record a new epoch, so that the other members can copy its log.
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let spare = spare_path(path);
 
     let replace_with_spare = || {
-        let mut file = File::options().write(true).open(&spare)?;
-        file.write_all(bytes)?;
-        file.set_len(bytes.len() as u64)?;
-        file.sync_all()?;
-        fs::rename(&spare, path)?;
-        store::sync_parent_dir(path)
+        let file = store::open_existing(disk, &spare)?;
+        store::write_all_at(disk, &file, bytes, 0)?;
+        disk.set_len(&file, bytes.len() as u64)?;
+        disk.sync_all(&file)?;
+        disk.rename(&spare, path)?;
+        store::sync_parent_dir(disk, path)
     };
-    fs::create_dir_all(directory)
-        .and_then(|()| store::replace_file(path, bytes))
+    disk.create_dir_all(directory)
+        .and_then(|()| store::replace_file(disk, path, bytes))
         .or_else(|error| replace_with_spare().map_err(|_| with_path(path, &error)))?;
 
     // Reserve disk space for the next write in the spare file, with room for the content to grow.
     let size = (2 * bytes.len()).next_multiple_of(BLOCK_BYTES);
     if !fs::metadata(&spare).is_ok_and(|spare| spare.len() >= size as u64) {
         // If this fails, the next write tries again.
-        let _ = fs::write(&spare, vec![b'\n'; size]);
+        let _ = store::create_empty(disk, &spare)
+            .and_then(|file| store::write_all_at(disk, &file, &vec![b'\n'; size], 0));
     }
     Ok(())
 }
@@ -279,6 +291,7 @@ pub(super) fn keep_truncated(
     epoch: u64,
     range: Range<u64>,
 ) -> io::Result<PathBuf> {
+    let disk = &**store.disk();
     let directory = root.join("truncated");
     store::ensure_private_dir(&directory)?;
 
@@ -288,23 +301,24 @@ pub(super) fn keep_truncated(
     let mut older_copies = paths.collect::<io::Result<Vec<_>>>()?;
     older_copies.sort();
     for path in older_copies.iter().rev().skip(MAX_KEPT_COPIES - 1) {
-        fs::remove_file(path)?;
+        disk.remove_file(path)?;
     }
 
     let path = directory.join(format!("{epoch:010}-{:020}", range.start));
-    let mut file = File::create(&path)?;
+    let file = store::create_empty(disk, &path)?;
     let mut bytes = Vec::new();
     let mut position = range.start;
     let end = range.end.min(range.start + MAX_KEPT_BYTES);
     while position < end {
         bytes.clear();
         let chunk_len = (end - position).min(COPY_BYTES) as usize;
+        let file_offset = position - range.start;
         position += store
             .read_range(position, chunk_len, &mut bytes)
             .map_err(io::Error::other)? as u64;
-        file.write_all(&bytes)?;
+        store::write_all_at(disk, &file, &bytes, file_offset)?;
     }
-    file.sync_all().map(|()| path)
+    disk.sync_all(&file).map(|()| path)
 }
 
 #[cfg(test)]
@@ -315,6 +329,7 @@ mod tests {
     fn an_unreadable_backup_of_the_epochs_is_not_treated_as_empty() {
         let directory = tempfile::tempdir().unwrap();
         let files = ReplicaStateFiles {
+            disk: Arc::new(store::RealDisk),
             identity_path: PathBuf::new(),
             epochs_path: directory.path().join("epochs"),
             state_path: PathBuf::new(),

@@ -62,7 +62,7 @@ impl FailoverService {
     pub(crate) fn prepare(broker: &Arc<BrokerState>) -> io::Result<Option<Self>> {
         let node = &broker.node;
         let config = &broker.node.settings.raw_config;
-        let mut files = ReplicaStateFiles::new(&node.settings);
+        let mut files = ReplicaStateFiles::new(&node.settings, broker.store.disk());
         if !config.enable_controller_mode {
             return files.remove().map(|()| None);
         }

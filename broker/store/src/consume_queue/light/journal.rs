@@ -3,7 +3,6 @@
 //! memory.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use super::entry::{JournalEntry, MAX_ENTRY};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::consume_queue::remove_directory;
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, create_empty, open_read_only, read_full_at, write_all_at};
+use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at};
 
 /// The number of journal bytes that stay in memory after they have been written to a file.
 /// Consumers that are not far behind then need not read from disk. This size is enough for about
@@ -69,10 +68,10 @@ impl LightQueueJournal {
         for file_start in numbered_files(&dir)? {
             let path = dir.join(file_name(file_start));
             if previous_end.is_some_and(|previous_end| previous_end != file_start) {
-                fs::remove_file(path)?;
+                disk.remove_file(&path)?;
                 continue;
             }
-            let file = OpenOptions::new().read(true).write(true).open(path)?;
+            let file = open_existing(&*disk, &path)?;
             previous_end = Some(file_start.saturating_add(file.metadata()?.len()));
             files.insert(file_start, Arc::new(LongLivedFile::from(file)));
         }
@@ -161,7 +160,7 @@ impl LightQueueJournal {
         };
         let file = Arc::clone(file);
         drop(files);
-        read_full_at(&file, buffer, position - base)
+        self.disk.read_at(&file, buffer, position - base)
     }
 
     /// Writes the new entries to the files, but only if the in-memory tail has grown too large.
@@ -211,7 +210,7 @@ impl LightQueueJournal {
         }
 
         let file = create_empty(&*self.disk, &self.marker())
-            .and_then(|_marker| fs::create_dir_all(&self.dir))
+            .and_then(|_marker| self.disk.create_dir_all(&self.dir))
             .and_then(|()| create_empty(&*self.disk, &self.dir.join(file_name(position))))
             .map_err(self.error("create"))?;
         self.sync_directory()?;
@@ -258,7 +257,9 @@ impl LightQueueJournal {
             .write()
             .split_off(&(position + 1));
         for file_start in removed_files.keys().rev() {
-            fs::remove_file(self.dir.join(file_name(*file_start))).map_err(self.error("remove"))?;
+            self.disk
+                .remove_file(&self.dir.join(file_name(*file_start)))
+                .map_err(self.error("remove"))?;
             retry_on_shortage(|| self.sync_directory())?;
         }
 
@@ -271,7 +272,9 @@ impl LightQueueJournal {
         if let Some((file_start, file)) = last_file {
             let kept_file_len = watermarks.written_position - file_start;
             if file.metadata().map_err(self.error("look at"))?.len() > kept_file_len {
-                file.set_len(kept_file_len).map_err(self.error("cut"))?;
+                self.disk
+                    .set_len(&file, kept_file_len)
+                    .map_err(self.error("cut"))?;
                 self.disk.sync_data(&file).map_err(self.sync_error())?;
             }
         }
@@ -299,7 +302,9 @@ impl LightQueueJournal {
         let _watermarks = self.watermarks.lock();
         while self.has_file_below(position) {
             let first = self.start();
-            fs::remove_file(self.dir.join(file_name(first))).map_err(self.error("remove"))?;
+            self.disk
+                .remove_file(&self.dir.join(file_name(first)))
+                .map_err(self.error("remove"))?;
             self.files_by_start_position.write().remove(&first);
         }
         Ok(())
@@ -308,9 +313,11 @@ impl LightQueueJournal {
     /// Deletes the journal's directory. The next entry that is appended gets position 0.
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         let mut watermarks = self.watermarks.lock();
-        remove_directory(&self.dir)?;
+        remove_directory(&*self.disk, &self.dir)?;
         if self.marker().exists() {
-            fs::remove_file(self.marker()).map_err(self.error("remove"))?;
+            self.disk
+                .remove_file(&self.marker())
+                .map_err(self.error("remove"))?;
         }
         self.files_by_start_position.write().clear();
         *self.tail.lock() = JournalTail::default();

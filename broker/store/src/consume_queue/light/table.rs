@@ -5,7 +5,7 @@
 //! others. Loading the table therefore replays the journal to bring all heads up to date. The
 //! replay starts where the journal ended before the first page was written.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 
 use runtime::descriptors::retry_on_shortage;
@@ -18,7 +18,7 @@ use super::journal::scan;
 use super::{LightQueueIndex, LightQueueStateTable, PAGE_QUEUES, find_unit_in_journal};
 use crate::consume_queue::partition;
 use crate::error::StoreError;
-use crate::fs::disk::{create_empty, read_full_at, write_all_at};
+use crate::fs::disk::{create_empty, open_read_only, write_all_at};
 
 const TABLE: &str = "table";
 const NEW_TABLE: &str = "table.tmp";
@@ -123,13 +123,13 @@ impl LightQueueIndex {
     /// Reads the table into `heads`, and returns which part of the journal it covers. Returns
     /// `None` if the table is damaged. A missing table is treated as empty.
     fn read_table(&self, heads: &mut LightQueueStateTable) -> io::Result<Option<SnapshotCoverage>> {
-        let file = match File::open(self.journal.dir.join(TABLE)) {
+        let file = match open_read_only(&*self.journal.disk, &self.journal.dir.join(TABLE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(Default::default())),
             file => file?,
         };
 
         let mut coverage = None;
-        let read = |position, buffer: &mut [u8]| read_full_at(&file, buffer, position);
+        let read = |position, buffer: &mut [u8]| self.journal.disk.read_at(&file, buffer, position);
         scan(read, 0, |position, entry| {
             if let JournalPayload::TableEnd(end) = entry.payload {
                 coverage = Some(end);
@@ -215,14 +215,16 @@ impl LightQueueIndex {
                 .disk
                 .sync_data(&file)
                 .map_err(journal.sync_error())?;
-            fs::rename(&new_table_path, journal.dir.join(TABLE))
+            journal
+                .disk
+                .rename(&new_table_path, &journal.dir.join(TABLE))
                 .map_err(journal.error("rename"))?;
             Ok(coverage)
         };
 
         progress.saved_journal_positions = write_table().inspect_err(|_| {
             // The usual cause is a full disk, so do not leave the incomplete file behind.
-            let _ = fs::remove_file(&new_table_path);
+            let _ = journal.disk.remove_file(&new_table_path);
         })?;
         journal.sync_directory()
     }
@@ -395,7 +397,10 @@ impl LightQueueIndex {
     }
 
     fn remove_table(&self, progress: &mut SnapshotProgress) -> Result<(), StoreError> {
-        fs::remove_file(self.journal.dir.join(TABLE)).map_err(self.journal.error("remove"))?;
+        self.journal
+            .disk
+            .remove_file(&self.journal.dir.join(TABLE))
+            .map_err(self.journal.error("remove"))?;
         progress.saved_journal_positions = SnapshotCoverage::default();
         progress.journal_end_at_last_attempt = 0;
         retry_on_shortage(|| self.journal.sync_directory())
