@@ -32,6 +32,8 @@ use crate::fs::disk::{Disk, open_existing, open_or_create, write_all_at};
 
 const HEADER: u64 = 40;
 const ENTRY: usize = 20;
+/// Entries are numbered from 1, because 0 marks the end of a hash chain.
+const FIRST_ENTRY_NUMBER: i32 = 1;
 const PAGE: usize = 4096;
 const SLOTS_PER_PAGE: u32 = (PAGE / 4) as u32;
 /// New entries are buffered in memory, and are written when the buffer reaches this many bytes.
@@ -154,7 +156,7 @@ struct IndexHashSlotPage {
 struct IndexFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    file: LongLivedFile,
+    file: Arc<LongLivedFile>,
     layout: IndexFileCapacity,
     header: IndexHeader,
     hash_slot_pages: Vec<Option<IndexHashSlotPage>>,
@@ -191,7 +193,7 @@ impl IndexFile {
         Self {
             disk: Arc::clone(disk),
             path,
-            file: file.into(),
+            file: Arc::new(file.into()),
             layout,
             header,
             hash_slot_pages: Vec::new(),
@@ -462,23 +464,47 @@ impl IndexFile {
         Ok(self.checked_entry_number(i32::from_be_bytes(bytes)))
     }
 
-    /// Adds to `out` the log positions of the records that have this key hash and were stored in
-    /// the time range `begin_ms..=end_ms`, newest first. Only positions before `position_limit` are
-    /// added. Stops when `out` has `max_count` positions.
-    fn query(
+    /// Returns the number of the newest entry in the slot of this key hash, or 0 if there is none.
+    fn chain_head(&self, hash: i32) -> io::Result<i32> {
+        self.peek_slot(hash as u32 % self.layout.hash_slots)
+    }
+
+    /// Returns a view for reading the entries that are already written. Adding entries does not
+    /// change those, so the view needs no lock. Its hash slots may be outdated.
+    fn written_entries(&self) -> Self {
+        Self {
+            disk: Arc::clone(&self.disk),
+            path: self.path.clone(),
+            file: Arc::clone(&self.file),
+            hash_slot_pages: Vec::new(),
+            unwritten_entries: Vec::new(),
+            ..*self
+        }
+    }
+
+    /// Follows a hash chain from the entry `entry_number` to older entries, and adds the log
+    /// positions of the matching records to `out`. Stops when `out` is full, or before the first
+    /// entry whose number is below `min_entry_number`.
+    ///
+    /// Returns the number of the entry at which the search can continue, or 0 at the chain's end.
+    fn search_chain(
         &self,
-        hash: i32,
-        max_count: usize,
-        begin_ms: i64,
-        end_ms: i64,
-        position_limit: u64,
+        mut entry_number: i32,
+        min_entry_number: i32,
+        query: &IndexQuery,
         out: &mut Vec<u64>,
-    ) -> io::Result<()> {
-        let mut entry_number = self.peek_slot(hash as u32 % self.layout.hash_slots)?;
-        // Follow the slot's chain from its newest entry. The number 0 ends the chain.
-        while entry_number > 0 && out.len() < max_count {
+    ) -> io::Result<i32> {
+        let IndexQuery {
+            hash,
+            max_count,
+            begin_ms,
+            end_ms,
+            position_limit,
+        } = *query;
+
+        while entry_number >= min_entry_number && out.len() < max_count {
             let Some(entry) = self.entry(entry_number)? else {
-                break;
+                return Ok(0);
             };
 
             // An entry holds only whole seconds, so the record was stored up to 999 ms after
@@ -497,11 +523,11 @@ impl IndexFile {
             // A valid link leads to an older entry, which has a lower number. Stop at an invalid
             // link, so that a damaged chain cannot cause an endless loop.
             if entry.previous_entry_in_slot >= entry_number {
-                break;
+                return Ok(0);
             }
             entry_number = self.checked_entry_number(entry.previous_entry_in_slot);
         }
-        Ok(())
+        Ok(entry_number)
     }
 
     /// Repairs the file after an unclean shutdown, by rebuilding the hash chains from the entries.
@@ -620,6 +646,16 @@ impl IndexFile {
         entry[16..].copy_from_slice(slot);
         slot.copy_from_slice(&number.to_be_bytes());
     }
+}
+
+/// The arguments of [`IndexService::query`].
+#[derive(Clone, Copy)]
+struct IndexQuery {
+    hash: i32,
+    max_count: usize,
+    begin_ms: i64,
+    end_ms: i64,
+    position_limit: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -940,38 +976,45 @@ impl IndexService {
     ) -> Result<Vec<u64>, StoreError> {
         let is_relevant =
             |file: &IndexFile| !file.header.is_empty() && file.header.overlaps(begin_ms, end_ms);
-        let mut positions = Vec::new();
-        let add_matches = |file: &IndexFile, positions: &mut Vec<u64>| {
-            file.query(hash, max_count, begin_ms, end_ms, position_limit, positions)
+        let query = IndexQuery {
+            hash,
+            max_count,
+            begin_ms,
+            end_ms,
+            position_limit,
+        };
+        let chain_head = |file: &IndexFile| {
+            file.chain_head(hash)
                 .map_err(|e| StoreError::io("read", &file.path, e))
         };
-
-        // New entries go into the *active* file. The older files are *sealed* and no longer change.
-        // So only the active file is read under the lock, after the pending entries have been
-        // added.
-        let sealed: Vec<Arc<IndexFile>> = {
-            let mut files = self.files.lock();
-            self.catch_up_locked(&mut files)?;
-            if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f)) {
-                add_matches(active, &mut positions)?;
-                if positions.len() >= max_count {
-                    return Ok(positions);
-                }
-            }
-            files
-                .sealed
-                .iter()
-                .rev()
-                .filter(|f| is_relevant(f))
-                .cloned()
-                .collect()
+        let search = |file: &IndexFile, first_entry, min_entry, positions: &mut Vec<u64>| {
+            file.search_chain(first_entry, min_entry, &query, positions)
+                .map_err(|e| StoreError::io("read", &file.path, e))
         };
+        let mut positions = Vec::new();
 
+        // A chain can have millions of entries, and sends are refused if the index falls too far
+        // behind. So only the entries that are still in memory are searched under the lock.
+        let mut files = self.files.lock();
+        self.catch_up_locked(&mut files)?;
+        let mut rest_of_active_file = None;
+        if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f)) {
+            let first_unwritten = active.first_unwritten_entry_number;
+            let next_entry = search(active, chain_head(active)?, first_unwritten, &mut positions)?;
+            rest_of_active_file = Some((active.written_entries(), next_entry));
+        }
+        let newest_first = files.sealed.iter().rev();
+        let sealed: Vec<_> = newest_first.filter(|f| is_relevant(f)).cloned().collect();
+        drop(files);
+
+        if let Some((file, next_entry)) = rest_of_active_file {
+            search(&file, next_entry, FIRST_ENTRY_NUMBER, &mut positions)?;
+        }
         for file in &sealed {
-            add_matches(file, &mut positions)?;
             if positions.len() >= max_count {
                 break;
             }
+            search(file, chain_head(file)?, FIRST_ENTRY_NUMBER, &mut positions)?;
         }
         Ok(positions)
     }
@@ -1160,6 +1203,7 @@ pub(crate) fn index_dir(root: &Path) -> PathBuf {
 mod tests {
     use std::io::IoSlice;
     use std::sync::atomic::AtomicBool;
+    use std::sync::{OnceLock, Weak};
 
     use super::*;
     use crate::clock::SystemClock;
@@ -1287,6 +1331,44 @@ mod tests {
         disk.0.store(false, Ordering::Relaxed);
         index.catch_up().unwrap();
         assert_eq!(index.headers()[0].next_entry_number as usize - 1, count);
+    }
+
+    #[test]
+    fn a_query_reads_written_entries_without_blocking_the_index() {
+        #[derive(Default)]
+        struct ObservedDisk {
+            index: OnceLock<Weak<IndexService>>,
+            unlocked_read_count: AtomicUsize,
+        }
+        impl Disk for ObservedDisk {
+            fn read_at(&self, file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+                let index = self.index.get().and_then(Weak::upgrade);
+                if index.is_some_and(|index| index.files.try_lock().is_some()) {
+                    self.unlocked_read_count.fetch_add(1, Ordering::Relaxed);
+                }
+                RealDisk.read_at(file, buffer, at)
+            }
+            fn write_at(&self, file: &File, data: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+                RealDisk.write_at(file, data, at)
+            }
+            fn sync_data(&self, file: &File) -> io::Result<()> {
+                RealDisk.sync_data(file)
+            }
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(ObservedDisk::default());
+        let index = Arc::new(IndexService {
+            disk: Arc::clone(&disk) as _,
+            ..open(dir.path(), IndexShutdownKind::Clean)
+        });
+        (0..20).for_each(|position| put(&index, "k", position, 0));
+        index.write().unwrap();
+        (20..30).for_each(|position| put(&index, "k", position, 0));
+
+        disk.index.set(Arc::downgrade(&index)).unwrap();
+        assert_eq!(find(&index, "k", 0, 0), Vec::from_iter((0..30).rev()));
+        assert_eq!(disk.unlocked_read_count.load(Ordering::Relaxed), 20);
     }
 
     #[test]
