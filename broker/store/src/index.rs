@@ -828,25 +828,25 @@ impl IndexService {
         self.catch_up_locked(&mut files)
     }
 
+    /// Adds the entries that are pending now. Entries that arrive meanwhile wait for the next call,
+    /// so that a steady stream of keys cannot keep the caller from its other work.
     fn catch_up_locked(&self, files: &mut IndexFileSet) -> Result<(), StoreError> {
-        loop {
-            let batch = std::mem::take(&mut *self.pending_entries.lock());
-            if batch.is_empty() {
-                self.pending_entry_count.store(0, Ordering::Relaxed);
-                return Ok(());
-            }
-
-            for (i, entry) in batch.iter().enumerate() {
-                if let Err(e) = self.put(files, entry) {
-                    // Keep the remaining entries, in order, for the next attempt.
-                    let mut pending = self.pending_entries.lock();
-                    let newer = std::mem::take(&mut *pending);
-                    pending.extend_from_slice(&batch[i..]);
-                    pending.extend(newer);
-                    return Err(e);
-                }
+        let batch = std::mem::take(&mut *self.pending_entries.lock());
+        for (i, entry) in batch.iter().enumerate() {
+            if let Err(e) = self.put(files, entry) {
+                // Keep the remaining entries, in order, for the next attempt.
+                let mut pending = self.pending_entries.lock();
+                let newer = std::mem::take(&mut *pending);
+                pending.extend_from_slice(&batch[i..]);
+                pending.extend(newer);
+                return Err(e);
             }
         }
+
+        let pending = self.pending_entries.lock();
+        self.pending_entry_count
+            .store(pending.len(), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Adds one entry to the active file. If the active file is full, it is first written, synced

@@ -6,6 +6,12 @@ use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 
 /// The buffer for building frames is shrunk to this size after use.
 const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
+/// While more index entries than this are pending, messages with many keys are refused. Such
+/// messages can be appended faster than they are indexed, and would otherwise reach
+/// [`MAX_UNDISPATCHED`], at which all messages are refused.
+const INDEX_BACKLOG_THRESHOLD: usize = MAX_UNDISPATCHED / 8;
+/// A message has *many* keys if it has more than this number.
+const FEW_KEYS: usize = 16;
 
 impl MessageStore {
     /// Appends records to the ring and assigns their positions, queue offsets and store timestamp.
@@ -180,6 +186,17 @@ impl MessageStore {
         Ok(())
     }
 
+    /// Refuses messages with many keys while the index has a backlog.
+    #[inline]
+    fn check_index_backlog(&self, messages: &[PutMessage<'_>]) -> Result<(), PutError> {
+        let pending_keys = self.index.as_ref().map_or(0, IndexService::pending);
+        let has_many_keys = |message: &PutMessage<'_>| keys_of(message).nth(FEW_KEYS).is_some();
+        if pending_keys > INDEX_BACKLOG_THRESHOLD && messages.iter().any(has_many_keys) {
+            return Err(PutError::Busy("too many keys wait to be indexed"));
+        }
+        Ok(())
+    }
+
     /// The number of entries of the queues and the index that wait in memory to be written, if that
     /// number exceeds its limit.
     #[inline]
@@ -271,6 +288,7 @@ impl MessageStore {
             state.tail_cache_writer.next_phy_offset,
             total_bytes + max_padding,
         )?;
+        self.check_index_backlog(messages)?;
 
         // In a Raft log, the batch becomes one log entry, called a *frame*. A hook can still reject
         // the frame. The hook is the last check, because the append must not fail once the hook has
@@ -551,9 +569,13 @@ fn add_index_key_hashes(message: &PutMessage<'_>, hashes: &mut SmallVec<[i32; 2]
         hashes.push(record::index_hash(prefix, message.unique_key));
     }
     if !message.keys.is_empty() {
-        let keys = message.keys.split(' ').filter(|key| !key.is_empty());
-        hashes.extend(keys.map(|key| record::index_hash(prefix, key)));
+        hashes.extend(keys_of(message).map(|key| record::index_hash(prefix, key)));
     }
+}
+
+#[inline]
+fn keys_of<'a>(message: &PutMessage<'a>) -> impl Iterator<Item = &'a str> {
+    message.keys.split(' ').filter(|key| !key.is_empty())
 }
 
 fn payload_bytes(messages: &[PutMessage<'_>]) -> usize {

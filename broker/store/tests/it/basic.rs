@@ -205,6 +205,33 @@ fn a_selective_filter_scans_many_messages_in_one_blocking_read() {
 }
 
 #[test]
+fn a_backlog_of_the_index_refuses_only_messages_with_many_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = small(dir.path());
+    config.max_index_num = 1 << 20;
+    config.spawns_background_threads = false;
+    let store = open(config);
+    let send = |key_count: usize| {
+        let key = &"k ".repeat(key_count);
+        let message = TestMessage {
+            key,
+            ..Default::default()
+        };
+        let result = append(&store, "t", 0, &[message]);
+        store.drive_blocking();
+        result
+    };
+
+    let refusal = (0..200).find_map(|_| send(4_000).err());
+    assert!(matches!(refusal, Some(PutError::Busy(_))), "{refusal:?}");
+    send(17).unwrap_err();
+    send(16).unwrap();
+
+    store.step(store::StoreBackgroundTaskKind::Dispatch);
+    send(4_000).unwrap();
+}
+
+#[test]
 fn listeners_are_notified_only_after_records_are_readable() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = small(dir.path());
