@@ -9,6 +9,7 @@ use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
 use broker_core::delay::delivery::EscapeMessage;
 use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
+use broker_core::quota::QuotaLimiter;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{MessageRecordView, find_property, property, set_property};
 use protocol::{request_code, response_code};
