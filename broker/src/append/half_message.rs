@@ -192,11 +192,14 @@ impl<'a> HalfMessage<'a> {
         // The waiting period starts when the broker stored the original message. But each check
         // copies the message to the end of the half queue, and the copy has a new store timestamp.
         // So for a copy, approximate the start by the time at which the producer created the
-        // message (`born_timestamp`).
+        // message (`born_timestamp`). A time in the near future is clamped to the store timestamp.
+        // A time in the far future is not, because each copy would then restart the period.
         let is_original = self.check_times.is_none()
             && self.offset.queue_offset == self.offset.original_queue_offset;
         let start_ms = if is_original {
             record.store_timestamp
+        } else if record.born_timestamp > round.now_ms.saturating_add(round.file_reserved_ms) {
+            record.born_timestamp
         } else {
             record.born_timestamp.min(record.store_timestamp)
         };
@@ -209,7 +212,8 @@ impl<'a> HalfMessage<'a> {
             .property(property::CHECK_IMMUNITY_TIME_IN_SECONDS)
             .and_then(|seconds| std::str::from_utf8(seconds).ok()?.trim().parse().ok())
             .filter(|seconds: &i64| *seconds >= 0)
-            .map(|seconds| seconds.saturating_mul(1_000));
+            // Without a limit, an immune message would be copied forward and kept forever.
+            .map(|seconds| seconds.saturating_mul(1_000).min(round.file_reserved_ms));
 
         match immunity_ms {
             Some(immunity) if is_period_running(immunity) => {
@@ -456,6 +460,26 @@ mod tests {
         let mut half = HalfMessage::parse(&bytes).unwrap();
         half.record.born_timestamp = 0;
         assert_eq!(half.examine(&round(now)), TransactionCheckAction::Check(1));
+    }
+
+    #[test]
+    fn copying_an_immune_message_does_not_keep_it_forever() {
+        let now = 1_800_000_000_000;
+        let params = round(now);
+        let bytes = half("CHECK_IMMUNITY_TIME_IN_SECONDS\u{1}999999999\u{2}", now);
+        let mut copy = HalfMessage::parse(&bytes).unwrap();
+        copy.offset.queue_offset += 1;
+
+        let retention_ms = params.file_reserved_ms;
+        for (age_ms, action) in [
+            (retention_ms - 1, TransactionCheckAction::Wait(now + 1)),
+            (retention_ms, TransactionCheckAction::Check(1)),
+            (-MINUTE, TransactionCheckAction::Wait(now + retention_ms)),
+            (-retention_ms - 1, TransactionCheckAction::Check(1)),
+        ] {
+            copy.record.born_timestamp = now - age_ms;
+            assert_eq!(copy.examine(&params), action, "{age_ms}");
+        }
     }
 
     #[test]

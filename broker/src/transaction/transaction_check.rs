@@ -50,7 +50,8 @@ const BATCH_MESSAGES: usize = 64;
 /// The size at which a batch of half messages is full.
 const BATCH_BYTES: usize = 1 << 20;
 /// If this many half messages follow an open half message, the open one is copied to the end of the
-/// queue. The committed offsets can then move past its old position.
+/// queue. The committed offsets can then move past its old position. The limit is higher while
+/// many messages wait ([`WaitingHalfMessages::following_allowance`]).
 const MAX_FOLLOWING_MESSAGES: i64 = 200_000;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -503,12 +504,13 @@ impl TransactionCheckService {
         let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut batch = MoveBatch::default();
         waiting.begin_round();
+        let min_offset = half_queue_end - MAX_FOLLOWING_MESSAGES - waiting.following_allowance();
         for offset in self.open_offsets_before(half_queue_end) {
             if self.is_stopped() {
                 return Ok(());
             }
 
-            let may_stay = |phy_offset| !self.must_move_forward(offset, phy_offset, half_queue_end);
+            let may_stay = |phy_offset| !self.must_move_forward(offset, phy_offset, min_offset);
             if waiting.renew(offset, params.now_ms).is_some_and(may_stay) {
                 continue;
             }
@@ -543,8 +545,9 @@ impl TransactionCheckService {
 
             let phy_offset = half.record.physical_offset.unsigned_abs();
             if may_stay(phy_offset) {
-                waiting.insert(offset, phy_offset, wait_reason);
+                waiting.insert(offset, phy_offset, bytes.len(), wait_reason);
             } else {
+                waiting.count_bytes(bytes.len());
                 self.add_move(&mut batch, bytes, HalfMessageMoveReason::Forward)?;
             }
         }
@@ -572,15 +575,15 @@ impl TransactionCheckService {
     }
 
     /// Whether a half message must be copied to the end of the half queue although no check is due.
-    /// `end` is the end of that queue. A copy is needed if too many messages follow the half
-    /// message. It is also needed if the log is longer than two files and the message is in the
-    /// log's older half, because that half will soon be deleted.
-    fn must_move_forward(&self, offset: i64, phy_offset: u64, end: i64) -> bool {
+    /// A copy is needed if too many messages follow the half message, which is the case before
+    /// `min_offset`. It is also needed if the log is longer than two files and the message is in
+    /// the log's older half, because that half will soon be deleted.
+    fn must_move_forward(&self, offset: i64, phy_offset: u64, min_offset: i64) -> bool {
         let store = &self.state.store;
         let oldest = store.min_phy_offset();
         let newest = store.confirm_offset();
         let log_bytes = newest.saturating_sub(oldest);
-        end - offset > MAX_FOLLOWING_MESSAGES
+        offset < min_offset
             || (log_bytes > 2 * store.segment_size() && phy_offset < oldest + log_bytes / 2)
     }
 

@@ -7,6 +7,9 @@ use std::hash::{BuildHasher as _, RandomState};
 /// The maximum number of half messages that are remembered. Any further half messages are read from
 /// the log in every round.
 const MAX_REMEMBERED: usize = 1 << 20;
+/// See [`WaitingHalfMessages::following_allowance`]. Every half message has more than twice this
+/// many bytes.
+const WAITING_BYTES_PER_FOLLOWING_MESSAGE: u64 = 64;
 
 /// Why a half message is not checked yet.
 #[derive(Clone, Copy)]
@@ -20,6 +23,7 @@ pub(super) enum WaitReason {
 
 struct WaitingHalfMessage {
     phy_offset: u64,
+    size: usize,
     reason: WaitReason,
 }
 
@@ -30,6 +34,10 @@ struct WaitingHalfMessage {
 pub(super) struct WaitingHalfMessages {
     previous_round: HashMap<i64, WaitingHalfMessage>,
     current_round: HashMap<i64, WaitingHalfMessage>,
+    /// The total size of the messages that waited in the previous round, remembered or not.
+    previous_round_bytes: u64,
+    /// The total size of the messages that wait in the current round, remembered or not.
+    current_round_bytes: u64,
     /// The producers that the current round has found busy.
     busy_producers: HashSet<u64>,
     hasher: RandomState,
@@ -40,13 +48,33 @@ impl WaitingHalfMessages {
     /// busy group, and thereby finds out whether the group is still busy.
     pub(super) fn begin_round(&mut self) {
         self.previous_round = std::mem::take(&mut self.current_round);
+        self.previous_round_bytes = std::mem::take(&mut self.current_round_bytes);
         self.busy_producers.clear();
+    }
+
+    /// How many additional half messages may follow a waiting message before it is copied to the
+    /// end of the queue.
+    ///
+    /// With a fixed limit, enough waiting messages would push each other over that limit in every
+    /// round. The allowance covers the waiting messages themselves, and enough other transactions
+    /// to have written more to the log than the copies will.
+    pub(super) fn following_allowance(&self) -> i64 {
+        (self.previous_round_bytes / WAITING_BYTES_PER_FOLLOWING_MESSAGE).cast_signed()
+    }
+
+    /// Records that a message of this size waits in the current round, without remembering it.
+    pub(super) fn count_bytes(&mut self, size: usize) {
+        self.current_round_bytes += size as u64;
     }
 
     /// If the message at `offset` waited in the previous round and the reason still holds, lets it
     /// wait in the current round too, and returns its position in the log.
     pub(super) fn renew(&mut self, offset: i64, now_ms: i64) -> Option<u64> {
-        let WaitingHalfMessage { phy_offset, reason } = self.previous_round.remove(&offset)?;
+        let WaitingHalfMessage {
+            phy_offset,
+            size,
+            reason,
+        } = self.previous_round.remove(&offset)?;
         let still_waits = match reason {
             WaitReason::Immune { until_ms } => now_ms < until_ms,
             WaitReason::Busy { producers } => self.busy_producers.contains(&producers),
@@ -55,7 +83,7 @@ impl WaitingHalfMessages {
             return None;
         }
 
-        self.insert(offset, phy_offset, reason);
+        self.insert(offset, phy_offset, size, reason);
         Some(phy_offset)
     }
 
@@ -70,10 +98,41 @@ impl WaitingHalfMessages {
     }
 
     /// Records that the message at `offset` waits in the current round.
-    pub(super) fn insert(&mut self, offset: i64, phy_offset: u64, reason: WaitReason) {
+    pub(super) fn insert(&mut self, offset: i64, phy_offset: u64, size: usize, reason: WaitReason) {
+        self.count_bytes(size);
         if self.current_round.len() < MAX_REMEMBERED {
-            let message = WaitingHalfMessage { phy_offset, reason };
+            let message = WaitingHalfMessage {
+                phy_offset,
+                size,
+                reason,
+            };
             self.current_round.insert(offset, message);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_messages_do_not_push_each_other_to_the_end_of_the_queue() {
+        const COUNT: i64 = 100;
+        const SIZE: usize = 128;
+        let mut waiting = WaitingHalfMessages::default();
+        for offset in 0..COUNT {
+            waiting.insert(offset, 0, SIZE, WaitReason::Immune { until_ms: 10 });
+        }
+
+        // As many other messages of that size may follow, for as long as the messages wait.
+        for now_ms in [8, 9, 10] {
+            waiting.begin_round();
+            assert_eq!(waiting.following_allowance(), 2 * COUNT);
+            for offset in 0..COUNT {
+                waiting.renew(offset, now_ms);
+            }
+        }
+        waiting.begin_round();
+        assert_eq!(waiting.following_allowance(), 0);
     }
 }
