@@ -16,6 +16,7 @@ pub mod message;
 mod open_calls;
 mod server;
 mod service;
+mod time_slice;
 mod wire;
 
 pub use budget::GrpcConnectionProtection;
