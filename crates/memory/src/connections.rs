@@ -16,6 +16,10 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 const GUARANTEED_CONNECTIONS: usize = 8;
 /// The connection to evict is chosen among this many of the oldest candidates.
 const EVICTION_WINDOW: usize = 16;
+/// The maximum number of client connections whose peers have not identified themselves, on all ports
+/// together. Each of them can hold about 100 KiB of an unfinished TLS handshake or HTTP/2 header
+/// block, which the memory budget does not include.
+const MAX_UNIDENTIFIED: usize = 2_048;
 
 /// The tasks that serve a port's connections.
 ///
@@ -38,9 +42,28 @@ pub struct ConnectionTaskSet {
 pub struct ClientPorts(Arc<Mutex<Vec<Weak<Mutex<EvictionQueue>>>>>);
 
 impl ClientPorts {
+    fn eviction_queues(&self) -> Vec<Arc<Mutex<EvictionQueue>>> {
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Whether the ports together have [`MAX_UNIDENTIFIED`] connections of unidentified peers.
+    fn is_at_unidentified_limit(&self) -> bool {
+        let queues = self.eviction_queues();
+        let candidate_count = || -> usize { queues.iter().map(|queue| queue.lock().0.len()).sum() };
+        if candidate_count() < MAX_UNIDENTIFIED {
+            return false;
+        }
+
+        // The queues may contain outdated entries, so prune them and count again.
+        for queue in &queues {
+            queue.lock().0.retain(EvictionCandidate::is_evictable);
+        }
+        candidate_count() >= MAX_UNIDENTIFIED
+    }
+
     /// Evicts a connection of the port with the most candidates. Returns false if there is none.
     fn evict(&self) -> bool {
-        let queues: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        let queues = self.eviction_queues();
         let longest = queues.iter().max_by_key(|queue| {
             let mut queue = queue.lock();
             queue.refresh_window();
@@ -175,6 +198,10 @@ impl ConnectionTaskSet {
             return Ok(ConnectionSlot { _permit: None });
         };
 
+        if client_ports.is_at_unidentified_limit() {
+            self.has_replaced_task |= client_ports.evict();
+        }
+
         // If no permit is free, borrow one from the reserve in two cases:
         // - The port has only a few connections.
         // - The new connection replaces an old one, which returns its own permit a moment later. If
@@ -269,6 +296,27 @@ mod tests {
         assert!(!other_host.is_closed());
         let evicted = connections.iter().take_while(|sender| sender.is_closed());
         assert_eq!(evicted.count(), 7);
+    }
+
+    #[tokio::test]
+    async fn unidentified_peers_of_all_ports_share_one_limit() {
+        let ports = ClientPorts::default();
+        let mut crowded_port = ConnectionTaskSet::for_clients(4 * MAX_UNIDENTIFIED, &ports);
+        let mut quiet_port = ConnectionTaskSet::for_clients(4 * MAX_UNIDENTIFIED, &ports);
+        let mut connections = vec![connect(&mut quiet_port, 1).await];
+
+        // Identified peers do not count toward the limit.
+        for _ in 0..MAX_UNIDENTIFIED {
+            crowded_port.spawn([10, 0, 0, 2].into(), || true, std::future::pending());
+        }
+        for _ in 0..MAX_UNIDENTIFIED + 2 {
+            connections.push(connect(&mut crowded_port, 3).await);
+        }
+
+        let closed_indexes: Vec<_> = (0..connections.len())
+            .filter(|&index| connections[index].is_closed())
+            .collect();
+        assert_eq!(closed_indexes, [1, 2, 3]);
     }
 
     #[tokio::test]
