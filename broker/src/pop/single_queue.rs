@@ -55,7 +55,7 @@ impl SingleQueuePopContext<'_, '_> {
     /// and commits under this lock.
     pub(super) fn run(
         mut self,
-        mut lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
+        lease_queues: MutexGuard<'_, GroupTopicPopLeasesInner>,
     ) -> Result<Option<u64>, PopAttemptOutcome> {
         let records_start = self.result_builder.records.len();
 
