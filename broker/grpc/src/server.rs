@@ -257,14 +257,14 @@ async fn serve_connection<
         }
 
         // Close the connection if it is stalled.
-        if connection_poll.is_pending()
-            && budget.poll_stalled(cx, &mut stall_check_timer).is_ready()
-        {
+        let is_stalled = connection_poll.is_pending()
+            && budget.poll_stalled(cx, &mut stall_check_timer).is_ready();
+        time_slice::end(cx);
+        if is_stalled {
             tracing::debug!(%peer, "closed a gRPC connection that does not take its responses");
             return Poll::Ready(Ok(()));
         }
 
-        time_slice::end(cx);
         connection_poll
     });
 

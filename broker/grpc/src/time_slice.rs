@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -21,8 +21,10 @@ const COOP_BUDGET: usize = 128;
 
 #[derive(Clone, Copy)]
 enum SliceState {
+    /// The thread is not polling a connection.
+    Inactive,
     Unused,
-    /// One call has been polled. Most slices end here, so the clock has not been read yet.
+    /// One step has begun. Most slices end here, so the clock has not been read yet.
     Unmeasured,
     EndsAt(Instant),
     Over,
@@ -30,7 +32,7 @@ enum SliceState {
 
 thread_local! {
     /// The time slice of the connection that this thread is polling.
-    static SLICE: Cell<SliceState> = const { Cell::new(SliceState::Unused) };
+    static SLICE: Cell<SliceState> = const { Cell::new(SliceState::Inactive) };
 }
 
 /// Begins a time slice. Call this at the start of each poll of a connection's task.
@@ -46,7 +48,7 @@ pub(crate) fn begin() {
 /// makes the event loop yield to tokio.
 #[inline]
 pub(crate) fn end(cx: &mut Context<'_>) {
-    if !matches!(SLICE.get(), SliceState::Over) {
+    if !matches!(SLICE.replace(SliceState::Inactive), SliceState::Over) {
         return;
     }
     for _ in 0..COOP_BUDGET {
@@ -57,6 +59,24 @@ pub(crate) fn end(cx: &mut Context<'_>) {
     }
 }
 
+/// Returns whether the time slice allows another step of a call, such as building a response chunk.
+/// If not, the call is polled again in a later slice.
+#[inline]
+pub(crate) fn poll_proceed(cx: &mut Context<'_>) -> Poll<()> {
+    match SLICE.get() {
+        SliceState::Inactive => {}
+        SliceState::Unused => SLICE.set(SliceState::Unmeasured),
+        SliceState::Unmeasured => SLICE.set(SliceState::EndsAt(Instant::now() + TIME_SLICE)),
+        SliceState::EndsAt(deadline) if Instant::now() < deadline => {}
+        SliceState::EndsAt(_) | SliceState::Over => {
+            SLICE.set(SliceState::Over);
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+    }
+    Poll::Ready(())
+}
+
 /// A call that runs only while the time slice of its connection lasts.
 pub(crate) struct SlicedCall(pub(crate) BoxFuture<'static, ()>);
 
@@ -64,16 +84,7 @@ impl Future for SlicedCall {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        match SLICE.get() {
-            SliceState::Unused => SLICE.set(SliceState::Unmeasured),
-            SliceState::Unmeasured => SLICE.set(SliceState::EndsAt(Instant::now() + TIME_SLICE)),
-            SliceState::EndsAt(deadline) if Instant::now() < deadline => {}
-            SliceState::EndsAt(_) | SliceState::Over => {
-                SLICE.set(SliceState::Over);
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-        }
+        ready!(poll_proceed(cx));
         self.0.as_mut().poll(cx)
     }
 }
@@ -85,9 +96,27 @@ mod tests {
 
     use futures::stream::FuturesUnordered;
     use futures::{FutureExt, StreamExt};
+    use http_body_util::BodyExt;
     use runtime::event_loop::EventLoop;
 
     use super::*;
+    use crate::wire::{GrpcResponseBody, GrpcResponseChunk};
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_chunks_of_a_response_are_built_in_several_slices() {
+        let slow_chunks = (0..10).map(|_| {
+            let _ = tokio::time::advance(TIME_SLICE).now_or_never();
+            GrpcResponseChunk::default()
+        });
+        let mut body = GrpcResponseBody::Chunks(Box::new(slow_chunks));
+
+        for _ in 0..3 {
+            begin();
+            let frames = std::iter::from_fn(|| body.frame().now_or_never().flatten());
+            assert_eq!(frames.count(), 2);
+            end(&mut Context::from_waker(std::task::Waker::noop()));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn other_tasks_run_between_the_slow_calls_of_a_connection() {

@@ -19,6 +19,7 @@ use prost::Message;
 use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand};
+use crate::time_slice;
 
 /// A stream of telemetry commands that the broker sends to a client.
 pub type TelemetryCommandStream =
@@ -405,7 +406,10 @@ impl Body for GrpcResponseBody {
         let mut trailers = HeaderMap::new();
         let next_data = match &mut *self {
             Self::Single(message) => message.take(),
-            Self::Chunks(chunks) => chunks.next().map(|chunk| chunk.0.freeze()),
+            Self::Chunks(chunks) => {
+                ready!(time_slice::poll_proceed(cx));
+                chunks.next().map(|chunk| chunk.0.freeze())
+            }
             Self::Commands(commands) => match ready!(commands.poll_next_unpin(cx)) {
                 Some(Ok(command)) => {
                     let mut data = BytesMut::new();

@@ -327,6 +327,9 @@ impl Iterator for ReceiveMessageStream {
             });
         }
 
+        // Decompressing even a short body can take long, so such a message ends the chunk. Other
+        // connections can be served between two chunks.
+        let mut has_decompressed = false;
         while let Some(cursor) = self.cursors.last_mut() {
             // Parsing fails when the cursor has no records left. In that case, continue with the
             // next cursor.
@@ -336,9 +339,10 @@ impl Iterator for ReceiveMessageStream {
                 self.cursors.pop();
                 continue;
             };
-            if chunk.is_full() {
+            if chunk.is_full() || has_decompressed {
                 return Some(chunk);
             }
+            has_decompressed = record.sys_flag & sys_flag::COMPRESSED != 0;
 
             cursor.record_byte_range.start += record.size;
             self.remaining_messages = self.remaining_messages.saturating_sub(1);
