@@ -7,7 +7,7 @@ use std::ops::Range;
 use protocol::lite::{QUEUE_OFFSETS_PROPERTY, QUEUES_PROPERTY};
 use protocol::message::{
     NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR, find_property, java_string_hash, next_separator,
-    properties, property, push_property, remove_property,
+    properties, property, push_property,
 };
 use protocol::response_code;
 use store::{TIMER_DEL_UNIQKEY, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM};
@@ -220,10 +220,25 @@ pub(crate) fn light_queues(properties: &str) -> impl Iterator<Item = &str> {
         .map(|(_, name)| name)
 }
 
+/// Removes all entries that have one of these names, with at most one copy of the others.
 pub(crate) fn remove_properties(properties: &mut Vec<u8>, names: &[&str]) {
-    for name in names {
-        remove_property(properties, name);
+    if !names
+        .iter()
+        .any(|name| find_property(properties, name).is_some())
+    {
+        return;
     }
+
+    let mut kept_entries = Vec::with_capacity(properties.len() + 1);
+    for entry in properties.split(|byte| *byte == PROPERTY_SEPARATOR) {
+        let entry_name = entry.split(|byte| *byte == NAME_VALUE_SEPARATOR).next();
+        let is_removed = names.iter().any(|name| entry_name == Some(name.as_bytes()));
+        if !entry.is_empty() && !is_removed {
+            kept_entries.extend_from_slice(entry);
+            kept_entries.push(PROPERTY_SEPARATOR);
+        }
+    }
+    *properties = kept_entries;
 }
 
 /// Terminates the last property with a separator if it has none, so that more can be appended.

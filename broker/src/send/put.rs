@@ -57,6 +57,9 @@ use crate::request_error::RequestError;
 /// The maximum size of a message's properties, in bytes. The limit comes from upstream, which
 /// stores the length of the properties as a signed 16-bit integer.
 pub(crate) const MAX_PROPERTIES_BYTES: usize = 32_767;
+/// Longer properties in a request's header are refused before they are examined. The margin allows
+/// for properties that the broker removes.
+const HEADER_PROPERTIES_LIMIT: usize = 2 * MAX_PROPERTIES_BYTES;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
 /// Maximum number of messages in one batch. Without a limit, one frame with empty messages could
@@ -327,6 +330,9 @@ impl<'a> MessageAppender<'a> {
         let properties = &mut scratch.properties;
         properties.clear();
         let layout_id = header.append_properties(properties);
+        if properties.len() > HEADER_PROPERTIES_LIMIT {
+            return Err(self.too_large());
+        }
         close_properties(properties);
         let mut scanned = scratch.scan_cache.scan(layout_id, properties);
         if scanned.has_invalid_delay {
@@ -668,6 +674,9 @@ impl<'a> MessageAppender<'a> {
         let buffer = &mut scratch.properties;
         buffer.clear();
         header.append_properties(buffer);
+        if buffer.len() > HEADER_PROPERTIES_LIMIT {
+            return Err(self.too_large());
+        }
         let inherited_properties = inheritable(buffer);
         buffer.clear();
 

@@ -402,6 +402,28 @@ fn bodies() -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn far_too_long_properties_are_refused_even_if_the_broker_would_remove_them() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(small_config(directory.path())).await;
+    let client = TestClient::of(&broker);
+
+    for (value_bytes, expected_code) in [
+        (100, response_code::SUCCESS),
+        (70_000, response_code::MESSAGE_ILLEGAL),
+    ] {
+        let properties = format!("POP_CK\u{1}{}\u{2}", "x".repeat(value_bytes));
+        let mut request = RemotingCommand::request(code::SEND_MESSAGE).with_body(b"x".to_vec());
+        for (name, value) in SEND.iter().filter(|(name, _)| *name != "properties") {
+            request = request.with_ext(*name, *value);
+        }
+        let response = client
+            .call(request.with_ext("properties", &properties))
+            .await;
+        assert_eq!(response.code, expected_code, "{:?}", response.remark);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_with_a_bad_field_gets_a_documented_code() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker(small_config(directory.path())).await;
