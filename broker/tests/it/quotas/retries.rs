@@ -158,7 +158,7 @@ async fn new_queue_locks_wait_for_the_quota_where_they_are_logged_and_renewals_d
         ..secured(small_config(directory.path()))
     })
     .await;
-    eventually("it is elected", async || broker.ready().is_ok()).await;
+    eventually("it is elected", async || broker.state.node.is_master()).await;
     populate(&broker).await;
     let root = admin(&broker, "root", "first");
     set_quota(&root, "noisy", &[(BytesIn, 50)]).await.unwrap();
