@@ -543,7 +543,7 @@ impl Principal {
         self.identity.as_ref()?.user.as_deref()
     }
 
-    /// Like [`Self::user`], for callers that keep the name.
+    /// The same name as [`Self::user`] returns, as an `Arc` that the caller can clone and keep.
     pub(crate) fn user_name(&self) -> Option<&Arc<str>> {
         self.identity.as_ref()?.user.as_ref()
     }

@@ -28,7 +28,8 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     .await
 }
 
-/// Like [`run_blocking`], but uses a thread of `pool`. The work counts toward the share of `user`.
+/// Like [`run_blocking`], but uses a thread of `pool`. The work counts toward `user`'s share of
+/// that pool.
 pub(crate) async fn run_on<T: Send + 'static>(
     pool: &BlockingPool,
     broker: &Arc<BrokerState>,

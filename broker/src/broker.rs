@@ -690,7 +690,8 @@ impl std::fmt::Debug for Broker {
 }
 
 /// Answers the pulls that time out, and does the work on waiting polls that other threads have
-/// deferred, until `stop` is cancelled. Other tasks run between the slices of this work.
+/// deferred, until `stop` is cancelled. The work is done in small slices, so that other tasks can
+/// run in between.
 async fn maintain_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
     let polls = &broker.suspended_polls;
     loop {
@@ -908,6 +909,8 @@ fn on_messages_arrived(state: &Arc<BrokerState>, arrivals: &[DispatchedMessage])
         .lite_subscriptions
         .mark_arrivals_ready(arrivals, &state.suspended_polls);
 
+    // Answer the woken pulls on this thread only if that is cheap, because this thread has to get
+    // back to writing the log.
     match state.suspended_polls.take_matching(&state.store, arrivals) {
         Some(woken) if !woken.is_cheap() => pull::resume_on_blocking_pool(state, woken),
         Some(woken) if woken.count() > 0 => {

@@ -422,8 +422,8 @@ fn export(settings: BrokerSettings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The default number of worker threads is at least this, even on one core. While one worker hangs
-/// in a write to the log, another one has to refuse the sends.
+/// The lower bound for the default number of worker threads, even on a single core. While one
+/// worker hangs in a write to the log, a second worker is needed to refuse send requests.
 const MIN_DEFAULT_WORKERS: usize = 2;
 
 /// Returns the number of worker threads for the value of `workerThreads`.

@@ -1,11 +1,12 @@
 //! Keeps the first use of a queue off the event loop.
 //!
-//! After a start, a queue is *cold* until its files have been read, which blocks. So a request that
-//! finds a cold queue waits while another thread loads that queue:
+//! After the broker starts, a queue is *cold* until its files have been read. Reading them blocks.
+//! So a request that finds a cold queue waits while another thread loads that queue:
 //!
-//! - A remoting send, pull or acknowledgement fails with the error of [`require_loaded`]. Its
-//!   connection then pauses, and serves the request again after the load.
-//! - Requests that are served by a future call [`load_topic`].
+//! - The handler of a remoting send, pull or acknowledgement request returns the error of
+//!   [`require_loaded`]. Instead of responding with that error, the connection pauses, and serves
+//!   the request again once the queue is loaded.
+//! - An asynchronous handler awaits [`load_topic`].
 //!
 //! In debug builds, the store panics if the task of a connection uses a cold queue.
 
@@ -73,8 +74,7 @@ pub(crate) async fn load(
 /// Loads the cold queues of a topic. A queue that cannot be loaded stays cold, and the store logs
 /// the reason.
 pub(crate) async fn load_topic(broker: &Arc<BrokerState>, user: Option<&Arc<str>>, topic: &Topic) {
-    // Ask for only a few queues at a time, so that other requests need not wait for the whole
-    // topic.
+    // Load only a few queues at a time, so that other requests need not wait for the whole topic.
     for queue_ids in topic.cold_queue_ids(&broker.store).chunks(QUEUE_LOADERS) {
         let mut loads = Vec::new();
         for &queue_id in queue_ids {

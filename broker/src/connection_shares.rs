@@ -4,10 +4,10 @@
 //! connection is accepted, but only whether it is *protected* afterwards. An unprotected connection
 //! is served like any other, until the broker closes it to make room for a new one.
 //!
-//! Ordinary users together can protect only a part of the connections. The rest is always free or
-//! can be freed, so brokers and administrators can always connect. Their connections are always
-//! protected. The shares cover all ports and both protocols together, because all ports use the
-//! same file descriptors.
+//! *Ordinary users* are all users except brokers and administrators. Together, they can protect
+//! only a part of the connections. The remaining connections are free or can be closed, so brokers
+//! and administrators can always connect. Their own connections are always protected. The shares
+//! cover all ports and both protocols together, because all ports use the same file descriptors.
 
 use broker_core::BrokerState;
 use broker_core::shared_limit::{SharePermit, SharedLimit};
@@ -15,7 +15,8 @@ use remoting::Connection;
 
 use crate::authorization::Principal;
 
-/// One in this many connections cannot be protected by ordinary users.
+/// Ordinary users cannot protect one out of this many connections, so a value of 8 keeps an eighth
+/// of the connections available.
 const CONNECTIONS_PER_UNPROTECTED: usize = 8;
 
 /// The protected connections of ordinary users.
@@ -30,9 +31,11 @@ pub(crate) enum ConnectionClaim {
     /// No ordinary user has sent a request on the connection.
     #[default]
     Unclaimed,
-    /// An ordinary user uses the connection, but cannot protect it.
+    /// The connection has been used, but could not be protected. Either the user's share is used
+    /// up, the request had no user, or the connection occupies a slot that is reserved for servers.
     OverShare,
-    /// The connection is protected, and counts towards its first ordinary user.
+    /// The connection is protected, and counts towards the share of the ordinary user who has
+    /// protected it.
     Held { _permit: SharePermit },
 }
 
@@ -60,11 +63,11 @@ impl ConnectionShares {
     }
 
     /// Protects a remoting connection on which `principal` has sent a request, if the principal is
-    /// entitled to that. A link from another broker counts towards the user whose requests it
-    /// forwards.
+    /// an administrator or has room in its share. If another broker uses the connection to forward
+    /// a client's requests, the connection counts towards the share of that client's user.
     ///
-    /// Returns false if the connection must be closed, because it exceeds its user's share but is
-    /// already protected, for example by a broker's certificate.
+    /// Returns false if the connection must be closed. That is the case if it exceeds its user's
+    /// share but is already protected for another reason, such as a broker's certificate.
     #[inline]
     #[must_use]
     pub(crate) fn protect(
@@ -77,8 +80,8 @@ impl ConnectionShares {
             return true;
         }
 
-        // A broker also sends requests of its own over the link of a client. The broker's requests
-        // must not protect a link whose client is over its share.
+        // A broker that forwards a client's requests also sends its own requests over the same
+        // connection. These must not protect the connection if the client is over its share.
         if principal.is_administrator() {
             if matches!(claim, ConnectionClaim::Unclaimed) {
                 connection.set_identified();

@@ -49,7 +49,7 @@ impl BrokerContext {
         self.state.node.settings.raw_config.enable_namespace_v2
     }
 
-    /// Checks that the broker needs no restart. The error says why it does.
+    /// The check for `/livez`. Returns an error with the reason if the broker needs a restart.
     pub(crate) fn live(&self) -> Result<(), HealthProbeFailure> {
         // Only a restart repairs a failed store, because the store is recovered from disk at
         // startup.

@@ -1189,8 +1189,8 @@ struct Registration {
     /// The topics to register, sorted by name.
     topics: Arc<[Arc<Topic>]>,
     has_all_topics: bool,
-    /// `brokerPermission`, which limits the permissions of every topic. It lacks the write
-    /// permission while the disk of a master with a fixed role hangs.
+    /// `brokerPermission`, which limits the permissions of every topic. If this broker is a master
+    /// with a fixed role, the write permission is removed while its disk hangs.
     broker_permission: i32,
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct RequestError {
     /// Whether the request names a user but failed to authenticate as that user.
     pub(crate) is_failed_sign_in: bool,
     /// Set if the request needs a queue that must be loaded first. The request has stored nothing,
-    /// and can be served again after the load.
+    /// and can be served again once the queue is loaded.
     pub(crate) cold_queue: Option<Box<ColdQueue>>,
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use crate::route_info::TopicSelection;
 use crate::state::NamesrvState;
 
-/// The number of topics that are examined while the lock of the route table is held once.
+/// The maximum number of topics that are examined each time the route table is locked.
 const TOPICS_PER_SLICE: usize = 1_024;
 /// If a listing takes longer than this, its connection checks at this interval whether it is
 /// complete.
@@ -74,7 +74,8 @@ impl PendingListing {
     }
 }
 
-/// Returns the names of the selected topics. Brokers can register between two slices of the table.
+/// Returns the names of the selected topics. The route table is locked for only
+/// [`TOPICS_PER_SLICE`] topics at a time, so that brokers can register in between.
 pub(crate) fn topic_names(state: &NamesrvState, selection: &TopicSelection) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut after = None;

@@ -100,7 +100,8 @@ impl RemotingService for NamesrvRequestProcessor {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        // This is not a new request if the connection has paused for a listing.
+        // If the connection has paused for a listing, this is the same request again, so only check
+        // whether its response is ready.
         if connection_state.listing.is_pending() {
             if let Some(reply) = connection_state.listing.poll(connection) {
                 reply.reply_to(&request).encode(out);
@@ -119,7 +120,7 @@ impl RemotingService for NamesrvRequestProcessor {
             return controller.process(connection, controller_connection_state, &request, out);
         }
 
-        // Refuse a request before anything of it is copied or decoded.
+        // Check whether the request is allowed before copying or decoding any part of it.
         if let Some(rejection) = self.rejection(connection, request.header.code) {
             return rejection.reply_to(&request).encode(out);
         }
@@ -146,8 +147,9 @@ impl RemotingService for NamesrvRequestProcessor {
         }
     }
 
-    /// Only a broker keeps a reserved slot. Tools are served on such a slot, but must not be able
-    /// to use up the reserve.
+    /// Only a registered broker may keep a connection slot that is reserved for servers. An
+    /// administration tool is served on such a slot too, but its connection can be evicted, so that
+    /// tools cannot use up the reserved slots.
     fn may_keep_slot(&self, connection: &Connection, local: &NamesrvConnectionState) -> bool {
         local.has_registered_broker || !connection.uses_reserved_slot()
     }

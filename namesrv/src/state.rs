@@ -291,8 +291,8 @@ impl NamesrvState {
         }
     }
 
-    /// Applies `change` to a copy of the KV tables, and serves that copy if the change succeeds.
-    /// Returns the response to the request. Blocks.
+    /// Applies `change` to a copy of the KV tables, and replaces the tables with that copy if the
+    /// change succeeds. Returns the response to the request. Blocks while the file is written.
     pub(crate) fn change_kv(
         &self,
         change: impl FnOnce(&mut KvConfigManager) -> Result<(), kv_config::KvConfigError>,

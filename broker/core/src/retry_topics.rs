@@ -29,8 +29,8 @@ pub struct RetryTopicOwner<'a> {
 
 /// Every way to split a retry topic's name, without its `%RETRY%` prefix, into a group and a topic.
 ///
-/// Callers look up each split, and the name may come from a request. So a name that is too long for
-/// any topic has no splits.
+/// A name that is too long for any topic yields nothing. This bounds the work for a name that comes
+/// from a request, because callers do a lookup for each result.
 fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
     let valid_name = if name.len() <= MAX_RETRY_TOPIC_BYTES {
         name

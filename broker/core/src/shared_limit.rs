@@ -47,7 +47,7 @@ impl Usage {
 }
 
 impl SharedLimit {
-    /// Creates a limit of which nothing is taken.
+    /// Creates a limit with no permits taken.
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(Mutex::new(Usage {
             limit,
@@ -96,7 +96,7 @@ impl SharedLimit {
     }
 }
 
-/// A part of a [`SharedLimit`] that one user holds. Dropping the permit returns that part.
+/// A part of a [`SharedLimit`] that one user holds. Dropping the permit releases that part.
 #[derive(Debug)]
 #[must_use]
 pub struct SharePermit {
@@ -130,7 +130,7 @@ impl SharePermit {
         true
     }
 
-    /// Returns `amount` of the permit to the limit. `amount` must not exceed the permit's size.
+    /// Shrinks the permit by `amount`. `amount` must not exceed the permit's size.
     pub fn release(&mut self, amount: usize) {
         self.limit.0.lock().replace(&self.user, amount, 0);
         self.amount -= amount;

@@ -57,13 +57,14 @@ use crate::transaction::HalfMessageTable;
 const COLD_READERS: usize = 4;
 /// Limit of concurrent administrative requests that may block.
 const BLOCKING_WORKERS: usize = 8;
-/// Maximum number of cold queues that are loaded for requests at the same time.
+/// Maximum number of [cold queues](store::MessageStore::is_queue_cold) that are loaded from disk
+/// for requests at the same time.
 pub const QUEUE_LOADERS: usize = 8;
-/// The number of threads in [`SlowRequestResourcePools::table_scans`]. Each may need a whole
-/// processor, and memory for a copy of a table.
+/// The number of threads in [`SlowRequestResourcePools::table_scans`]. Each thread may need a whole
+/// CPU core, and memory for a copy of a table.
 const TABLE_SCANNERS: usize = 2;
 /// Maximum number of running and waiting tasks in a [`BlockingPool`]. Further tasks are rejected as
-/// overload.
+/// overload, except as [`GUARANTEED_BLOCKING_TASKS`] allows.
 const MAX_BLOCKING_TASKS: usize = 10_000;
 /// A user may always have this many tasks in a [`BlockingPool`], even if other users have filled
 /// the pool. The same holds for the broker's own tasks.
@@ -278,8 +279,8 @@ pub struct SlowRequestResourcePools {
     /// The threads for administrative requests that block, because they read or write files or wait
     /// for the log.
     pub admin_requests: BlockingPool,
-    /// The threads that load cold queues. They are separate from the other threads, because sends
-    /// wait for them.
+    /// The threads that read the files of a queue when it is first used after a start. They are
+    /// separate from the other threads, because send requests wait for them.
     pub queue_loads: BlockingPool,
     /// The threads for work that grows with a table in memory, such as listing all topics. These
     /// threads never wait for the disk or for another broker.
@@ -316,14 +317,15 @@ impl Default for SlowRequestResourcePools {
 /// Runs tasks that may block. Both the number of running tasks and the number of waiting ones are
 /// limited, and each user has a share of both.
 ///
-/// A task first waits for a permit of its user, and only then joins the pool's queue for a thread.
-/// So however many tasks one user has, only a few of them are ahead of another user's task, and
-/// they never occupy all threads.
+/// Each user has fewer permits than the pool has threads. A task first waits for one of its user's
+/// permits, and only then joins the pool's queue for a thread. So even if a user has very many
+/// tasks, they never occupy all threads, and only a few of them are ahead of another user's task.
 pub struct BlockingPool {
     runtime: runtime::task::Handle,
     permits: Arc<Semaphore>,
     threads_per_user: usize,
-    /// The permits of each user. They exist only while the user has tasks.
+    /// The semaphore of each user, with `threads_per_user` permits. It exists only while the user
+    /// has tasks.
     permits_by_user: Mutex<HashMap<Arc<str>, Weak<Semaphore>>>,
     /// The tasks that are running or waiting.
     tasks: SharedLimit,
@@ -341,7 +343,8 @@ impl BlockingPool {
         }
     }
 
-    /// Like [`Self::run_for`], for the broker's own work.
+    /// Runs the broker's own `work`, which belongs to no user, on a thread that may block. Returns
+    /// false if too many tasks are waiting.
     #[must_use]
     pub fn run(&self, work: impl FnOnce() + Send + 'static) -> bool {
         self.run_for(None, work)
@@ -383,7 +386,7 @@ impl BlockingPool {
             return permits;
         }
 
-        // Forget the users without tasks before the table grows.
+        // Before the map has to grow, remove the users who have no tasks.
         if permits_by_user.len() == permits_by_user.capacity() {
             permits_by_user.retain(|_, permits| permits.strong_count() > 0);
         }

@@ -125,8 +125,8 @@ pub(crate) enum DecodeError {
     TooLarge,
 }
 
-/// Returns the memory, in bytes, that a request takes once it is decoded. Fails if the request must
-/// not be decoded.
+/// Returns the memory, in bytes, that a request takes once it is decoded. Fails if the request is
+/// malformed, or would take more than [`MAX_DECODED_BYTES`].
 pub(crate) fn decoded_bytes<M: GrpcRequest>(encoded: &[u8]) -> Result<usize, DecodeError> {
     let bytes = estimate(encoded, M::LAYOUT).map_err(DecodeError::Malformed)?;
     if bytes > MAX_DECODED_BYTES {

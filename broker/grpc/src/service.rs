@@ -179,7 +179,8 @@ pub trait MessagingService: Send + Sync + 'static {
     /// memory.
     fn authenticate(&self, call: GrpcCallContext) -> Result<Self::Caller, GrpcAuthenticationError>;
     /// Decides whether the caller's connection is protected from being closed to make room for a
-    /// new connection. The server asks at each call until the result is `Some`.
+    /// new connection. `Some` means that it is protected. The server calls this for each
+    /// authenticated call, until the connection is protected.
     fn protect_connection(&self, from: &Self::Caller) -> Option<GrpcConnectionProtection>;
     /// Returns the caller's share of the memory budget, to which the connection is then charged.
     /// The server asks at each call until the result is `Some`.

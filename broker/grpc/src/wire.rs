@@ -255,7 +255,8 @@ impl GrpcRequestStream {
     }
 
     /// Reads a request that must consist of exactly one message. The message is decoded only when
-    /// the request has ended, so that a client cannot make the server keep the decoded form.
+    /// the request has ended, so that a client cannot make the server hold the larger decoded form
+    /// by leaving the request open.
     pub(crate) async fn single<M: GrpcRequest>(&mut self) -> Result<M, GrpcError> {
         let encoded = self
             .next_encoded()

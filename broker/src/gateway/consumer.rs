@@ -676,7 +676,8 @@ impl GrpcGateway {
 
         let group = subject.group.clone();
 
-        // This future is dropped if the client stops waiting.
+        // There is no need to check for the consumer, because this future is dropped if the client
+        // stops waiting.
         let is_consumer_present = || true;
         let turn = wait_for_retry_quota(&self.broker, &caller.principal, is_consumer_present).await;
 

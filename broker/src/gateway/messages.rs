@@ -231,8 +231,9 @@ fn decode_body(body: Bytes, body_encoding: i32, max_bytes: usize) -> Result<Byte
     Ok(plain_body)
 }
 
-/// Decompresses a gzip body. Returns more than `max_bytes` bytes if the body is too large, but not
-/// all of them. Fails if the body is corrupted, or is longer than it declares.
+/// Decompresses a gzip body. If the body is larger than `max_bytes`, returns only its first
+/// `max_bytes + 1` bytes, so that the caller can reject it. Fails if the body is corrupted, or is
+/// longer than it declares.
 #[cold]
 fn inflate(body: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     // One byte more than a limit is enough to detect a body that exceeds it.
@@ -255,8 +256,8 @@ fn declared_plain_bytes(body: &[u8]) -> usize {
 }
 
 /// Checks that the compressed bodies of one call have at most `max_bytes` in total after
-/// decompression. Nothing is decompressed here, because [`inflate`] holds each body to the length
-/// that it declares.
+/// decompression. This adds up the lengths that the bodies declare, without decompressing them.
+/// That is safe because [`inflate`] rejects a body that is longer than it declares.
 pub(super) fn check_compressed_total(messages: &[Message], max_bytes: usize) -> Result<(), Status> {
     let is_compressed = |message: &&Message| {
         let system = message.system_properties.as_ref();

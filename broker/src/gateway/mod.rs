@@ -981,7 +981,8 @@ impl grpc::MessagingService for GrpcGateway {
                     ..TelemetryCommand::default()
                 });
 
-                // A client that reads no replies must not hold memory that other calls wait for.
+                // Release the memory before sending the reply. Otherwise a client that reads no
+                // replies would hold memory that other calls are waiting for.
                 reports.release_memory();
                 if reply_sender.send(reply).await.is_err() || is_refused {
                     break;

@@ -423,8 +423,8 @@ impl GrpcGateway {
         Ok(batch.entries)
     }
 
-    /// Whether the topic of `messages` has cold queues, or an earlier send of the client still
-    /// waits for such queues.
+    /// Whether the topic of `messages` has [cold queues](crate::cold_queues), or an earlier send
+    /// request of the client is still waiting for cold queues to be loaded.
     #[inline]
     fn must_wait_for_queues(&self, session: &GrpcSession, messages: &[Message]) -> bool {
         let topics = self.broker.metadata.topics.table();
@@ -433,8 +433,9 @@ impl GrpcGateway {
             || session.queue_load_lock.try_lock().is_err()
     }
 
-    /// Loads the cold queues of the topic of `messages`, after those of the client's earlier sends.
-    /// Fails if there is no memory to hold the messages during the wait.
+    /// Loads the cold queues of the topic of `messages`. First waits until the client's earlier
+    /// send requests have loaded their queues, so that the requests stay in order. Fails if there
+    /// is no memory to hold the messages during the wait.
     async fn wait_for_queues(
         &self,
         principal: &Principal,

@@ -73,8 +73,8 @@ const MAX_IDLE_TICKS: u32 = 24;
 const MAX_DISCONNECTED_TICKS: u32 = 2;
 /// The maximum number of topics for which one client can be registered.
 const MAX_TOPICS: usize = 10_000;
-/// The maximum number of tags that are recorded for a subscription. A filter with more tags is too
-/// long to receive messages with.
+/// The maximum number of tags that are recorded for a subscription. An expression with more tags
+/// exceeds the length limit for filters, so it cannot be used to receive messages anyway.
 const MAX_TAGS: usize = broker_core::filter::MAX_TAG_EXPRESSION_BYTES / "a||".len() + 1;
 /// A transaction check up to this size is queued for a client without a memory reservation.
 const SMALL_CHECK_BYTES: usize = 1024;
@@ -298,7 +298,8 @@ pub(super) struct GrpcSession {
     /// For each topic, the lock that [`Self::throttle_queue`] returns. A lock exists only as long
     /// as a send request uses it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
-    /// A fair lock that keeps the client's sends in order while they wait for cold queues.
+    /// A fair lock that keeps the client's send requests in order while they wait for [cold
+    /// queues](crate::cold_queues) to be loaded.
     pub(super) queue_load_lock: tokio::sync::Mutex<()>,
     pub(super) forwarder: Mutex<ClientForwarder>,
     /// Whether [`Self::forwarder`] may have a link to the master. While this is false, a broker

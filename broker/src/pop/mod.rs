@@ -172,7 +172,7 @@ pub(crate) enum PopAttemptOutcome {
     MoreQueues(QueuePass),
     /// This queue must be read from disk.
     NeedsDisk(PopQueueId),
-    /// The attempt has reached a cold queue, which must be loaded first.
+    /// The attempt has reached a [cold queue](crate::cold_queues), which must be loaded first.
     NeedsQueues,
     /// The memory budget currently has no room for the next messages. The variant holds their size
     /// in bytes.
@@ -320,7 +320,7 @@ pub(crate) async fn pop(
     }
 }
 
-/// Loads the cold queues of the topics from which a pop reads.
+/// Loads the cold queues of the topics from which a pop request reads.
 async fn load_source_queues(broker: &Arc<BrokerState>, request: &ValidatedPopRequest) {
     for (_, topic) in source_topics(broker, request, false) {
         cold_queues::load_topic(broker, request.user.as_ref(), &topic).await;
@@ -435,8 +435,8 @@ pub(crate) fn attempt(
 /// `memory` holds the memory that has been reserved for the response so far. If messages are
 /// popped, the reservation moves from `memory` into the result.
 ///
-/// `has_loaded_queues` says that [`load_source_queues`] has run for this pop. A queue that is still
-/// cold is then unreadable, and is skipped.
+/// `has_loaded_queues` is true if [`load_source_queues`] has already run for this request. A queue
+/// that is still cold has then failed to load, and is skipped.
 fn attempt_in_memory(
     broker: &Arc<BrokerState>,
     request: &ValidatedPopRequest,
@@ -540,8 +540,9 @@ fn attempt_in_memory(
                 continue;
             }
 
-            // Do not pass over a cold queue before it is loaded, because it may have the messages
-            // with the highest priority.
+            // Skip a cold queue only if it has failed to load, because it may have the messages
+            // with the highest priority. Otherwise deliver what the other queues have provided, or
+            // have the queue loaded if they have provided nothing.
             if topic.is_queue_cold(&broker.store, id) {
                 if has_loaded_queues {
                     continue;

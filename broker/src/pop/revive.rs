@@ -410,7 +410,8 @@ impl PopReviveService {
                     break;
                 }
 
-                // While the consumer's user is over its quota, the messages stay expired.
+                // While the consumer's user is over its quota, postpone copying the expired
+                // messages.
                 if !quota_delay.is_zero() {
                     let delay_ms = quota_delay.min(CLOCK_CHECK_INTERVAL).as_millis() as i64 + 1;
                     next_run_ms = next_run_ms.min(now + delay_ms);

@@ -67,8 +67,8 @@ pub(crate) fn retry_quota(principal: &Principal) -> Option<&Arc<QuotaLimiter>> {
 /// Waits until the quota of `principal` allows a message to be sent back, however long that takes.
 /// The caller must hold the returned permit until [`send_back`] has returned.
 ///
-/// If `is_consumer_present` returns false, the wait is cut short, and the caller must not send the
-/// message back.
+/// `is_consumer_present` is called when it is this message's turn. If it returns false, the quota's
+/// delay is skipped, and the caller must not send the message back.
 pub(crate) async fn wait_for_retry_quota(
     broker: &BrokerState,
     principal: &Principal,

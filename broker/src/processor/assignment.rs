@@ -39,7 +39,8 @@ pub(super) async fn query_assignment(
         )));
     }
 
-    // The remaining work grows with the number of queues and members.
+    // Compute the assignment on another thread, because that work grows with the number of queues
+    // and members.
     let route = broker.routes.topic_route(&query.topic).await;
     let user = principal.user_name();
     run_on(&broker.pools.table_scans, &broker, user, move |broker| {

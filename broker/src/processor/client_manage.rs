@@ -151,14 +151,17 @@ pub(crate) fn register(
     outcome
 }
 
-/// Selects the consumers of a heartbeat that are registered now, so that the heartbeat's work is
-/// bounded. If a group is listed twice, only its last entry takes effect. Sets `outcome` to an error
-/// if the heartbeat has more than [`MAX_NEW_GROUPS_PER_HEARTBEAT`] new groups.
+/// Selects the consumers of a heartbeat that the broker will register, so that the work for one
+/// heartbeat is bounded. If a group is listed twice, only its last entry takes effect.
+///
+/// New groups beyond [`MAX_NEW_GROUPS_PER_HEARTBEAT`] are left out. In that case, `outcome` is set
+/// to an error.
 fn consumers_to_register<'a>(
     broker: &BrokerState,
     heartbeat: &'a HeartbeatData,
     outcome: &mut Result<(), RequestError>,
 ) -> Vec<&'a ConsumerData> {
+    // Remove duplicates. Walk the list backwards, so that the last entry of each group is kept.
     let mut group_names = HashSet::new();
     let mut consumers: Vec<_> = heartbeat.consumer_data_set.iter().rev().collect();
     consumers.retain(|consumer| group_names.insert(&consumer.group_name));
@@ -403,8 +406,8 @@ fn should_notify_members(broker: &BrokerState, group: &str) -> bool {
 /// that has just joined. As in 5.x, the members of a broadcasting group are not notified, because
 /// they do not divide the queues among themselves.
 ///
-/// A large group is notified from another thread. Until that thread begins, further calls for the
-/// group add no work.
+/// A large group is notified from another thread. While that notification is still queued, further
+/// calls for the group do nothing.
 pub(crate) fn notify_members(broker: &Arc<BrokerState>, group: &str) {
     if !broker.node.config().notify_consumer_ids_changed_enable {
         return;

@@ -469,7 +469,7 @@ fn is_send(request_code: i32) -> bool {
     )
 }
 
-/// Whether a request has a body that is not a message.
+/// Whether a request has a body that may be decoded as JSON. That is any body except a message.
 #[inline]
 fn may_have_json_body(request: &RemotingRequestView<'_>) -> bool {
     let request_code = request.header.code;
@@ -656,7 +656,8 @@ fn respond_after_metadata(
 /// Serves a request on a thread that may block. Responds with a "busy" error if there is no memory
 /// for the request, or if the thread pool rejects the request.
 ///
-/// A send-back first waits for its user's quota, and is never refused because of that quota.
+/// A request that sends a message back (CONSUMER_SEND_MSG_BACK) first waits for its user's quota,
+/// and is never refused because of that quota.
 fn serve_blocking(
     context: &BrokerContext,
     (connection, principal): (&Arc<Connection>, &Principal),
@@ -678,8 +679,9 @@ fn serve_blocking(
     };
 
     let Some(reservation) = reserve_memory(context, principal, route, request, &command) else {
-        // The memory may be held by earlier send-backs that wait for the quota. A real send-back
-        // is small, whereas a large request might never fit.
+        // The memory may be held by earlier send-back requests that wait for the quota, so try this
+        // request again later instead of refusing it. Do that only for a small request. A genuine
+        // send-back request is small, and a large request might never fit.
         let is_small = request.body.is_empty() && request.frame_len <= SMALL_BYTES;
         if waits_for_quota && is_small {
             return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -770,8 +772,8 @@ fn serve_within_retry_quota(
 ///
 /// Such a request may wait for a long time, so it may fill the request pool only up to half of its
 /// limit. If there is no room in that half, the request may fill the overflow pool up to half of
-/// its limit. Requests of administrators and other brokers may use all of the overflow pool. An
-/// ordinary user gets only a share of the memory.
+/// its limit. Requests of administrators and other brokers may use all of the overflow pool. A user
+/// who is not an administrator is also limited to its share of the memory.
 fn reserve_memory(
     context: &BrokerContext,
     principal: &Principal,

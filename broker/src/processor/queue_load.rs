@@ -1,5 +1,5 @@
 //! Pauses a connection while a [cold queue](crate::cold_queues) is loaded for its current request.
-//! The pause keeps the connection's sends in order.
+//! The pause keeps the connection's send requests in order.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,10 +14,12 @@ use crate::authorization::Principal;
 use crate::cold_queues;
 use crate::request_error::ColdQueue;
 
-/// If a load takes longer than this, the paused connection begins to poll for its end.
+/// If loading a queue takes longer than this, the paused connection starts to check periodically
+/// whether the queue has been loaded.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// The last load that a connection has started. A connection runs only one load at a time.
+/// The queue that a connection has most recently started to load, and the result. A connection
+/// loads only one queue at a time.
 pub(super) struct QueueLoad {
     queue: ColdQueue,
     result: OnceLock<Result<(), RequestError>>,
@@ -28,8 +30,8 @@ pub(super) struct QueueLoad {
 ///
 /// # Errors
 ///
-/// Returns the error with which the request must be refused. That is `error` itself if it has
-/// another cause, or else the reason why the queue could not be loaded.
+/// Returns the error with which the request must be refused. If `error` is not about a cold queue,
+/// it is returned unchanged. Otherwise the error says why the queue could not be loaded.
 #[cold]
 pub(super) fn defer_if_cold(
     broker: &Arc<BrokerState>,
@@ -42,6 +44,8 @@ pub(super) fn defer_if_cold(
         return Err(error);
     };
 
+    // If an earlier load is still running, keep waiting. If it has failed for the same queue,
+    // refuse the request. Otherwise start a new load.
     if let Some(last_load) = local.queue_load.take() {
         match last_load.result.get() {
             None => {
@@ -60,7 +64,8 @@ pub(super) fn defer_if_cold(
     });
     local.queue_load = Some(Arc::clone(&load));
 
-    // A send that waits in a queue of throttled sends is retried only by a timer.
+    // A send request from a queue of throttled requests is retried only by a timer, and not by the
+    // signal below. So its pause must be short.
     let max_pause = if local.throttled_sends.is_serving_queued_send() {
         BACKPRESSURE_PAUSE
     } else {

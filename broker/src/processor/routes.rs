@@ -83,8 +83,8 @@ pub(super) struct RequestDispatchEntry {
     /// consumer asks for the route of its retry topic right after the heartbeat that creates the
     /// topic.
     pub(super) waits_for_durable_metadata: bool,
-    /// Whether a blocking handler only walks a table in memory. It then has threads of its own,
-    /// which a slow disk cannot hold up.
+    /// Whether a blocking handler only scans a table in memory. Such handlers run in a separate
+    /// thread pool, so that a slow disk cannot hold them up.
     pub(super) is_table_scan: bool,
     /// Who may send the request, if access control is on.
     permission: RequiredPermission,

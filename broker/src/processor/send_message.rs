@@ -36,9 +36,9 @@ const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 /// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
 /// response later.
 ///
-/// A send that exceeds a quota, needs a cold queue, or arrives during a master election, is
-/// deferred and tried again later. For any other refusal, the error response is written to `out`
-/// immediately.
+/// A request is deferred and tried again later if it exceeds a quota, needs a [cold
+/// queue](crate::cold_queues), or arrives during a master election. For any other refusal, the
+/// error response is written to `out` immediately.
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -112,7 +112,8 @@ pub(super) fn send(
             let Err(refusal) =
                 queue_load::defer_if_cold(broker, connection, principal, local, error)
             else {
-                // A cold queue is found only after the quotas have admitted the send.
+                // The request is deferred until its queue is loaded. It has already been charged to
+                // its quotas, so the retry must not be charged again.
                 return local.throttled_sends.keep_charge();
             };
 

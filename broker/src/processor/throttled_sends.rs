@@ -53,7 +53,8 @@ struct SendAttempt {
     is_queued: bool,
     /// Whether the send has been charged to its quota, so that a retry is not charged again.
     is_charged: bool,
-    /// Whether the send was deferred after its quota check, and so stays charged for its retry.
+    /// Whether the request was deferred after its quota check. `is_charged` then stays set for the
+    /// retry.
     keeps_charge: bool,
     /// How long the send has waited in its queue.
     waited_ms: u16,
@@ -169,14 +170,15 @@ impl ThrottledSends {
         }
     }
 
-    /// Notes that the current send was deferred after it had been charged to its quota, so that its
-    /// retry is not charged again.
+    /// Records that the current send request was deferred after it had been charged to its quota,
+    /// so that its retry is not charged again.
     pub(super) fn keep_charge(&mut self) {
         self.current_send.is_charged = true;
         self.current_send.keeps_charge = true;
     }
 
-    /// Whether the send that is being served comes from its topic's queue.
+    /// Whether the send request that is being served comes from its topic's queue of throttled
+    /// requests.
     pub(super) fn is_serving_queued_send(&self) -> bool {
         self.current_send.is_queued
     }
@@ -216,7 +218,8 @@ impl ThrottledSends {
             // first attempt counted the send against its quota, but found no room to queue it.
             // `defer` has then paused the connection and set `is_charged`, so that the second
             // attempt does not count the send again. Clear the flag afterwards, because the next
-            // send must be counted. The flag stays only if this send is served once more.
+            // send must be counted. The flag stays set only if this request has been deferred
+            // again, which `keeps_charge` indicates.
             let was_charged = throttled_sends.current_send.is_charged;
             throttled_sends.current_send.keeps_charge = false;
             dispatcher.serve(connection, local, request, out);

@@ -281,7 +281,8 @@ fn readable_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, Reques
     Ok(topic)
 }
 
-/// Returns the topic's consume queue with the physical id `queue_id`. Fails if it is cold.
+/// Returns the topic's consume queue with the physical id `queue_id`. Fails if the queue is
+/// [cold](crate::cold_queues).
 #[inline]
 fn open_queue(
     broker: &BrokerState,

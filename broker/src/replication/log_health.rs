@@ -48,8 +48,8 @@ impl CommitLogHealthMonitor {
         }
     }
 
-    /// Whether the log accepts appends. Also returns false if a background flush hangs, because the
-    /// log will then soon accept nothing.
+    /// Whether the log accepts appends. Returns false if the store is not writable. Also returns
+    /// false if a background flush hangs, because the log will then soon reject all appends.
     pub(crate) fn accepts_appends(&mut self, log: CommitLogHealthSample, now: Instant) -> bool {
         if log.flushed_offset >= log.written_offset || log.flushed_offset != self.flushed_offset {
             self.flushed_offset = log.flushed_offset;

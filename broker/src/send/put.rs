@@ -923,7 +923,8 @@ impl<'a> MessageAppender<'a> {
         Ok(properties)
     }
 
-    /// Returns the queue in which a message is stored. Fails instead of blocking if it is cold.
+    /// Returns the queue in which a message is stored. If the queue is [cold](crate::cold_queues),
+    /// fails instead of blocking.
     #[inline]
     fn loaded_queue<'t>(
         &self,

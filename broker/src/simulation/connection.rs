@@ -107,7 +107,8 @@ impl ConnectionEnds {
         self.next_opaque
     }
 
-    /// Dispatches the request. If the broker defers it until a signal, returns that signal.
+    /// Dispatches the request. If the broker defers the request until a signal arrives, returns the
+    /// receiver of that signal.
     fn serve(&mut self, request: &RemotingCommand) -> Option<oneshot::Receiver<()>> {
         let frame = request.to_frame();
         let mut strict = Vec::new();

@@ -73,7 +73,8 @@ pub(crate) fn end_in_memory(
 }
 
 /// Like [`end_in_memory`], but for a half message that is on disk, is unknown to the table of half
-/// messages, or belongs to a cold queue. This function blocks, and it writes the log itself.
+/// messages, or is committed to a [cold queue](crate::cold_queues). This function blocks, and it
+/// writes the log itself.
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,

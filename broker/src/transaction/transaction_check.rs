@@ -59,11 +59,13 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// check requests one after the other, and drops them if more than 2,000 are waiting
 /// (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
-/// A producer is too busy to be asked while its unsent bytes take one part in this many of the
-/// memory for responses. Another producer of its group is asked instead, or the check waits for the
-/// next round. A producer that reads nothing thus leaves memory for the checks of other producers.
+/// A producer is too busy to be asked once its unsent bytes reach the size of the memory pool for
+/// responses, divided by this number. Another producer of its group is asked instead, or the check
+/// waits for the next round. So a producer that reads nothing cannot use up the memory that the
+/// checks of other producers need.
 const RESPONSE_MEMORY_SHARES: usize = 8;
-/// The upper limit of that share, for brokers with a large memory budget.
+/// A producer with this many unsent bytes is too busy to be asked, even if
+/// [`RESPONSE_MEMORY_SHARES`] would allow more on a broker with a large memory budget.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
 /// Once this many shares of the memory for responses are in use, only producers that have read
 /// their earlier checks are asked. Checks for gRPC producers may fill only half of that memory, so a
@@ -925,7 +927,8 @@ enum ProducerChannel {
 /// The result of searching a producer group for a producer that can be asked about a transaction.
 enum ProducerAvailability {
     Ready(ProducerChannel),
-    /// No connected producer of the group has room for a check request. Contains one of them.
+    /// No connected producer of the group has room for a check request. The variant holds one of
+    /// these busy producers.
     Busy(ProducerChannel),
     /// No authorized producer of the group is connected.
     Absent,

@@ -52,7 +52,7 @@ pub struct StoreConfig {
     /// are written but not flushed. Default: 256 MiB.
     pub max_unflushed_bytes: u64,
     /// Size of the buffer that keeps the end of the log in memory. The buffer occupies memory only
-    /// when needed, and grows temporarily for an append that is larger. Default: 32 MiB.
+    /// when needed, and grows temporarily for an append that does not fit. Default: 32 MiB.
     pub tail_cache_bytes: usize,
     /// The memory limit of the process, in bytes. The page cache of the process's files counts
     /// towards this limit. Default: none, which means that only the machine's memory limits the

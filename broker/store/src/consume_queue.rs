@@ -69,8 +69,8 @@ const SYNCFS_THRESHOLD: usize = 64;
 struct LazyConsumeQueue {
     /// Set once the queue's files have been read. Reading this field never waits for the disk.
     loaded: OnceLock<Arc<ConsumeQueue>>,
-    /// The queue's next offset if its files turn out to contain no units. A thread holds this lock
-    /// while it reads the files.
+    /// The queue's next offset if its files turn out to contain no units. This mutex also serves as
+    /// the lock for loading the queue: a thread holds it while it reads the files.
     end_if_empty: Mutex<i64>,
 }
 

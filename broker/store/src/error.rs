@@ -86,9 +86,10 @@ impl StoreError {
         runtime::descriptors::is_shortage(self)
     }
 
-    /// Whether the device failed (`EIO`) while a file was opened, read or written. The operation
-    /// can be repeated, because its data is still in memory. If the device has also lost data that
-    /// was written earlier, the next sync reports that.
+    /// Whether the device failed. That covers `EIO` from a file operation other than a sync, and
+    /// any [`StoreError::Read`]. The operation can be repeated, because its data is still in
+    /// memory. If the device has also lost data that was written earlier, the next sync reports
+    /// that.
     pub(crate) fn is_device_error(&self) -> bool {
         match self {
             Self::Io { source, .. } => Errno::from_io_error(source) == Some(Errno::IO),
@@ -97,7 +98,8 @@ impl StoreError {
         }
     }
 
-    /// Whether the failed operation can be repeated, and succeeds once the cause has gone away.
+    /// Whether the failed operation can be repeated, and will succeed once the cause of the error
+    /// is gone.
     pub(crate) fn is_retryable(&self) -> bool {
         self.is_disk_full() || self.is_descriptor_shortage() || self.is_device_error()
     }
@@ -232,8 +234,8 @@ pub enum NotWritableReason {
     /// The log makes no progress. The store recovers from this by itself.
     #[error(transparent)]
     Stalled(LogStall),
-    /// A sync failed, or the store's files are inconsistent. The broker must be restarted, so that
-    /// the store recovers from disk.
+    /// A sync failed, a write failed in a way that cannot be repeated, or the store's files are
+    /// inconsistent. The broker must be restarted, so that the store recovers from disk.
     #[error("the store failed, restart the broker: {0}")]
     Poisoned(String),
     /// [`crate::MessageStore::shutdown`] has been called.

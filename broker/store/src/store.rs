@@ -458,9 +458,10 @@ pub struct MessageStore {
     /// Set if the disk usage exceeds its limit, or if a write failed and will be repeated. If a
     /// failed write caused the pause, only a successful write ends the pause.
     pub(crate) are_writes_paused: AtomicBool,
-    /// Set if the disk was full or reported an error in the last round of the dispatch thread.
+    /// Set if background work has failed because the disk was full or reported an error. The next
+    /// successful round of the dispatch thread clears the flag.
     pub(crate) is_background_write_failing: AtomicBool,
-    /// See [`MessageStore::set_stall`].
+    /// The step at which the log has stalled, if any; see [`MessageStore::set_stall`].
     stall: Mutex<Option<LogStall>>,
     /// Whether [`stall`](field@Self::stall) is set. Appends check this flag without taking a lock.
     is_stalled: AtomicBool,
@@ -830,8 +831,9 @@ impl MessageStore {
         self.queues.get(topic, queue_id)
     }
 
-    /// Whether the queue is *cold*: it has files that have not been read since the start. Any other
-    /// method that names a cold queue may block. A queue never becomes cold again.
+    /// Whether the queue is *cold*: it has files that have not been read since the store was
+    /// opened. Any other method may block if it is called for a cold queue. A queue never becomes
+    /// cold again.
     pub fn is_queue_cold(&self, topic: &str, queue_id: i32) -> bool {
         self.queues.is_cold(topic, queue_id)
     }

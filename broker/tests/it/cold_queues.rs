@@ -104,7 +104,8 @@ impl RestartedBroker {
     }
 }
 
-/// The requests that must succeed, to show that they have reached their queue.
+/// The requests that use their queue. The test requires them to succeed, which shows that they have
+/// reached the queue.
 const USE_THEIR_QUEUE: &[i32] = &[
     code::SEND_MESSAGE,
     code::SEND_MESSAGE_V2,
@@ -151,7 +152,8 @@ async fn no_request_loads_a_queue_on_the_task_of_its_connection() {
             "{name}"
         );
 
-        // A pop that does not wait gives up after a second, even if the machine is only slow.
+        // Let the pop request wait. Otherwise it gives up after a second, which may be too short on
+        // a slow machine.
         let mut request = remoting_request(request_code, &topic);
         if request_code == code::POP_MESSAGE {
             request = request.with_ext("pollTime", "20000");
@@ -184,7 +186,8 @@ async fn a_transaction_is_committed_to_a_cold_queue() {
     broker.rig.stop().await;
 }
 
-/// The broker has a single thread for its connections.
+/// This test gives the broker a single thread for its connections, so blocking that thread would
+/// delay all of them.
 #[tokio::test]
 async fn sends_to_a_cold_queue_wait_in_order_and_delay_no_other_connection() {
     let broker = RestartedBroker::with_topics(&["Cold", "Warm"]).await;
@@ -205,7 +208,8 @@ async fn sends_to_a_cold_queue_wait_in_order_and_delay_no_other_connection() {
     })
     .await;
 
-    // A new queue needs the write lock of the store's table of queues.
+    // Other connections are still served. That includes creating a queue, which needs the write
+    // lock of the store's table of queues.
     broker.rig.admin.produce("Warm", 0, "new", "").await;
     broker.rig.admin.produce("Created", 0, "new", "").await;
     assert!(broker.is_cold("Cold"));

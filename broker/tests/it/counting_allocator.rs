@@ -1,5 +1,6 @@
-//! An allocator that counts the bytes that each thread allocates. The crates for this purpose count
-//! all threads together, or replace mimalloc, which the simulations need for their speed.
+//! An allocator that counts the bytes that each thread allocates. Existing crates do not fit: they
+//! either count all threads together, or replace mimalloc, which the simulations need for their
+//! speed.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;

@@ -22,7 +22,8 @@ pub(crate) fn codes() -> BTreeSet<i32> {
     served().chain(SERVED_DIRECTLY).collect()
 }
 
-/// The request of [`fields::request`] for `topic`, changed so that it gets as far as possible.
+/// Builds the request that [`fields::request`] describes, for `topic`. Some fields are adjusted, so
+/// that the handler does as much of its work as possible.
 pub(crate) fn remoting_request(request_code: i32, topic: &str) -> RemotingCommand {
     let (fields, body) = fields::request(request_code)
         .unwrap_or_else(|| panic!("{request_code} has no row in fields.rs"));
@@ -95,8 +96,8 @@ struct StatusOnly {
     status: Option<Status>,
 }
 
-/// Calls a gRPC method for `topic`, and returns the status code. If the request has a list, it gets
-/// `list_len` entries.
+/// Calls a gRPC method for `topic`, and returns the status code. If the request has a list, that
+/// list gets `list_len` entries.
 pub(crate) async fn call_grpc(
     client: &GrpcTestClient,
     method: &str,

@@ -369,8 +369,8 @@ async fn a_body_that_is_kept_during_a_wait_needs_memory_for_its_decoded_form() {
     });
     member.heartbeat(&consumer("c", "G", &["T"])).await;
 
-    // The first runs on a task of its own, and the second on a thread. For the third, the large
-    // body is a consumer's response.
+    // The first request runs on a task of its own, and the second on a thread. For the third, the
+    // large body is a consumer's response.
     let status_fields = [("topic", "T"), ("group", "G")];
     for request in [
         request(code::LOCK_BATCH_MQ, &[]).with_body(padded_body.clone()),

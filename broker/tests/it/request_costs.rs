@@ -149,8 +149,8 @@ impl Meter {
         costs
     }
 
-    /// Adds entries with these numbers to the broker's tables. Each entry is related to the topic
-    /// `T` or to [`GROUP`] where that is possible.
+    /// For each of `numbers`, adds an entry to each of the broker's large tables. Each entry is
+    /// related to the topic `T` or to [`GROUP`] where that is possible.
     fn add_state(&self, numbers: Range<usize>) {
         let broker = &self.broker;
         let metadata = &broker.metadata;
@@ -220,7 +220,8 @@ fn consumer(group: &str) -> ConsumerData {
     }
 }
 
-/// Fails if a cost in `large` exceeds `max_factor` times that in `small` by more than `tolerance`.
+/// Fails if a request's cost in `large` is more than `max_factor` times its cost in `small`, plus
+/// `tolerance`.
 fn assert_growth_within(small: &Costs, large: &Costs, max_factor: usize, tolerance: usize) {
     let excessive: Vec<String> = large
         .iter()
@@ -232,7 +233,7 @@ fn assert_growth_within(small: &Costs, large: &Costs, max_factor: usize, toleran
 
 #[tokio::test]
 async fn no_request_costs_more_on_the_event_loop_when_the_broker_has_more_state() {
-    // The difference that is attributed to buffers and hash tables.
+    // A cost may grow by this much, because buffers and hash tables may have to grow.
     const TOLERANCE_BYTES: usize = 4 << 10;
 
     Meter::run(async |meter| {

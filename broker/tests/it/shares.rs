@@ -202,7 +202,7 @@ struct HeldTasks {
 }
 
 impl HeldTasks {
-    /// Gives `pool` up to `count` tasks of `user`, and stops at the first refusal.
+    /// Submits up to `count` tasks of `user` to `pool`, and stops at the first refusal.
     fn start(pool: &BlockingPool, user: Option<&str>, count: usize) -> Self {
         let (release, released) = std::sync::mpsc::channel::<()>();
         let released = Arc::new(Mutex::new(released));

@@ -59,8 +59,8 @@ async fn pull_until_found(client: &TestClient, kind: &str, expression: &str) -> 
     }
 }
 
-/// Lets `count` pulls and `count` pops wait with a filter, sends `batch`, and checks that each poll
-/// gets the last message of the batch.
+/// Lets `count` pull requests and `count` pop requests wait with a filter, sends `batch`, and
+/// checks that each poll gets the last message of the batch.
 async fn all_polls_get_the_last_message(
     count: usize,
     kind: &str,

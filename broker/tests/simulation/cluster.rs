@@ -27,7 +27,7 @@ use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 pub(crate) const TICK_MS: u64 = 10;
 pub(crate) const SYNC_LATENCY_MS: u64 = 2;
 pub(crate) const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
-/// The addresses of all machines of clients begin with this text.
+/// The IP addresses of all client machines begin with this text.
 pub(crate) const CLIENT_NETWORK: &str = "10.9.0.";
 
 #[derive(Default)]
@@ -411,9 +411,10 @@ impl Cluster {
         (ip, process)
     }
 
-    /// Lets the brokers write next to nothing to this machine, as if its socket buffers were full.
-    /// A simulated socket limits the number of unread writes but not their size, so it would take
-    /// thousands of responses to really fill it. [`Self::repair_links`] ends this state.
+    /// Reduces the bandwidth from the brokers to a client machine to almost zero, as if the
+    /// client's socket buffers were full. A simulated socket limits the number of unread writes but
+    /// not their size, so it would take thousands of responses to really fill it.
+    /// [`Self::repair_links`] ends this state.
     pub(crate) fn fill_socket_buffers(&mut self, client: IpAddr) {
         for id in self.topology.brokers() {
             let fault = (self.servers[&id].ip, client, LinkFault::Bandwidth(1));

@@ -23,13 +23,14 @@ use crate::workload::Operation;
 
 const PROBE_INTERVAL_MS: u64 = 250;
 /// A fault lasts at least this long after it has first affected a call. That is longer than any
-/// timeout after which a master may be replaced or may refuse sends.
+/// timeout after which a master may be replaced or may refuse send requests.
 const MIN_FAULT_MS: u64 = 6_500;
-/// For this long, the clients do what makes the broker call the faulty operation.
+/// For this long, the clients send extra requests that make the broker call the faulty operation.
 const PROVOKE_MS: u64 = 3_000;
 /// The time within which the broker must call the faulty operation. Queues are synced every 10 s.
 const FIRST_CALL_LIMIT_MS: u64 = 25_000;
-/// A master with a fixed role that has acknowledged nothing for this long must refuse sends.
+/// A master with a fixed role that has acknowledged nothing for this long must refuse send
+/// requests.
 const REFUSAL_LIMIT_MS: u64 = 6_500;
 /// A response within this time counts as immediate.
 const AT_ONCE_MS: u64 = 500;
@@ -256,7 +257,7 @@ fn prepare(history: &mut History, operation: DiskOperation) {
         | DiskOperation::Usage => {}
     }
 
-    // No fault of a disk excuses the loss of anything that was acknowledged.
+    // Nothing that was acknowledged may be lost, whatever the disk fault.
     history.cluster.ledger.lock().expectations = Expectations::default();
 }
 
@@ -394,7 +395,7 @@ impl<'a> DiskEpisode<'a> {
         history.apply(&Fault::WaitMs(PROBE_INTERVAL_MS));
     }
 
-    /// The time since the last acknowledgement of a send, or since `since_ms` if that is later.
+    /// The time since a message was last acknowledged, or since `since_ms` if that is later.
     fn outage_ms(&self, since_ms: u64) -> u64 {
         let ledger = self.history.cluster.ledger.lock();
         let sends = ledger.sends.iter();
@@ -406,8 +407,8 @@ impl<'a> DiskEpisode<'a> {
         self.now_ms().saturating_sub(last_ms)
     }
 
-    /// Checks that the group keeps acknowledging sends while the fault lasts. Only a master with a
-    /// fixed role may stop doing so, and must then refuse them.
+    /// Checks that the group keeps acknowledging messages while the fault lasts. Only a master with
+    /// a fixed role may stop doing so, and it must then refuse send requests.
     fn check_availability(&mut self) {
         let may_refuse = !self.setup.mode.elects_master()
             && self.setup.victim == Victim::Master
@@ -435,7 +436,7 @@ impl<'a> DiskEpisode<'a> {
         }
     }
 
-    /// Checks that the victim refuses sends at once over both protocols, and is not ready.
+    /// Checks that the victim refuses send requests at once over both protocols, and is not ready.
     fn check_refusal(&mut self) {
         let clients = Arc::clone(&self.history.workload.clients);
         let target = self.target(self.victim);
@@ -479,7 +480,7 @@ impl<'a> DiskEpisode<'a> {
     }
 
     /// Checks that the master is replaced only for a good reason. With failover, a replaced master
-    /// must forward the sends of the clients that still use it.
+    /// must forward the send requests of the clients that still use it.
     fn check_master(&mut self) {
         let master = self.history.cluster.master(0);
         if master == Some(self.first_master) {
@@ -528,7 +529,7 @@ impl<'a> DiskEpisode<'a> {
             .faults
             .end();
         if needs_restart {
-            // After a failed sync, the broker suspects that its log has lost its end.
+            // After a failed sync, the broker assumes that it may have lost the end of its log.
             self.history.cluster.ledger.lock().expectations.may_fork = true;
             self.history.apply(&Fault::Kill(victim));
         }

@@ -144,7 +144,8 @@ pub(crate) struct Ledger {
     /// The deferred messages that may be duplicated across broker groups. Each group may store such
     /// a message once.
     pub(crate) at_least_once: BTreeSet<MessageId>,
-    /// Whether a broker group has been read-only. Its message groups then moved to other queues.
+    /// Whether a broker group has been read-only. If so, the message groups of ordered messages may
+    /// have moved to other queues.
     pub(crate) has_moved_message_groups: bool,
     pub(crate) groups: BTreeMap<u8, GroupLedger>,
     pub(crate) expectations: Expectations,

@@ -113,7 +113,8 @@ pub(crate) struct Topology {
     /// under the operator.
     pub(crate) has_ha_master_address: bool,
     pub(crate) authenticates: bool,
-    /// The seed from which each broker draws its [`limits`]. With `None`, all have the same limits.
+    /// The seed from which each broker draws its [`limits`]. With `None`, all brokers have the same
+    /// limits.
     pub(crate) limits_seed: Option<u64>,
     /// Whether each episode lets retention delete the log files that earlier episodes have written.
     pub(crate) expires_files: bool,

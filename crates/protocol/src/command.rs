@@ -284,7 +284,7 @@ impl RemotingCommand {
     }
 
     /// Checks the length of the lists in the ext fields. Call this before any of them is split,
-    /// because an entry takes many times its length in memory.
+    /// because a parsed entry takes many times as much memory as its text.
     ///
     /// # Errors
     ///

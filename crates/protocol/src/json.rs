@@ -28,14 +28,16 @@ const MAX_DEPTH: usize = 64;
 /// The limit on the estimated memory for decoding one request, in bytes. This is enough for a list
 /// of 10,000 topics or subscriptions.
 pub const MAX_REQUEST_MEMORY: usize = 40 << 20;
-/// The memory, in bytes, that decoding one request really takes at most.
+/// An upper bound of the real memory for decoding one request, in bytes. The real use can exceed
+/// the estimate that [`MAX_REQUEST_MEMORY`] limits.
 pub const MAX_DECODING_BYTES: usize = memory::peak_of(MAX_REQUEST_MEMORY);
 /// The limit on the estimated memory for JSON in a header, in bytes. It is low because a header is
 /// decoded before its sender is authenticated, and is not charged to the memory budget.
 pub const MAX_HEADER_MEMORY: usize = 1 << 20;
 
-/// The length of the longest text that changes the cost of a document: `null` or `$ref`, with each
-/// character written as an escape sequence.
+/// The maximum length of a text whose content affects the estimated memory of a document. The
+/// longest such texts are `null` and `$ref`, with each character written as an escape sequence. A
+/// dry run need not copy any longer text.
 const MAX_KEYWORD_BYTES: usize = 24;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -122,8 +124,8 @@ pub(crate) fn from_slice_charged<T: DeserializeOwned>(
 /// Like [`from_request`], for a document with a table that is too large for a tree of values.
 ///
 /// The table is the first object whose key is `table_key`. It is left out of the result. Instead,
-/// each of its members is passed to `keep_row`, which returns the bytes of memory that it keeps.
-/// References within the table, and references to its rows, are not resolved.
+/// each of its members is passed to `keep_row`, which returns how many bytes of memory stay in use
+/// for that row. References within the table, and references to its rows, are not resolved.
 pub(crate) fn from_request_with_table<T: DeserializeOwned, Row: DeserializeOwned>(
     text: &[u8],
     table_key: &'static str,
@@ -148,7 +150,8 @@ pub fn decoding_bytes(text: &[u8]) -> usize {
     let mut parser = FastjsonParser::new(text, &mut allowance);
     parser.is_dry_run = true;
 
-    // After an error, the allowance has the cost of everything that is decoded before that error.
+    // If the text is malformed, the allowance holds the cost of everything before the error. Real
+    // decoding would stop at the same place.
     let is_valid = parser.value(0).is_ok();
     let estimated_bytes = if is_valid && parser.has_references {
         allowance.max_bytes_with_references()
@@ -359,8 +362,8 @@ struct FastjsonParser<'a> {
     position: usize,
     /// Each value is charged to this allowance before it is built.
     allowance: &'a mut MemoryAllowance,
-    /// Whether values are only charged. Objects and arrays then stay empty, and long texts are
-    /// replaced by a placeholder.
+    /// Whether this is a *dry run*, which charges the values to the allowance without building
+    /// them. Objects and arrays then stay empty, and long texts are replaced by a placeholder.
     is_dry_run: bool,
     streamed_table: Option<StreamedTable<'a>>,
     has_references: bool,
@@ -640,7 +643,7 @@ impl<'a> FastjsonParser<'a> {
         self.copy_text(bytes, escaped)
     }
 
-    /// Charges a key or string, and converts it to text.
+    /// Charges the bytes of a key or string to the allowance, and converts them to text.
     fn copy_text(&mut self, bytes: &[u8], has_escapes: bool) -> Result<String, JsonError> {
         self.allowance.charge(memory::of_text(bytes))?;
         if self.is_dry_run && bytes.len() > MAX_KEYWORD_BYTES {

@@ -14,9 +14,10 @@ use crate::compression::read_up_to;
 use crate::json::{self, JsonError, MemoryAllowance};
 use crate::static_topic::TopicQueueMappingInfo;
 
-/// The maximum size of a registration body after decompression, in bytes.
+/// After decompression, a registration body must be smaller than this many bytes.
 const MAX_INFLATED_BYTES: usize = MAX_FRAME;
-/// The memory for one topic in a map whose nodes are less than half full, without the topic's name.
+/// The memory for one topic in a `BTreeMap`, excluding the topic's name. It allows for nodes that
+/// are less than half full.
 const TOPIC_BYTES: usize = size_of::<(String, TopicConfig)>() * 7 / 3;
 /// An error quotes at most this many bytes of a topic's entry.
 const MAX_EXCERPT_BYTES: usize = 160;
@@ -88,7 +89,8 @@ fn decode_json(body: &[u8], version: i32) -> Result<RegisterBrokerBody, JsonErro
         json::from_request_with_table(body, TABLE_KEY, keep_topic)?
     };
 
-    // If the table's key has another spelling, the table is part of `registration` already.
+    // If the sender has spelled the table's key differently, `topics` is empty, and the table was
+    // decoded as a part of `registration`.
     if !topics.is_empty() {
         let wrapper = &mut registration.topic_config_serialize_wrapper;
         wrapper.topic_config_table = topics;
@@ -99,7 +101,8 @@ fn decode_json(body: &[u8], version: i32) -> Result<RegisterBrokerBody, JsonErro
 /// Decodes the body of a compressed registration. `version` is the version of the broker that sent
 /// it.
 ///
-/// After decompression, the body has these sections:
+/// After decompression, the body consists of numbers and parts (see [`PartReader`]), in these
+/// sections:
 ///
 /// 1. The data version, as one JSON part.
 /// 2. The number of topics, and one text part for each topic.

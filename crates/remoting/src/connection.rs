@@ -266,12 +266,12 @@ pub struct Connection {
     first_request_filter: OnceLock<FirstRequestFilter>,
 }
 
-/// The condition on which a connection may use a slot that is reserved for other servers.
+/// The condition under which a connection may use a slot that is reserved for other servers.
 #[derive(Clone, Copy)]
 pub(crate) struct FirstRequestFilter {
     /// Whether the connection may begin with a request that has this code.
     pub(crate) is_admitted: fn(i32) -> bool,
-    /// The limit because of which the connection did not get an ordinary slot.
+    /// The limit that kept the connection from getting an ordinary slot.
     pub(crate) limit: ConnectionLimit,
 }
 

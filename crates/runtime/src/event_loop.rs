@@ -47,7 +47,8 @@ struct RunQueue {
     /// The number of drivers that were woken but have not started running yet.
     notified_driver_count: usize,
     running_driver_count: usize,
-    /// See [`EventLoop::unanswered_reliefs`].
+    /// The number of calls of [`EventLoop::relieve`] since a driver was last ready for another
+    /// task.
     unanswered_relief_count: u32,
     is_closed: bool,
 }

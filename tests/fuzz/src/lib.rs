@@ -11,7 +11,7 @@ mod tests;
 #[cfg(fuzzing)]
 pub use libfuzzer_sys;
 
-/// A target may allocate its memory limit this many times in total.
+/// The sum of a target's allocations may be this many times its memory limit.
 const MAX_TURNOVER: u64 = 16;
 
 /// The memory that a target may have in use at any time. It includes the target's own checks, which
@@ -25,20 +25,23 @@ pub struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// For every target that names no other limit. The store reads files with buffers of 1 MiB.
+    /// The limit of every target that names no other limit. The fixed part leaves room for the
+    /// buffers of 1 MiB with which the store reads files.
     pub const DEFAULT: Self = Self {
         fixed_bytes: 2 << 20,
         multiple: 128,
     };
 
-    /// For formats in which two or three bytes can stand for a whole struct. The servers also have
-    /// an absolute limit for such requests, and reserve their memory before they decode them.
+    /// The limit for formats in which two or three bytes can stand for a whole struct. The servers
+    /// also have an absolute limit for such requests, and reserve their memory before they decode
+    /// them.
     pub const STRUCTS: Self = Self {
         multiple: 2_048,
         ..Self::DEFAULT
     };
 
-    /// For fastjson's dialect, in which references can make the structs 17 times as many.
+    /// The limit for fastjson's dialect, in which references can multiply the number of structs by
+    /// 17.
     pub const FASTJSON: Self = Self {
         multiple: 17 * Self::STRUCTS.multiple,
         ..Self::DEFAULT
@@ -50,8 +53,8 @@ impl MemoryLimit {
 pub struct Cost {
     /// The most bytes that were in use at the same time.
     pub peak_bytes: u64,
-    /// The sum of all allocations, in bytes. It stands for the target's steps, because it can be
-    /// counted exactly. Work that allocates nothing is not counted.
+    /// The sum of all allocations, in bytes. It serves as a measure of the target's work, because
+    /// it can be counted exactly. Work that allocates nothing is not counted.
     pub total_bytes: u64,
 }
 

@@ -6,11 +6,12 @@ use std::path::Path;
 
 use crate::{Cost, MemoryLimit, run_within};
 
-/// The lengths to which a part of a seed is repeated.
+/// A part of a seed is repeated up to this length for the short input.
 const SHORT_BYTES: usize = 1 << 10;
+/// A part of a seed is repeated up to this length for the long input.
 const LONG_BYTES: usize = 16 << 10;
-/// How many times as much a long input may allocate as a short one. This leaves room for lists that
-/// double their capacity, and is far below the square of the ratio of the lengths.
+/// The long input may allocate this many times as much as the short input. This leaves room for
+/// lists that double their capacity, and is far below the square of the ratio of the lengths.
 const MAX_GROWTH: u64 = 3 * (LONG_BYTES / SHORT_BYTES) as u64;
 /// Allocations of up to this many bytes in total are too small to show a trend.
 const NEGLIGIBLE_BYTES: u64 = 64 << 10;
@@ -20,8 +21,8 @@ const SAMPLED_BYTES: usize = 16;
 /// Seeds for every target, in addition to those in its directory under `corpus`.
 const COMMON_SEEDS: [&[u8]; 4] = [b"\0", b"\x01", b"\xff", b"1"];
 
-/// Includes the fuzz targets, and generates a test for each. This compiles only for a target that
-/// [`crate::fuzz_target`] has defined.
+/// Includes the fuzz targets, and generates a test for each. This compiles only if each target was
+/// defined with [`crate::fuzz_target`].
 macro_rules! targets {
     ($($name:ident)*) => {
         const TARGET_NAMES: &[&str] = &[$(stringify!($name)),*];

@@ -85,7 +85,7 @@ fn expand_braces(text: &str) -> Option<Vec<String>> {
         return None;
     }
 
-    // The text around the braces is copied for each choice.
+    // The text around the braces is copied for each choice, so its length must be limited.
     if before.len() + after.len() > MAX_PATTERN_BYTES {
         return None;
     }

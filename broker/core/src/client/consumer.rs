@@ -15,7 +15,8 @@ use crate::shared_limit::{SharePermit, SharedLimit};
 /// counter rather than as a timestamp.
 const MIN_TIMESTAMP_MS: i64 = 1_000_000_000_000;
 const NANOS_PER_MILLI: i64 = 1_000_000;
-/// The maximum number of changes to a group's subscriptions that one heartbeat logs one by one.
+/// The maximum number of changes to a group's subscriptions that are logged individually for one
+/// heartbeat.
 const MAX_LOGGED_CHANGES: usize = 16;
 
 /// Interprets a `subVersion` as a timestamp in milliseconds, or returns `None` if it is a counter.
@@ -29,8 +30,8 @@ fn timestamp_ms(sub_version: i64) -> Option<i64> {
 /// and `ConsumerGroupInfo`). An unknown message model is treated as clustering.
 #[derive(Debug)]
 pub struct ConsumerManager {
-    /// The groups that each connection has joined, so that no request has to search all groups. An
-    /// expired membership stays here until its connection is closed.
+    /// The groups that each connection has joined, so that no request has to search all groups. A
+    /// membership that has expired stays in this map until its connection is closed.
     group_names_by_connection: Mutex<HashMap<u64, BTreeSet<Box<str>>>>,
     groups: RwLock<HashMap<Box<str>, Arc<ConsumerGroup>>>,
     /// The memory budget for the subscriptions of all groups. It is separate from the
@@ -51,7 +52,7 @@ impl Default for ConsumerManager {
 #[derive(Debug, Default)]
 pub struct ConsumerGroup {
     state: RwLock<ConsumerGroupState>,
-    /// See [`Self::begin_notification`].
+    /// Whether a notification of the members is queued; see [`Self::begin_notification`].
     is_notification_queued: AtomicBool,
 }
 
@@ -181,6 +182,7 @@ impl ConsumerManager {
         affected_groups
     }
 
+    /// Removes a connection from the members of a group, and drops the group if it is then empty.
     /// Returns whether the connection was a member of the group.
     fn remove_member(&self, group: &str, connection: u64) -> bool {
         let Some(entry) = self.group(group) else {
@@ -379,13 +381,14 @@ impl ConsumerGroup {
         self.state.read().members_by_connection_id.len()
     }
 
-    /// Notes that a notification of the members is queued. Returns false if one is queued already.
+    /// Records that the caller is about to queue a notification of the members. Returns false if a
+    /// notification is already queued, so that no second one is needed.
     pub fn begin_notification(&self) -> bool {
         !self.is_notification_queued.swap(true, Ordering::SeqCst)
     }
 
-    /// Notes that the queued notification is about to be sent, so that a later change needs a new
-    /// one.
+    /// Records that no notification is queued any more. Call this *before* sending the
+    /// notification, so that a later change of the group queues a new one.
     pub fn end_notification(&self) {
         self.is_notification_queued.store(false, Ordering::SeqCst);
     }
@@ -733,7 +736,7 @@ struct SubscriptionChangeLog<'a> {
 }
 
 impl SubscriptionChangeLog<'_> {
-    /// Counts a change, and returns whether it gets a line of its own.
+    /// Counts a change, and returns whether it should be logged individually.
     fn count_change(&mut self) -> bool {
         self.change_count += 1;
         self.change_count <= MAX_LOGGED_CHANGES

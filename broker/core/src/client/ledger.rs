@@ -52,8 +52,8 @@ pub(super) fn subscription_bytes(data: &SubscriptionData) -> usize {
     ENTRY_BYTES + texts + tags + size_of::<i64>() * data.code_set.len()
 }
 
-/// The estimated memory of each connection's registrations. A connection counts towards the share
-/// of the user who has registered on it first.
+/// The estimated memory of each connection's registrations. A connection's memory counts toward the
+/// share of the first user who registered on that connection.
 #[derive(Debug)]
 pub struct ClientRegistrationMemoryTracker {
     memory: SharedLimit,
@@ -71,7 +71,7 @@ impl Default for ClientRegistrationMemoryTracker {
 
 #[derive(Debug)]
 struct ConnectionRegistrationMemory {
-    /// Holds the sum of `bytes_by_registration`.
+    /// A permit whose size is the sum of `bytes_by_registration`.
     memory: SharePermit,
     bytes_by_registration: HashMap<ConnectionRegistrationItem, usize>,
 }

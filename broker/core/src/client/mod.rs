@@ -60,8 +60,9 @@ pub trait GrpcClientSession: Send + Sync {
     /// false if the request cannot be sent.
     fn check_transaction(&self, record: &[u8]) -> bool;
 
-    /// Whether a transaction check for a message of `message_bytes` can be queued now. There is no
-    /// room while the client has left `max_unsent_bytes` of earlier checks unread.
+    /// Whether a transaction check for a message of `message_bytes` can be queued now. Returns
+    /// false, among other cases, if the client has not yet read `max_unsent_bytes` or more of
+    /// earlier checks.
     fn has_room_for_check(&self, message_bytes: usize, max_unsent_bytes: usize) -> bool;
 
     /// Notifies the consumer, if it is reachable, that another consumer has taken over

@@ -16,10 +16,10 @@ pub struct ProducerManager {
 #[derive(Debug, Default)]
 struct ProducerTables {
     channels_by_group: HashMap<String, HashMap<u64, ClientChannelInfo>>,
-    /// The groups and ids of each connection, so that no request has to search all groups. A
+    /// The groups and client ids of each connection, so that no request has to search all groups. A
     /// connection is in this map only while it belongs to a group.
     registrations_by_connection: HashMap<u64, ProducerRegistrations>,
-    /// The map is used to route request-reply messages.
+    /// The user and the connections of each client id. This map routes request-reply messages.
     owners_by_client_id: HashMap<Arc<str>, ClientIdOwner>,
 }
 
@@ -29,8 +29,8 @@ struct ProducerRegistrations {
     client_ids: BTreeSet<Arc<str>>,
 }
 
-/// The user who has a client id. No other user can take over the id while one of these connections
-/// is registered.
+/// The user who owns a client id, and that user's connections with this id. No other user can take
+/// over the id while one of these connections is registered.
 #[derive(Debug, Default)]
 struct ClientIdOwner {
     user: Option<Arc<str>>,
@@ -220,8 +220,8 @@ impl ProducerTables {
         }
     }
 
-    /// Removes a connection from the owner of a client id. If the client has another connection,
-    /// that connection takes its place.
+    /// Records that `connection` no longer uses a client id. If the client has another connection,
+    /// replies are routed to that connection from now on. Otherwise the id becomes free.
     fn release_client_id(&mut self, client_id: &str, connection: u64) {
         let Some(owner) = self.owners_by_client_id.get_mut(client_id) else {
             return;

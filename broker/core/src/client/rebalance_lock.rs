@@ -57,7 +57,7 @@ pub struct QueueLockStateLogRow {
     pub queue: MessageQueue,
     /// The holder's client id, or `None` if the lock was released or has expired.
     pub client_id: Option<String>,
-    /// The user towards whose share of the lock table the lock counts.
+    /// The holder's user. The lock counts toward this user's share of the lock table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
 }
@@ -108,8 +108,8 @@ impl RebalanceLockManager {
     /// Returns the queues that the client now holds.
     ///
     /// A queue is granted if it is free or its lock has expired. A lock that the client already
-    /// holds is renewed. No new lock is granted while the lock table is full, or while `user`
-    /// holds its whole share of the table.
+    /// holds is renewed. No new lock is granted while the lock table is full, or while `user` has
+    /// used up its share of the table.
     pub fn try_lock_batch<'q>(
         &self,
         user: Option<&Arc<str>>,
@@ -383,7 +383,8 @@ impl RebalanceLockManager {
             let locks = groups.entry(row.group.clone()).or_default();
             locks.remove(&row.queue);
 
-            // The master has granted the lock, so it is kept even if its user's share has shrunk.
+            // The master has already granted this lock, so keep it even if it exceeds its user's
+            // share.
             if let Some(client_id) = row.client_id
                 && let Some(bytes) = lock_bytes(&row.group, &row.queue, &client_id)
             {

@@ -1,5 +1,6 @@
-//! Marks lite topics with new messages as ready, with a bounded amount of work per call. One lite
-//! topic can have any number of groups and subscribers.
+//! Marks lite topics with new messages as ready, which adds them to their subscribers' ready lists.
+//! One lite topic can have any number of groups and subscribers, so each call does only a bounded
+//! amount of work. The rest is deferred to the maintenance task of [`crate::longpolling`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -16,9 +17,9 @@ type LiteTopicName = (Arc<str>, Arc<str>);
 /// The lite topics that have new messages, and that are not in all ready lists yet.
 #[derive(Debug, Default)]
 pub(super) struct DeferredLiteArrivals {
-    /// The lite topics whose marking has not begun, oldest first.
+    /// The lite topics that wait for their turn to be marked, oldest first.
     queue: VecDeque<LiteTopicName>,
-    /// The entries of `queue`, so that it has no duplicates.
+    /// The same lite topics as in `queue`. This set keeps duplicates out of the queue.
     queued_topics: BTreeSet<LiteTopicName>,
     current: Option<ReadyMarking>,
 }
@@ -27,15 +28,17 @@ pub(super) struct DeferredLiteArrivals {
 #[derive(Debug)]
 struct ReadyMarking {
     topic: LiteTopicName,
-    /// The group that is being marked. It is empty before the first group.
+    /// The name of the group that is being marked. It is empty until the first group is reached.
     group: Box<str>,
-    /// The group's subscribers that are not marked yet. A client that subscribes later checks the
-    /// lite topic anyway.
+    /// The subscribers in the current group whose ready lists have not been updated yet. A client
+    /// that subscribes later can be left out, because a new subscriber checks the lite topic
+    /// anyway.
     client_ids: Vec<Arc<str>>,
 }
 
 impl TableInner {
-    /// Marks a lite topic as ready in all groups, or defers that if `budget` does not cover it.
+    /// Marks a lite topic as ready in all groups. If `budget` runs out first, the lite topic is
+    /// queued for [`Self::mark_deferred_slice`].
     pub(super) fn mark_arrival_ready(
         &mut self,
         parent: &str,
@@ -62,7 +65,8 @@ impl TableInner {
         }
     }
 
-    /// Marks deferred lite topics in at most [`SLICE_POLLS`] ready lists.
+    /// Continues to mark the deferred lite topics as ready. One call updates at most
+    /// [`SLICE_POLLS`] ready lists.
     pub(super) fn mark_deferred_slice(&mut self, suspended_polls: &PullRequestHoldService) {
         let deferred = &mut self.deferred_arrivals;
         for _ in 0..SLICE_POLLS {
@@ -84,7 +88,8 @@ impl DeferredLiteArrivals {
         }
     }
 
-    /// Takes the marking that is in progress, or begins the next one.
+    /// Removes and returns the progress of the lite topic that is being marked. If there is none,
+    /// starts with the next lite topic in the queue.
     fn take_marking(&mut self) -> Option<ReadyMarking> {
         if self.current.is_some() {
             return self.current.take();
@@ -103,7 +108,8 @@ impl DeferredLiteArrivals {
 }
 
 impl ReadyMarking {
-    /// Marks the next subscriber, or moves on to the next group. Returns false if no group is left.
+    /// Adds the lite topic to the next subscriber's ready list, or moves on to the next group.
+    /// Returns false if no group is left.
     fn advance(
         &mut self,
         groups_by_parent_topic: &mut LiteGroupsByParentTopic,
@@ -122,6 +128,7 @@ impl ReadyMarking {
             return true;
         }
 
+        // The current group is finished, so start the next one.
         let later_groups = (Bound::Excluded(&*self.group), Bound::Unbounded);
         let Some((group, members)) = groups.range_mut::<str, _>(later_groups).next() else {
             return false;

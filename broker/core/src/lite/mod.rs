@@ -13,8 +13,10 @@
 //!
 //! Two rules maintain this invariant. If an event may make a lite topic ready, the topic is added
 //! to the ready lists *after* the event has taken effect. A pop removes the topic from its ready
-//! list *before* checking the topic. If new messages concern very many subscribers, the topic is
-//! added a little later, in slices.
+//! list *before* checking the topic.
+//!
+//! If a topic with new messages has very many subscribers, it is added to their ready lists a
+//! little later, to a few lists at a time.
 
 mod arrivals;
 mod subscribers;
@@ -947,8 +949,8 @@ impl LiteSubscriptionTable {
     }
 
     /// Marks the lite topics of newly dispatched messages as *ready*, so that the next pop checks
-    /// them. Also wakes the waiting pops of their subscribers. Work that does not fit into
-    /// [`ARRIVAL_STEPS`] is left to [`Self::mark_deferred_slice`].
+    /// them. Also wakes the waiting pops of their subscribers. Work beyond a budget of
+    /// [`ARRIVAL_STEPS`] steps is left to [`Self::mark_deferred_slice`].
     pub fn mark_arrivals_ready(
         &self,
         arrivals: &[DispatchedMessage],
@@ -974,8 +976,8 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Does one slice of the work that [`Self::mark_arrivals_ready`] has deferred. The maintenance
-    /// task of `suspended_polls` calls this, and is woken again if work remains.
+    /// Does a small part of the work that [`Self::mark_arrivals_ready`] has deferred. The
+    /// maintenance task of `suspended_polls` calls this, and is woken again if work remains.
     pub fn mark_deferred_slice(&self, suspended_polls: &PullRequestHoldService) {
         self.table.lock().mark_deferred_slice(suspended_polls);
     }

@@ -100,7 +100,7 @@ fn a_lite_topic_with_very_many_subscribers_becomes_ready_in_slices() {
     };
     assert_eq!(take_ready_count(), clients.len());
 
-    // Two messages before the first slice are marked together.
+    // If two messages arrive before the first slice runs, the lite topic is marked only once.
     mark_over_budget();
     mark_over_budget();
     assert_eq!(take_ready_count(), 0);

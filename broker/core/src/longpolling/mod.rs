@@ -4,14 +4,17 @@
 //! Waiting pulls are stored by queue. When a batch of messages is dispatched, only the pulls whose
 //! filter may match are woken. When a connection closes, its pulls are removed.
 //!
-//! Clients choose how many polls wait and what their filters cost, but the threads that call this
-//! module must soon return to the producers. So each call does a bounded amount of work:
+//! A *poll* is a pull or pop request. Clients choose how many polls wait and how expensive their
+//! filters are, but the threads that call this module also serve producers. So each call does a
+//! bounded amount of work:
 //!
-//! - The thread that writes the log compares polls with messages only for [`ARRIVAL_STEPS`]. It
-//!   wakes the remaining polls unexamined, and their reads apply the filters. An unnecessary
-//!   wake-up is harmless, because a read skips the messages that do not match.
+//! - The thread that writes the log compares new messages with the filters of the polls, until it
+//!   has spent [`ARRIVAL_STEPS`] steps. It wakes the remaining polls without a comparison, and each
+//!   of them applies its filter when it reads the queue. An unnecessary wake-up is harmless,
+//!   because a read skips the messages that do not match.
 //! - If many pulls are woken, another thread answers them; see [`WokenPullQueue`].
-//! - A single *maintenance task* does all other large jobs in slices of [`SLICE_POLLS`] polls; see
+//! - A single *maintenance task* does all other large jobs, such as expiring pulls. It works in
+//!   *slices* of at most [`SLICE_POLLS`] polls, and lets other tasks run in between; see
 //!   [`PullRequestHoldService::wait_for_maintenance`].
 //!
 //! Invariant: a pull does not miss a message that arrives after the pull has found the queue empty,
@@ -65,12 +68,13 @@ const POP_COUNT_UNIT: usize = 1 << 32;
 /// is this constant plus the number of waiting pulls.
 const MAX_STALE_ENTRIES: usize = 1024;
 
-/// The work that the writing thread may spend on one kind of poll for one batch of messages, in the
-/// steps of a [`StepBudget`]. This many steps take a few milliseconds at most.
+/// The work that the thread that writes the log may do for one batch of new messages, in the steps
+/// of a [`StepBudget`]. Pulls, pop requests and lite topics each get a budget of this size. This
+/// many steps take a few milliseconds at most.
 pub const ARRIVAL_STEPS: usize = 1 << 20;
 /// The steps for comparing a poll with a message, without the evaluation of a property filter.
 pub(crate) const VISIT_STEPS: usize = 16;
-/// The steps for waking the task of a pop.
+/// The steps for waking the task of a pop request.
 pub(crate) const WAKE_STEPS: usize = 512;
 /// The maximum number of polls that are answered, woken or removed in one go on a thread that also
 /// serves producers.
@@ -154,8 +158,8 @@ impl ValidatedPullRequest {
         Ok(())
     }
 
-    /// Whether a new message may be for this pull. If not, and if that message is the next one that
-    /// the pull would read, the pull skips it.
+    /// Whether a new message may match this pull. If it does not match, and it is the next message
+    /// that the pull would read, this also advances the pull's offset past it.
     fn wants_or_skips(
         &mut self,
         store: &MessageStore,
@@ -269,8 +273,9 @@ impl PullRequestHoldService {
     /// pull was suspended.
     ///
     /// If the pull's queue has received new messages since it was read, or if the connection has
-    /// closed, the pull is not suspended. Nor is it suspended if `max_pulls` pulls are waiting, or
-    /// if its user has its share of these. The request is then handed back as `Some(request)`.
+    /// closed, the pull is not suspended. The same is true if `max_pulls` pulls are already
+    /// waiting, or if the pull's user has used up its share of `max_pulls`. In all these cases, the
+    /// request is handed back as `Some(request)`.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
@@ -348,6 +353,8 @@ impl PullRequestHoldService {
             self.wake_pops_for_messages(store, arrivals);
         }
 
+        // `budget` limits the comparisons of pulls with messages. `response_budget` limits the
+        // bytes that this thread would copy into responses if it answered the woken pulls itself.
         let budget = StepBudget::new(ARRIVAL_STEPS);
         let response_budget = StepBudget::new(ARRIVAL_STEPS);
         let mut woken = WokenPulls::default();
@@ -357,6 +364,8 @@ impl PullRequestHoldService {
             let Some(pulls) = table.pulls_by_queue.get_mut(&queue) else {
                 continue;
             };
+
+            // If there are too many pulls to compare, wake all pulls of the queue.
             if !budget.spend(pulls.len() * VISIT_STEPS) {
                 woken.add_list(std::mem::take(pulls));
                 continue;
@@ -413,9 +422,9 @@ impl PullRequestHoldService {
         }
     }
 
-    /// Does one slice of each of the maintenance task's jobs: wakes pops, removes the pulls of
-    /// closed connections, and returns pulls that have timed out. If work remains,
-    /// [`Self::wait_for_maintenance`] returns at once.
+    /// Does one slice of each job of the maintenance task: wakes pop requests, removes the pulls of
+    /// closed connections, and removes the pulls that have timed out. Returns the pulls that have
+    /// timed out. If work remains, [`Self::wait_for_maintenance`] returns at once.
     pub fn maintain(&self, now: Instant) -> Vec<SuspendedPull> {
         self.wake_pop_slice();
 
@@ -454,7 +463,7 @@ impl PullRequestHoldService {
         self.maintenance_requested.notify_one();
     }
 
-    /// Removes some pulls of the connection that has closed last.
+    /// Removes up to [`SLICE_POLLS`] pulls of the most recently closed connection.
     fn remove_abandoned_slice(&self, table: &mut SuspendedPullTable) {
         let Some(mut pulls) = table.abandoned_pulls.pop() else {
             return;

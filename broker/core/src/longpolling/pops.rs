@@ -49,16 +49,18 @@ const NO_WAKEUP: u64 = 0;
 struct SuspendedPop {
     id: u64,
     criteria: SuspendedPopCriteria,
-    /// If this pop does not use its wake-up, the wake-up goes to a pop with an id below this value.
-    /// These are the pops that were already waiting when the wake-up was caused. A later pop looks
-    /// for messages itself. Without this limit, two pops could wake each other forever.
+    /// If this request is woken but does not use the wake-up, it passes the wake-up on to a request
+    /// with an id below this value. Those requests were already waiting when the original wake-up
+    /// happened. A request that has registered since then looks for messages itself. Without this
+    /// limit, two requests could wake each other forever.
     pass_on_below_id: AtomicU64,
     woken: Notify,
 }
 
 type SuspendedPopsById = BTreeMap<u64, Arc<SuspendedPop>>;
 type SuspendedPopsByGroup = BTreeMap<Box<str>, SuspendedPopsById>;
-/// Pops that must all be woken, so that none of them has to pass its wake-up on.
+/// Pop requests that must all be woken. Because each of them gets its own wake-up, none has to pass
+/// a wake-up on.
 type PopWakeupList = Box<dyn Iterator<Item = Arc<SuspendedPop>> + Send>;
 
 #[derive(Default)]
@@ -70,10 +72,11 @@ struct SuspendedPopTable {
     slots: PollSlots,
     /// The waiting pops, by topic and then by group.
     pops_by_topic_and_group: HashMap<Box<str>, SuspendedPopsByGroup>,
-    /// The pops of each connection. A pop stays in this index until its guard is dropped. Clients
-    /// do not choose the keys, so the map can use a fast hash function.
+    /// The pop requests of each connection. A request stays in this index until its guard is
+    /// dropped. Clients do not choose the keys, so the map can use a fast hash function.
     pops_by_connection_id: foldhash::HashMap<u64, SuspendedPopsById>,
-    /// The lists that the maintenance task is working through. They take turns.
+    /// The pop requests that the maintenance task still has to wake. The task wakes one slice from
+    /// each list in turn.
     pending_wakeups: VecDeque<PopWakeupList>,
 }
 
@@ -81,8 +84,8 @@ fn pops_of_groups(groups: SuspendedPopsByGroup) -> impl Iterator<Item = Arc<Susp
     groups.into_values().flat_map(BTreeMap::into_values)
 }
 
-/// Selects the oldest pop of each group whose queue and filter may match a message. Returns `None`
-/// if `budget` does not cover selecting and waking them.
+/// Selects, from each group, the oldest pop request whose queue and filter may match a message.
+/// Returns `None` if `budget` has too few steps left to select and wake these requests.
 fn select_for_message(
     groups: &SuspendedPopsByGroup,
     store: &MessageStore,
@@ -113,7 +116,8 @@ fn select_for_message(
 }
 
 impl SuspendedPopTable {
-    /// Removes a pop from the waiting pops, if it is still among them.
+    /// Removes a pop request from the waiting requests of its topic and group, if it is still among
+    /// them.
     fn remove(&mut self, pop: &SuspendedPop) {
         let SuspendedPopCriteria { topic, group, .. } = &pop.criteria;
         let Some(groups) = self.pops_by_topic_and_group.get_mut(topic) else {
@@ -143,7 +147,8 @@ impl SuspendedPopTable {
         }
     }
 
-    /// Removes and wakes a pop; see [`SuspendedPop::pass_on_below_id`].
+    /// Removes and wakes a pop request. For the second argument, see
+    /// [`SuspendedPop::pass_on_below_id`].
     fn wake(&mut self, pop: &SuspendedPop, pass_on_below_id: u64) {
         self.remove(pop);
         pop.pass_on_below_id
@@ -151,15 +156,16 @@ impl SuspendedPopTable {
         pop.woken.notify_one();
     }
 
-    /// Does the work of [`PullRequestHoldService::wake_pop`] among the pops with an id below
-    /// `end_id`.
+    /// Wakes one pop request of a group for each queue, as [`PullRequestHoldService::wake_pop`]
+    /// describes. Considers only the requests with an id below `end_id`.
     fn wake_group(&mut self, topic: &str, group: &str, end_id: u64) {
         let groups = self.pops_by_topic_and_group.get(topic);
         let Some(group_pops) = groups.and_then(|groups| groups.get(group)) else {
             return;
         };
 
-        // Select the oldest pop of each queue. `None` stands for any queue.
+        // Select the oldest request for each queue. A request whose `queue_id` is `None` checks all
+        // queues, so no further request is needed after it.
         let mut covered_queues = BTreeSet::new();
         let mut selected_pops: SmallVec<[_; 4]> = SmallVec::new();
         for (_, pop) in group_pops.range(..end_id) {
@@ -192,8 +198,8 @@ impl SuspendedPopGuard<'_> {
         self.pop.woken.notified().await;
     }
 
-    /// Like [`Self::woken`], but returns false once `deadline` has passed. If very many pops have
-    /// the same deadline, some of them wait a little longer.
+    /// Waits for a wake-up and returns true, or returns false once `deadline` has passed. If very
+    /// many pop requests have the same deadline, some of them time out a little later.
     pub async fn woken_before(&self, deadline: Instant) -> bool {
         let timeout = self.service.pop_timeouts.schedule(deadline);
         let wakeup = tokio::time::timeout_at(timeout.deadline, self.woken()).await;
@@ -228,7 +234,7 @@ impl Drop for SuspendedPopGuard<'_> {
 
 impl PullRequestHoldService {
     /// Registers a pop request that will wait for messages. Returns `None` if too many pops are
-    /// already waiting, or if the pop's user has its share of the waiting pops.
+    /// already waiting, or if the request's user has used up its share of that limit.
     ///
     /// The caller must look for messages *after* this call, and only then wait on the returned
     /// guard. That way, each new message is either found by the caller or wakes the caller up.
@@ -327,7 +333,7 @@ impl PullRequestHoldService {
         self.wake_slice_of(&mut table, Box::new(pops));
     }
 
-    /// Wakes some pops of the pending list whose turn it is.
+    /// Wakes up to [`SLICE_POLLS`] pop requests from the next list in `pending_wakeups`.
     pub(super) fn wake_pop_slice(&self) {
         let mut table = self.pops.0.lock();
         if let Some(pops) = table.pending_wakeups.pop_front() {
@@ -335,7 +341,8 @@ impl PullRequestHoldService {
         }
     }
 
-    /// Wakes the first pops of a list, and leaves the rest to the maintenance task.
+    /// Wakes the first [`SLICE_POLLS`] pop requests of a list, and leaves the rest to the
+    /// maintenance task.
     fn wake_slice_of(&self, table: &mut SuspendedPopTable, mut pops: PopWakeupList) {
         let mut woken_count = 0;
         for pop in pops.by_ref().take(SLICE_POLLS) {

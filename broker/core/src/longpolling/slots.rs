@@ -6,8 +6,11 @@ use foldhash::HashMap;
 
 use crate::fair_share::user_share;
 
-/// Hands out a limited number of slots for polls. Each slot holds a reference to the counters that
-/// it counts in, so a counter is the number of its references, and needs no lock when a poll ends.
+/// Hands out a limited number of slots, one for each waiting poll.
+///
+/// Each counter is an `Arc`, and a slot holds a clone of the total counter and of its user's
+/// counter. The reference count therefore gives the number of slots, and a slot can be released
+/// without a lock.
 #[derive(Debug, Default)]
 pub(super) struct PollSlots {
     total: Arc<()>,
@@ -26,8 +29,8 @@ fn slot_count(counter: &Arc<()>) -> usize {
 }
 
 impl PollSlots {
-    /// Takes a slot. Returns `None` if `limit` slots are taken, or if `user` has its share of them.
-    /// Only the limit applies to a poll without a user.
+    /// Takes a slot. Returns `None` if `limit` slots are taken, or if `user` has used up its share
+    /// of them. A poll without a user is subject only to `limit`.
     pub(super) fn take(&mut self, user: Option<&Arc<str>>, limit: usize) -> Option<PollSlot> {
         let total_count = slot_count(&self.total);
         if total_count >= limit {
@@ -51,7 +54,7 @@ impl PollSlots {
             return (own_count < share).then(|| Arc::clone(counter));
         }
 
-        // Forget the users without polls before the map would grow.
+        // Before the map has to grow, remove the users who have no polls.
         if self.by_user.len() == self.by_user.capacity() {
             self.by_user.retain(|_, counter| slot_count(counter) > 0);
         }

@@ -21,7 +21,7 @@ fn is_ready(future: impl Future<Output = ()>) -> bool {
     pin!(future).poll(&mut context).is_ready()
 }
 
-/// Counts the pops that were woken since the last call.
+/// Counts the pop requests that were woken since the last call.
 fn take_wakeups(pops: &[SuspendedPopGuard<'_>]) -> usize {
     pops.iter().filter(|pop| is_ready(pop.woken())).count()
 }
@@ -172,7 +172,8 @@ impl Fixture {
     }
 }
 
-/// The number of messages that the pulls have skipped. Each took one evaluation of a filter.
+/// The number of messages that the pulls have skipped. Each skipped message stands for one
+/// evaluation of a filter.
 fn skipped_messages(woken: WokenPulls) -> usize {
     let offsets = woken.into_pulls().map(|pull| pull.request.queue_offset);
     offsets.sum::<i64>().try_into().unwrap()

@@ -1,6 +1,6 @@
-//! Spreads the timeouts of waiting pops over time. Each pop is a task, and clients choose the
-//! deadlines. If all these tasks became ready at once, the tasks of producers would queue behind
-//! them.
+//! Spreads the timeouts of waiting pop requests over time. Each request waits in its own task, and
+//! clients choose the deadlines. If all these tasks became ready at once, the tasks of producers
+//! would queue behind them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,13 @@ use std::time::Duration;
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// The length of one interval.
+/// Timeouts are counted in intervals of this length.
 const INTERVAL_MS: u64 = 10;
-/// The maximum number of pops that time out in one interval. Even with the maximum number of
-/// waiting pops, a timeout is postponed by no more than two seconds.
+/// The maximum number of pop requests that time out in one interval. Even with the maximum number
+/// of waiting requests, a timeout is postponed by no more than two seconds.
 const MAX_TIMEOUTS_PER_INTERVAL: usize = 512;
 
-/// The number of pops that will time out in each interval.
+/// The number of pop requests that will time out in each interval.
 #[derive(Default)]
 pub(super) struct PopTimeoutCalendar(Mutex<TimeoutCounts>);
 
@@ -29,7 +29,7 @@ struct TimeoutCounts {
 pub(super) struct ScheduledTimeout<'a> {
     calendar: &'a PopTimeoutCalendar,
     interval: u64,
-    /// When the pop should time out.
+    /// When the pop request should time out.
     pub(super) deadline: Instant,
 }
 
@@ -41,6 +41,7 @@ impl PopTimeoutCalendar {
         let elapsed_ms = deadline.saturating_duration_since(origin).as_millis() as u64;
         let wanted_interval = elapsed_ms / INTERVAL_MS;
 
+        // Skip the full intervals. An interval that is not in the map is empty.
         let mut interval = wanted_interval;
         for (&used_interval, &count) in counts.by_interval.range(wanted_interval..) {
             if used_interval != interval || count < MAX_TIMEOUTS_PER_INTERVAL {

@@ -13,8 +13,8 @@ use super::{SLICE_POLLS, SuspendedPull, SuspendedPullsById};
 #[must_use]
 pub struct WokenPulls {
     pulls: VecDeque<Box<SuspendedPull>>,
-    /// The pulls of whole queues. They are moved as lists, which takes the same time for any
-    /// length.
+    /// The pulls of queues whose pulls were all woken, in one list per queue. Moving a whole list
+    /// takes constant time.
     lists: Vec<SuspendedPullsById>,
     count: usize,
     has_expensive_pulls: bool,
@@ -58,13 +58,13 @@ pub struct WokenPullQueue(Arc<Mutex<WokenPullInbox>>);
 #[derive(Default)]
 struct WokenPullInbox {
     batches: Vec<WokenPulls>,
-    /// Whether a [`WokenPullDrain`] will look at `batches` again.
+    /// Whether a [`WokenPullDrain`] is active, and will therefore pick up new entries of `batches`.
     has_drain: bool,
 }
 
 impl WokenPullQueue {
-    /// Adds pulls to the queue. If no thread is draining the queue, returns a drain, and the caller
-    /// must have its pulls retried.
+    /// Adds pulls to the queue. If no thread is draining the queue, returns a [`WokenPullDrain`].
+    /// The caller must then start a thread that retries every pull that the drain yields.
     #[must_use]
     pub fn push(&self, pulls: WokenPulls) -> Option<WokenPullDrain> {
         if pulls.count == 0 {
@@ -90,7 +90,7 @@ impl WokenPullQueue {
 pub struct WokenPullDrain {
     /// `None` once this drain has found the queue empty.
     inbox: Option<Arc<Mutex<WokenPullInbox>>>,
-    /// No list in this map is empty.
+    /// The pulls that were taken from the inbox but not yielded yet. No list in this map is empty.
     pulls_by_user: BTreeMap<Option<Arc<str>>, VecDeque<Box<SuspendedPull>>>,
     last_user: Option<Arc<str>>,
 }
@@ -124,6 +124,7 @@ impl Iterator for WokenPullDrain {
     fn next(&mut self) -> Option<SuspendedPull> {
         self.collect_inbox();
 
+        // Choose the user after `last_user`. After the last user, start again with the first.
         let later_users = (Bound::Excluded(&self.last_user), Bound::Unbounded);
         let next_entry = self
             .pulls_by_user

@@ -1,5 +1,5 @@
-//! Limits the batches that are on lease, in total and for each user. The batches are counted
-//! periodically, so the limit can be exceeded by what is popped between two counts.
+//! Limits the popped batches that have not been acknowledged yet, in total and for each user. The
+//! batches are counted only periodically, so consumers can exceed the limit between two counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl PopBatchCounts {
     }
 }
 
-/// Says whose pops may get further messages.
+/// Decides which users may pop further messages.
 #[derive(Debug)]
 pub struct PopBatchLimit(RwLock<PopBatchLimitState>);
 
@@ -56,7 +56,7 @@ impl Default for PopBatchLimit {
 }
 
 impl PopBatchLimit {
-    /// Whether a pop of this user may lease further batches.
+    /// Whether a pop request of this user may lease further batches.
     pub fn has_room(&self, user: Option<&str>) -> bool {
         let state = self.0.read();
         !state.is_full && user.is_none_or(|user| !state.users_over_share.contains(user))
@@ -67,7 +67,8 @@ impl PopBatchLimit {
         self.0.write().max_batches = max_batches;
     }
 
-    /// Applies a new count. Warns when the limit or a user's share is first exceeded.
+    /// Decides from the latest `counts` who may pop. Warns when the limit or a user's share is
+    /// first exceeded.
     pub fn update(&self, counts: &PopBatchCounts) {
         let mut state = self.0.write();
         let is_full = counts.total > state.max_batches;

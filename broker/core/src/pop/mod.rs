@@ -139,10 +139,11 @@ pub struct GroupTopicPopLeasesInner {
     pub needs_consumer_wakeup: bool,
     /// When a consumer has last asked for messages, on the monotonic clock.
     pub last_pop_at: Option<Duration>,
-    /// The quota of the user who has popped last. Retries and dead letters are charged to it.
+    /// The quota of the user who sent the latest pop request. Retries and dead letters are charged
+    /// to it.
     pub retry_quota: Option<Arc<QuotaLimiter>>,
     /// The user whose share of the [`PopBatchLimit`] these leases count toward. The log does not
-    /// record it, so a new master knows it only after the next pop.
+    /// record the user, so a new master learns it only from the next pop request.
     pub user: Option<Arc<str>>,
     /// Set when this entry has been removed from the [`PopLeaseTable`].
     is_closed: bool,

@@ -88,9 +88,10 @@ pub struct QuotaLimiter {
     /// The limiter of each rate, indexed by [`QuotaKind`]. The first four variants of that enum are
     /// the rates.
     rate_limiters: [Option<QuotaRateLimiter>; 4],
-    /// See [`Self::retry_turn`].
+    /// Limits how many messages are sent back concurrently; see [`Self::retry_turn`].
     retry_turns: Arc<Semaphore>,
-    /// See [`Self::redelivery_delay`].
+    /// The monotonic time at which the quota allows the next copy of an expired message; see
+    /// [`Self::redelivery_delay`].
     retries_paid_at_ns: AtomicU64,
     counters: Arc<QuotaCountersByKind>,
 }

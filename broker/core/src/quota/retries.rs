@@ -1,8 +1,9 @@
-//! Counts retries and dead letters in a user's `bytesInPerSecond`.
+//! Counts retries and dead letters toward a user's `bytesInPerSecond`.
 //!
 //! Both are copies that the broker stores on behalf of a consumer. The size of a copy is known only
-//! once the original has been read, so a copy is charged afterwards, and delays the next copy. A
-//! copy is never refused, because some consumers would then lose the message.
+//! once the original has been read, so a copy is charged after it has been admitted. If it exceeds
+//! the quota, the next copy is delayed. A copy is never refused, because some consumers would then
+//! lose the message.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,23 +14,25 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{QuotaLimiter, nanoseconds};
 
-/// The number of a user's messages that can be sent back concurrently. They are all charged after
-/// they have passed the quota, so this is also the number of messages by which they can exceed it.
+/// The number of a user's messages that can be sent back concurrently. Each message is charged only
+/// after the quota has admitted it, so a user can exceed the quota by this many messages.
 pub(super) const MAX_CONCURRENT_RETRIES: usize = 4;
 
 impl QuotaLimiter {
-    /// Whether retries and dead letters count in this quota.
+    /// Whether retries and dead letters count toward this quota.
     pub fn limits_retries(&self) -> bool {
         self.quota.get(QuotaKind::BytesIn).is_some()
     }
 
     /// Waits until it is the caller's turn to send a message back. The caller must hold the permit
-    /// while it waits for [`Self::admit_retry`], and until it has called [`Self::charge_retry`].
+    /// during the delay that [`Self::admit_retry`] returns, and until it has called
+    /// [`Self::charge_retry`].
     pub async fn retry_turn(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.retry_turns).acquire_owned().await.ok()
     }
 
-    /// Returns how long a message that is sent back has to wait, and counts that delay.
+    /// Returns how long a message that is sent back has to wait, and records that delay in the
+    /// quota's counters.
     pub fn admit_retry(&self, now: Duration) -> Duration {
         let now_ns = nanoseconds(now);
         let delay_ns = self.bytes_in_delay_ns(now_ns);
@@ -54,8 +57,8 @@ impl QuotaLimiter {
     }
 
     /// Returns how long the broker must wait before it copies popped messages whose invisible time
-    /// has expired. Messages that were sent since the last copy do not extend the wait, so that
-    /// busy producers cannot hold up redeliveries forever.
+    /// has expired. Messages that the user's producers have sent since the last copy do not extend
+    /// the wait, so that busy producers cannot hold up redeliveries forever.
     pub fn redelivery_delay(&self, now: Duration) -> Duration {
         let paid_at = Duration::from_nanos(self.retries_paid_at_ns.load(Ordering::Relaxed));
         paid_at.saturating_sub(now)

@@ -62,6 +62,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// If writing the log takes this long, the group's thread leaves the writing to the store's thread
 /// for [`BACKGROUND_WRITE_PERIOD`].
 const SLOW_WRITE: Duration = Duration::from_millis(100);
+/// How long the store's thread does the writing after a [`SLOW_WRITE`].
 const BACKGROUND_WRITE_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which the watchdog checks whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -968,11 +969,14 @@ impl RaftDriver {
         }
     }
 
-    /// Writes the appended entries. Doing so on this thread saves a wakeup. But on a slow disk, the
-    /// writes would delay the heartbeats until the other members elect a new leader.
+    /// Writes the appended entries. Normally this thread writes them itself, which saves waking
+    /// another thread. On a slow disk, that would delay the heartbeats so much that the other
+    /// members would elect a new leader. So after a slow write, the store's thread takes over for a
+    /// while.
     fn write_log(&mut self) {
         if self.store.appended_offset() <= self.store.written_offset() {
-            // Nothing is written, but committed entries may have to be added to their queues.
+            // There is nothing to write, but committed entries may have to be added to their
+            // queues.
             return self.store.drive();
         }
 
@@ -1204,7 +1208,8 @@ impl RaftDriver {
             .commit_log_health
             .accepts_appends(CommitLogHealthSample::of(&self.store), Instant::now());
 
-        // A broker with a stuck event loop takes no messages either, so it must not lead.
+        // A broker with a stuck event loop cannot accept messages, so it must not lead. Report that
+        // to the Raft member in the same way as a full disk.
         let event_loop_stall = self
             .broker
             .upgrade()

@@ -44,8 +44,8 @@ pub(super) struct WaitingHalfMessages {
 }
 
 impl WaitingHalfMessages {
-    /// Starts a round. No producers count as busy yet, so the round reads the first message of each
-    /// busy group, and thereby finds out whether the group is still busy.
+    /// Starts a round, and forgets which producers were busy. The round therefore reads the first
+    /// message of each group that was busy, and finds out whether the group is still busy.
     pub(super) fn begin_round(&mut self) {
         self.previous_round = std::mem::take(&mut self.current_round);
         self.previous_round_bytes = std::mem::take(&mut self.current_round_bytes);

@@ -71,8 +71,8 @@ impl RaftFrameHeader {
     pub const EMPTY: u32 = 1;
     /// The kind of a membership change. The Raft implementation defines its content.
     pub const CHANGE: u32 = 2;
-    /// The length of the largest frame that can be appended, in bytes. The members of a group
-    /// cannot send each other a larger one.
+    /// The length of the largest frame that can be appended, in bytes. The members of a group could
+    /// not replicate a larger frame.
     pub const MAX_FRAME_LEN: u64 = 64 << 20;
 
     /// Position after the frame's last byte.

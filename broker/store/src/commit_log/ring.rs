@@ -7,8 +7,8 @@
 //! leaves the ring only after it is written to disk. Readers keep their chunks alive through an
 //! `Arc`.
 //!
-//! The ring exceeds its size while more bytes wait to be written than it can hold, and shrinks
-//! again afterwards. An append therefore never depends on the size of the ring.
+//! If more bytes wait to be written than the ring can hold, the ring grows beyond its configured
+//! size, and shrinks again afterwards. A single append can therefore be larger than the ring.
 
 use std::collections::VecDeque;
 
@@ -180,8 +180,8 @@ impl CommitLogTailCache {
         }
     }
 
-    /// Adds a chunk that starts at `base`. A full ring evicts its oldest chunks if they are written,
-    /// and reuses the buffer of an evicted chunk if no reader holds it.
+    /// Adds a chunk that starts at `base`. A full ring evicts its oldest chunks if they have been
+    /// written to disk, and reuses the buffer of an evicted chunk if no reader holds it.
     fn grow(&self, base: u64, written_offset: u64) -> Arc<TailCacheChunk> {
         let mut chunks = self.chunks.write();
         let mut recycled = None;

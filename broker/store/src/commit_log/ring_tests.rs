@@ -3,7 +3,7 @@
 
 use crate::commit_log::ring::{CHUNK, CommitLogTailCache};
 
-/// A written offset with which the ring may evict any chunk.
+/// A value for `written_offset` that lets the ring evict any chunk.
 const ALL_WRITTEN: u64 = u64::MAX;
 
 fn read(ring: &CommitLogTailCache, from: u64, to: u64) -> Option<Vec<u8>> {

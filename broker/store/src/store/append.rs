@@ -209,8 +209,10 @@ impl MessageStore {
     /// Like [`Self::check_capacity`], but ignores how far the queues and the index lag behind the
     /// log. Use this check for replicated data, which the sender can send again later.
     ///
-    /// An append of any size passes as soon as the disk has caught up. That is necessary because
-    /// the size may be the choice of another broker, which has other settings and never sends less.
+    /// Once the disk has caught up, even an append that is larger than the ring passes, provided
+    /// that it exceeds the ring by at most `max_unflushed_bytes`. That is necessary because another
+    /// broker may have chosen the size. That broker has its own settings, and will not retry with
+    /// less data.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         let capacity = self.tail_cache.capacity();
         let written = self.written_offset();
@@ -221,8 +223,8 @@ impl MessageStore {
             return Err(PutError::Busy("too many bytes wait to be written"));
         }
 
-        // Recovery assumes that at most `max_unflushed_bytes` and the content of the ring were
-        // unsynced. So the bytes that enlarge the ring count as unflushed.
+        // Recovery assumes that the unsynced data was at most `max_unflushed_bytes` plus the normal
+        // capacity of the ring. So the bytes beyond that capacity count as unflushed.
         let excess = (unwritten + total).saturating_sub(capacity);
         let unflushed = written.saturating_sub(self.flushed_offset.load(Ordering::Relaxed));
         if unflushed + excess > self.config.max_unflushed_bytes {
@@ -509,7 +511,8 @@ impl MessageStore {
     ///
     /// If the store is unwritable or busy, or `position` is not the end of the log.
     pub fn append_raw(&self, position: u64, bytes: &[u8]) -> Result<u64, PutError> {
-        // A replica with a stalled disk keeps its connection, and waits when its ring is full.
+        // Accept the bytes even if the log is stalled, so that a replica keeps its connection to
+        // the master. The replica waits once its ring is full.
         match self.check_writable(AppendPriority::Essential, || bytes.len()) {
             Ok(()) | Err(NotWritableReason::Stalled(_)) => {}
             Err(reason) => return Err(reason.into()),

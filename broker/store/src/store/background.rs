@@ -162,8 +162,9 @@ impl MessageStore {
         // start only has to read more of the light queues' journal.
         let save_table = || recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due());
 
-        // After a device error, write all files again even if nothing has changed. Otherwise a round
-        // without any write would count as a recovery.
+        // After a device error, write all files again even if nothing has changed. Otherwise a
+        // round that writes nothing would succeed, and the store would conclude that the disk works
+        // again.
         let force_sync = self.is_background_write_failing.load(Ordering::Acquire)
             && matches!(*self.pause_reason.lock(), NotWritableReason::DeviceError(_));
         match self.save_offsets(force_sync).and_then(|()| save_table()) {

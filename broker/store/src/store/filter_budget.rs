@@ -11,21 +11,22 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// The steps that every non-blocking read may take. They cost about as much as decoding a request,
-/// and suffice to filter by a few tags.
+/// The steps that every non-blocking read may take. This is about as much work as decoding a
+/// request, and is enough to filter by a few tags.
 const BASIC_READ_STEPS: usize = 4 << 10;
-/// The further steps that a non-blocking read may take if the [`FilterThrottle`] allows it.
+/// The extra steps that a non-blocking read may take if the [`FilterThrottle`] allows it.
 const EXTRA_READ_STEPS: usize = 512 << 10;
 /// The steps after which a blocking read ends.
 const BLOCKING_READ_STEPS: usize = 64 << 20;
 /// The number of bytes that are copied in one step.
 pub const COPIED_BYTES_PER_STEP: usize = 16;
 
-/// The extra steps of all non-blocking reads together take at most one part in this many of the
-/// time.
+/// All non-blocking reads together may spend at most the elapsed time, divided by this number, on
+/// their extra steps.
 const THROTTLE_TIME_DIVISOR: u32 = 4;
-/// The longest time that one step takes, in nanoseconds. A read that seems slower was interrupted,
-/// for example by another process, and is charged only this much.
+/// The longest time that one step takes, in nanoseconds. A read that seems slower must have been
+/// interrupted, for example by another process. So the [`FilterThrottle`] charges at most this much
+/// for each step.
 const MAX_STEP_NS: u64 = 4;
 /// The period over which the [`FilterThrottle`] averages.
 const THROTTLE_PERIOD: Duration = Duration::from_millis(40);
@@ -73,7 +74,9 @@ impl StepBudget {
 /// limit for each read is not enough, because a client can start thousands of reads at once.
 #[derive(Debug, Default)]
 pub(crate) struct FilterThrottle {
-    /// The monotonic time until which the past reads have used up their share.
+    /// The monotonic time up to which earlier reads have used up the allowed share of time. Each
+    /// read advances this value by the time of its extra steps, multiplied by
+    /// [`THROTTLE_TIME_DIVISOR`].
     used_until_ns: AtomicU64,
 }
 
@@ -139,6 +142,8 @@ impl<'a> ReadBudget<'a> {
         if self.may_block {
             return self.steps.0.replace(0) > 0;
         }
+
+        // A non-blocking read gets its extra steps only once, and only if the throttle has room.
         if self.extended_at.get().is_some() || steps > EXTRA_READ_STEPS {
             return false;
         }

@@ -131,9 +131,10 @@ const QUICK_FILTER_MESSAGES: usize = 500;
 const QUICK_FILTER_BYTES: usize = 512 * 1024;
 /// The number of queue units that a read loads at once.
 const STEP: usize = 128;
-/// The filter steps for loading one queue unit.
+/// The cost of loading one queue unit, in the steps of a [`StepBudget`].
 const UNIT_STEPS: usize = 2;
-/// The filter steps for finding a record in the ring, the in-memory cache of the log's tail.
+/// The cost of finding a record in the ring, the in-memory cache of the log's tail, in the steps of
+/// a [`StepBudget`].
 const RING_LOOKUP_STEPS: usize = 64;
 
 impl MessageFilter<'_> {
@@ -152,7 +153,8 @@ impl MessageFilter<'_> {
         unit.is_written() && !unit.is_filler() && self.matches_tags_code(unit.tags_code)
     }
 
-    /// The filter steps for loading one queue unit and checking its tag hash.
+    /// The cost of loading one queue unit and checking its tag hash, in the steps of a
+    /// [`StepBudget`].
     fn steps_per_unit(&self) -> usize {
         match self {
             MessageFilter::Tags(tag_hashes) | MessageFilter::ExactTags(tag_hashes, _) => {
@@ -178,7 +180,8 @@ impl<'a> RecordFilter<'a> {
         }
     }
 
-    /// Applies the filter to a whole record, if `spend` grants the steps for that.
+    /// Applies the filter to a whole record. First calls `spend` with the estimated steps, and
+    /// returns `OverBudget` if that call returns false.
     #[inline]
     fn apply(&self, record: &[u8], spend: impl FnOnce(usize) -> bool) -> FilterVerdict {
         let Some(properties) = record::properties(record) else {
@@ -776,8 +779,9 @@ impl<'a> QueueScan<'a> {
 
         let verdict = self.filter_in_place(bytes, &unit);
         if verdict == FilterVerdict::Rejected {
-            // The limits of the response do not cover the reading of a rejected record. If the
-            // budget is used up now, the scan stops at the next record.
+            // A rejected record does not count toward the limits of the response, so charge the
+            // work of reading it to the budget. If the budget is used up now, the scan stops at the
+            // next record.
             let _ = self.budget.spend(bytes.len() / COPIED_BYTES_PER_STEP);
         } else {
             // Leave a damaged record out, because clients ignore everything after it in a response.
@@ -881,7 +885,8 @@ impl<'a> QueueScan<'a> {
             // consumer with a cheap filter does not have to queue behind the expensive ones.
             Some(ScanStop::OverBudget) if self.result.message_count > 0 => false,
             Some(ScanStop::OverBudget) => self.filters_by_properties || self.scanned_units == 0,
-            // A property filter has reached its low limits, or a record on disk.
+            // Start over if a property filter has stopped early, because it has reached the low
+            // limits of a non-blocking read or a record that is only on disk.
             _ => self.filters_by_properties && self.has_more_units(),
         }
     }

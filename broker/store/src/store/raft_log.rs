@@ -317,7 +317,8 @@ impl MessageStore {
     }
 
     /// Whether frames of this total size can be received now. False if the disk is full or too many
-    /// bytes wait to be written. For any size, the answer becomes true when the disk catches up.
+    /// bytes wait to be written. Once the disk has caught up, the result is true even for frames
+    /// that are larger than the ring, within the limit of `max_unflushed_bytes`.
     pub fn has_capacity(&self, bytes: u64) -> bool {
         // Any frame may have to start a new file. The padding before such a frame is at most as
         // long as the frame, so require twice the size.
@@ -329,8 +330,9 @@ impl MessageStore {
 
     /// Appends a *frame*, an encoded entry of the Raft log, that was received from the leader. The
     /// frame gets the same position as in the leader's log. `bytes` is the whole frame, and `frame`
-    /// is its parsed header. Call [`MessageStore::has_capacity`] first, because this function has no
-    /// flow control. Call [`MessageStore::drive`] afterwards, which writes the frame to the files.
+    /// is its parsed header. Call [`MessageStore::has_capacity`] first, because this function has
+    /// no flow control. Call [`MessageStore::drive`] afterwards, which writes the frame to the
+    /// files.
     ///
     /// # Errors
     ///

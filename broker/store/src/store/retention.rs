@@ -101,6 +101,8 @@ impl MessageStore {
         let percent = self.disk_percent();
         let is_full = percent > limit;
 
+        // Return if nothing changes. A pause continues while its failed writes are outstanding, or
+        // while the disk stays full.
         if self.are_writes_paused.load(Ordering::Acquire) {
             let has_failed_writes = self.written_offset() < self.appended_offset()
                 || self.is_background_write_failing.load(Ordering::Acquire);
@@ -112,8 +114,9 @@ impl MessageStore {
             return;
         }
 
-        // A full disk also replaces an earlier reason that has gone away. That matters because only
-        // this reason lets the broker use the disk's reserve, which it needs to free space.
+        // If writes were paused for another reason that is now gone, a full disk becomes the new
+        // reason. That matters because only `DiskFull` lets the broker use the reserved disk space,
+        // which it needs in order to free space.
         if is_full {
             let text = format!("{percent:.1} % of the disk is used, the limit is {limit} %");
             tracing::error!(text, "writes are refused");

@@ -233,8 +233,9 @@ impl MessageStore {
     /// permanently.
     #[cold]
     fn dispatch_failed(&self, writer: &mut CommitLogWriterState, error: &StoreError) {
-        // `reput_from_offset` passes the confirm offset when the records have been read back, and
-        // before the first of them is added to its queue.
+        // Find out whether the error occurred while the records were being read back from the log.
+        // `dispatch` moves `reput_from_offset` past the confirm offset after it has read them, and
+        // before it adds the first of them to its queue.
         let is_reading_back =
             self.reput_from_offset.load(Ordering::Acquire) <= self.confirm_offset();
         if is_reading_back && error.is_retryable() {

@@ -76,7 +76,8 @@ async fn a_round_reads_one_half_message_of_a_busy_group_and_counts_no_check() {
     let half_queue_end = || state.store.max_offset(TRANS_HALF_TOPIC, 0);
     assert_eq!(half_queue_end(), OPEN_TRANSACTIONS, "a check was counted");
 
-    // Each round copies the transaction of an absent producer, so the half queue counts the rounds.
+    // Each round of checks appends a copy of the half message of an absent producer. So the half
+    // queue grows by one message per round.
     begin_transaction(&rig, "absent", 1).await;
     eventually("a round", async || half_queue_end() > OPEN_TRANSACTIONS + 1).await;
     let first_round = half_queue_end();

@@ -1,13 +1,14 @@
-//! Retries and dead letters count in a user's `bytesInPerSecond`.
+//! Retries and dead letters count toward a user's `bytesInPerSecond`.
 
 use harness::request;
 
 use super::*;
 
 const RATE: u64 = 10_000;
-/// The body of the test message. Storing it costs ten seconds of quota.
+/// The body size of the test message. Storing it costs ten seconds of quota.
 const BODY_BYTES: usize = 100_000;
-/// How long one copy delays the next: its cost, less the burst of one second.
+/// How long one copy delays the next: the ten seconds that it costs, minus the one second that the
+/// quota allows as a burst.
 const DELAY: Duration = Duration::from_secs(9);
 
 /// Starts a broker with one message in `T`, and then limits the user `noisy`. Also returns the
@@ -132,7 +133,8 @@ async fn expired_pops_are_copied_no_faster_than_the_quota_allows() {
         noisy.call(request).await.code
     };
 
-    // The first copy is within the quota. The second waits until the first has been paid for.
+    // The first copy is within the quota. The second waits until the quota has recovered from the
+    // first.
     assert_eq!([pop().await, pop().await], [SUCCESS, SUCCESS]);
     assert_eq!(pop().await, POLLING_TIMEOUT);
     assert_eq!(charged_copies(&rig), 1);

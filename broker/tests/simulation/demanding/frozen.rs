@@ -34,9 +34,10 @@ use crate::ledger::{MessageId, SendOutcome, TOPIC};
 
 /// The number of open transactions of each frozen producer.
 const OPEN_TRANSACTIONS: usize = 8;
-/// In this many rounds, the checks for a frozen producer would use up all spare memory.
+/// In this many rounds of transaction checks, the checks for a frozen producer would use up all
+/// spare memory.
 const ROUNDS_UNTIL_FULL: u64 = 14;
-/// A healthy producer must be asked within this many rounds.
+/// A healthy producer must receive its transaction check within this many rounds.
 const ROUNDS_UNTIL_ASKED: u64 = 4;
 /// The rate at which the client writes before it freezes, in bytes per ms.
 const WRITE_RATE: usize = 100;
@@ -220,8 +221,8 @@ async fn connect_over_remoting(stage: &Stage, group: &str, checks: mpsc::Unbound
     });
 }
 
-/// A gRPC producer has no producer group. It is asked about the transactions of a group that has
-/// the name of one of its topics.
+/// A gRPC producer has no producer group. The broker treats the names of the producer's topics as
+/// its groups, so this producer announces a topic that is named `group`.
 async fn connect_over_grpc(stage: &Stage, group: &str, checks: mpsc::UnboundedSender<()>) {
     let report = TelemetryCommand {
         settings: Some(Settings {

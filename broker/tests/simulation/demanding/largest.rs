@@ -24,7 +24,8 @@ use crate::session::RETRY_PAUSE;
 use crate::topology::Mode;
 
 const QUEUE: Queue = (TOPIC, 1);
-/// The size of the messages that are sent at once. It exceeds what the smallest tail ring holds.
+/// The total size of the messages that are sent at once. It exceeds what the smallest tail ring
+/// holds.
 const BURST_BYTES: usize = 1_200 << 10;
 /// The size limit of a record's properties, which include those that the broker adds.
 const MAX_PROPERTIES_BYTES: usize = 32_767;
@@ -86,8 +87,8 @@ struct Producer {
     body_limit: usize,
 }
 
-/// Calls `attempt` until it returns whether the broker accepts a message. A broker may be busy for
-/// a while, but not for ever.
+/// Calls `attempt` until it returns `Some`, which says whether the broker has accepted the message.
+/// `None` means that the broker was busy or the outcome is unknown. Panics if that lasts too long.
 async fn retry<F: Future<Output = Option<bool>>>(attempt: impl Fn() -> F) -> bool {
     let deadline_ms = now_ms() + RECOVERY_LIMIT_MS;
     loop {
@@ -103,7 +104,8 @@ async fn retry<F: Future<Output = Option<bool>>>(attempt: impl Fn() -> F) -> boo
 }
 
 impl Producer {
-    /// Sends the request that `build` returns, and returns whether the message is legal.
+    /// Sends the request that `build` returns, and returns whether the broker has accepted the
+    /// message.
     async fn send(&self, build: impl Fn(MessageId) -> RemotingCommand + Sync) -> bool {
         let Stage { clients, entry, .. } = &self.stage;
         retry(|| async {

@@ -10,7 +10,7 @@ const MIB: i64 = 1 << 20;
 
 /// The smallest `maxMessageSize` that a broker draws.
 pub(super) const SMALLEST_BODY_LIMIT: usize = 32 << 10;
-/// `transactionCheckInterval` and `transactionTimeOut`.
+/// The value of both `transactionCheckInterval` and `transactionTimeOut`.
 pub(super) const CHECK_INTERVAL_MS: u64 = 500;
 
 /// Sets the limits of the broker `id`. The broker gets the same values at each start.

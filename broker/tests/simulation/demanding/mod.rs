@@ -1,5 +1,6 @@
-//! Histories in which clients do what is allowed but unusual, on brokers with small [`limits`]. The
-//! ordinary workload runs at the same time, and each behavior ends with an audit of the ledger.
+//! Histories in which clients do what is allowed but unusual, on brokers with small [`limits`].
+//! Each submodule except `limits` is one such *behavior*. The ordinary workload runs at the same
+//! time, and each behavior ends with an audit of the ledger.
 //!
 //! These histories have their own seeds, so a new behavior does not change the general histories.
 
@@ -45,8 +46,9 @@ struct Stage {
     master_id: ServerId,
     master: Target,
     entry_id: ServerId,
-    /// The broker in the clients' route. If the group elects its master, the route may be stale, so
-    /// that this broker has to forward their requests.
+    /// The broker to which the clients send their requests, because their route names it. If the
+    /// group elects its master, the route may be stale, so that this broker has to forward their
+    /// requests.
     entry: Target,
 }
 

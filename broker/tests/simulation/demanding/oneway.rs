@@ -11,7 +11,8 @@ use crate::client::{Clients, MAX_PADDING, remoting_client};
 use crate::history::History;
 use crate::ledger::{SendOutcome, THROTTLED_TOPIC};
 
-/// The time for which the burst uses up the quota. A send that is not oneway waits for at most 2 s.
+/// The burst of messages is worth this many seconds of quota. That is longer than the 2 s for which
+/// a send request may wait if it is not oneway.
 const BURST_SECONDS: u64 = 5;
 
 pub(super) fn run(history: &mut History, stage: Stage, rng: &mut Rng) {

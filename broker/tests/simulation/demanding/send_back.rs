@@ -1,5 +1,5 @@
-//! A consumer sends a failed message back while the broker is read-only. Like Go's client, it takes
-//! any response for a success and then forgets the message. The message must be redelivered.
+//! A consumer sends a failed message back while the broker is read-only. Like Go's client, it
+//! treats any response as a success and then forgets the message. The message must be redelivered.
 
 use std::collections::BTreeMap;
 

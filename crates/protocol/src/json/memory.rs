@@ -27,8 +27,9 @@ const MAX_REFERENCE_GROWTH: usize = 16;
 /// The maximum size of the copies that the references of one document stand for.
 const MAX_REFERENCED_BYTES: usize = 64 << 20;
 
-/// Returns the highest real use of memory for an estimate. The two differ while a list is moved to
-/// a larger allocation, and if the typed body keeps a copy of a part of the tree.
+/// Returns an upper bound of the real memory use for an estimate. The real use exceeds the estimate
+/// while a list is moved to a larger allocation, and if the typed body keeps a copy of a part of
+/// the tree.
 pub(super) const fn peak_of(estimated_bytes: usize) -> usize {
     estimated_bytes / 2 * 3
 }

@@ -172,8 +172,8 @@ fn check_memory_of_repeating(entry: &[u8], count: usize) {
     check_memory::<TopicRouteData>(&at("{brokerDatas"));
 }
 
-/// Checks that decoding takes at most the memory that [`decoding_bytes`] predicts, and that a limit
-/// holds while the text is decoded.
+/// Checks that decoding takes at most the memory that [`decoding_bytes`] predicts, and that
+/// decoding with a small limit never takes much more than that limit.
 fn check_memory<T: DeserializeOwned>(text: &[u8]) {
     let peak_within = |max_bytes| {
         let decode = || drop(from_slice_within::<T>(text, max_bytes));

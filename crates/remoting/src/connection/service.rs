@@ -124,8 +124,9 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
-    /// Whether a peer that has sent a request counts as identified, on a server that requires no
-    /// authentication. If not, its connection can still be closed to make room for a new one.
+    /// On a server that requires no authentication, decides whether a peer counts as identified
+    /// once it has sent a request. If this returns false, the peer's connection can still be closed
+    /// to make room for a new one.
     fn may_keep_slot(&self, _connection: &Connection, _local: &Self::ConnectionState) -> bool {
         true
     }

@@ -29,6 +29,7 @@ impl CostEstimate {
     /// Adds the cost of evaluating `node` and all of its operands.
     fn add_node(&mut self, node: &SqlNode) {
         self.0.fixed_steps += NODE_STEPS;
+
         match node {
             SqlNode::Null | SqlNode::Bool(_) | SqlNode::Number(_) | SqlNode::Text(_) => {}
             SqlNode::Property(name) | SqlNode::PropertyAsCondition(name) => {
@@ -45,7 +46,8 @@ impl CostEstimate {
                 }
             }
             SqlNode::Compare(operator, left, right) => {
-                // A comparison with a text for equality reads no more bytes than that text has.
+                // A test for equality with a literal reads no more bytes than the literal has,
+                // however long the left operand is.
                 let is_bounded_by_text = *operator == SqlComparisonOperator::Equal
                     && matches!(**right, SqlNode::Text(_));
                 self.add_operand(left, usize::from(!is_bounded_by_text));
@@ -58,6 +60,7 @@ impl CostEstimate {
                 self.add_operand(high, 1);
             }
             SqlNode::In(name, texts) => {
+                // The list is sorted, so the evaluation does a binary search.
                 let comparisons = 1 + texts.len().max(1).ilog2() as usize;
                 let longest = texts.iter().map(|text| text.len()).max().unwrap_or(0);
                 self.add_property(*name);

@@ -58,8 +58,8 @@ impl SqlLikePattern {
         self.0.len()
     }
 
-    /// The most tokens that [`Self::matches`] tries for one byte of the text. At each position, it
-    /// may try all tokens between one `%` and the next.
+    /// The maximum number of tokens that [`Self::matches`] tries for one byte of the text. At each
+    /// position of the text, it may try all tokens between one `%` and the next.
     pub(super) fn max_steps_per_byte(&self) -> usize {
         let parts = self.0.split(|token| *token == SqlLikeToken::AnyText);
         1 + parts.skip(1).map(<[_]>::len).max().unwrap_or(0)

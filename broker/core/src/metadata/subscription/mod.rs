@@ -148,7 +148,8 @@ impl SubscriptionGroupManager {
         tracing::info!(group, "auto-created the consumer group");
         inner.groups.insert(group.to_owned(), Arc::clone(&config));
 
-        // Unlike `changed`, do not visit the quota limiters, which a new group cannot affect.
+        // Do not call `changed`, because it visits all quota limiters, and a new group affects none
+        // of them.
         inner.data_version.next_version(self.clock.now_ms());
         self.save();
         Some(config)
@@ -455,8 +456,8 @@ impl SubscriptionGroupTables {
         self.groups.remove(name).is_some()
     }
 
-    /// Copies the tables. Every pull needs their lock, so the groups' settings are copied only after
-    /// the lock has been released.
+    /// Copies the tables. Every pull request needs the lock of these tables, so the groups'
+    /// settings are copied only after the lock has been released.
     fn wrapper(lock: &RwLock<Self>) -> SubscriptionGroupWrapper {
         let tables = lock.read();
         let data_version = tables.data_version;

@@ -150,7 +150,7 @@ pub struct Topic {
 #[derive(Default)]
 struct TopicRuntimeState {
     queues: Box<[OnceLock<Arc<ConsumeQueue>>]>,
-    /// Set once [`Topic::cold_queue_ids`] has found no cold queue.
+    /// Set once [`Topic::cold_queue_ids`] has found that no queue still has to be loaded from disk.
     has_no_cold_queue: AtomicBool,
     stats: OnceLock<TopicStats>,
     group_stats: RwLock<HashMap<Box<str>, ConsumerGroupGetStats>>,
@@ -249,7 +249,8 @@ impl Topic {
         queues.get(usize::try_from(queue_id).ok()?)?.get()
     }
 
-    /// Whether the queue is [cold](MessageStore::is_queue_cold).
+    /// Whether the queue is [cold](MessageStore::is_queue_cold), that is, its files have not been
+    /// read since the broker started.
     #[inline]
     pub fn is_queue_cold(&self, store: &MessageStore, queue_id: i32) -> bool {
         self.cached_queue(queue_id).is_none() && store.is_queue_cold(self.name(), queue_id)
