@@ -43,15 +43,24 @@ impl PendingListing {
         connection.defer_request_until(end_signal, POLL_INTERVAL);
 
         let state = Arc::clone(state);
+        let pool = connection.memory().responses.clone();
         runtime::task::spawn(async move {
             let _listing_guard = state.listing_lock.lock().await;
+            if response_sender.is_closed() {
+                return;
+            }
             let thread_state = Arc::clone(&state);
-            let building = runtime::task::spawn_blocking(move || {
-                if !response_sender.is_closed() {
-                    let _ = response_sender.send(build(&thread_state));
-                }
-            });
-            let _ = building.await;
+            let building = runtime::task::spawn_blocking(move || build(&thread_state));
+            let Ok(mut response) = building.await else {
+                return;
+            };
+
+            // The lock is held during this wait, so only one list is outside the memory budget.
+            if response.body.len() > memory::SMALL_BYTES {
+                let reservation = pool.reserve(response.body.len()).await;
+                response.body = reservation.attach(response.body);
+            }
+            let _ = response_sender.send(response);
             drop(end_sender);
         });
     }

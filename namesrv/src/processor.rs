@@ -1087,6 +1087,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_long_listing_waits_for_room_in_the_memory_budget() {
+        let directory = tempfile::tempdir().unwrap();
+        let processor = processor(directory.path());
+        let address = "127.0.0.1:1".parse().unwrap();
+        let connection = Connection::detached(address, address);
+        let pool = &connection.memory().responses;
+        let others = pool.charge(pool.limit());
+
+        let bytes = 2 * memory::SMALL_BYTES;
+        let mut listing = PendingListing::default();
+        listing.start(&processor.state, &connection, move |_| {
+            RemotingCommand::response(response::SUCCESS).with_body(vec![0; bytes])
+        });
+        let end_signal = connection.take_resume_signal().unwrap();
+        while pool.waiting() == 0 {
+            assert!(listing.poll(&connection).is_none());
+            tokio::task::yield_now().await;
+        }
+
+        drop(others);
+        let _ = end_signal.await;
+        let _response = listing.poll(&connection).unwrap();
+        assert_eq!(pool.used(), bytes);
+    }
+
+    #[tokio::test]
     async fn kv_entries_are_served_while_the_file_is_written() {
         let directory = tempfile::tempdir().unwrap();
         let processor = processor(directory.path());
