@@ -1047,29 +1047,35 @@ impl FakeKubeState {
         respond(201, &self.objects[&key])
     }
 
+    /// Answers a LIST request with the objects of `plural` that match the query's label selector.
     fn list(&self, plural: &str, query: &str) -> Response<Body> {
         let query: BTreeMap<String, String> = form_urlencoded::parse(query.as_bytes())
             .into_owned()
             .collect();
-        let wanted: Vec<(&str, &str)> = query.get("labelSelector").map_or(Vec::new(), |s| {
-            s.split(',')
-                .filter_map(|part| part.split_once('='))
-                .collect()
-        });
-        let checks = (plural == "pods").then_some(bad_changes::IMAGE_CHECKS);
+        let required_labels: Vec<(&str, &str)> =
+            query.get("labelSelector").map_or(Vec::new(), |s| {
+                s.split(',')
+                    .filter_map(|part| part.split_once('='))
+                    .collect()
+            });
 
-        let items: Vec<&Value> = [plural]
+        // Pods that check an image are stored in a collection of their own, but are listed as pods.
+        let mut collections = vec![plural];
+        if plural == "pods" {
+            collections.push(bad_changes::IMAGE_CHECKS);
+        }
+
+        let items: Vec<&Value> = collections
             .into_iter()
-            .chain(checks)
-            .flat_map(|plural| {
-                let first = (plural.to_owned(), String::new(), String::new());
+            .flat_map(|collection| {
+                let lowest_key = (collection.to_owned(), String::new(), String::new());
                 self.objects
-                    .range(first..)
-                    .take_while(move |((p, ..), _)| p == plural)
+                    .range(lowest_key..)
+                    .take_while(move |((name, ..), _)| name == collection)
             })
             .filter(|(_, object)| {
                 let labels = &object["metadata"]["labels"];
-                wanted.iter().all(|(k, v)| labels[k] == *v)
+                required_labels.iter().all(|(k, v)| labels[k] == *v)
             })
             .map(|(_, object)| object)
             .collect();

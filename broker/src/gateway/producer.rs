@@ -829,9 +829,11 @@ fn success_entry(
 /// success. Also returns a [`PendingSend`], which says what must become durable before the entry is
 /// sent.
 ///
-/// `entry_index` is the message's index in the request. An ordered message is routed to a broker
-/// group and a queue by the topic's queue counts in all groups. `order_queues` has these counts, if
-/// the request was routed that way.
+/// `entry_index` is the message's index in the request.
+///
+/// `order_queues` has the number of queues of the topic in each broker group. It is set if these
+/// numbers were used to choose the broker group for an ordered message, and then also determines
+/// the queue.
 fn append(
     appender: &MessageAppender<'_>,
     session: &Arc<GrpcSession>,

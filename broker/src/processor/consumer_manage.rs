@@ -182,9 +182,9 @@ async fn reader_status(
         return Ok(ReaderStatus::Unknown);
     }
 
-    // Prepare the start of reading, in case the group turns out to be new. Use the time of the
-    // subscription rather than the current time, because a consumer that was started before its
-    // topic existed finds this broker only much later.
+    // Work out where the group starts reading if it turns out to be new. Use the time of its
+    // subscription, not the current time. A consumer that was started before its topic existed finds
+    // this broker only much later, and would otherwise miss the messages sent in between.
     let members = broker.clients.consumers.group(group);
     let subscribed_at = members.and_then(|members| members.subscribed_at_ms(topic, &**clock));
     let mut start = ReaderStart {

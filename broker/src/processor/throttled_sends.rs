@@ -53,8 +53,8 @@ struct SendAttempt {
     is_queued: bool,
     /// Whether the send has been charged to its quota, so that a retry is not charged again.
     is_charged: bool,
-    /// Whether the request was deferred after its quota check. `is_charged` then stays set for the
-    /// retry.
+    /// Whether `is_charged` stays set for the retry, so that the send is not charged twice. This is
+    /// true if the request was deferred after its quota check.
     keeps_charge: bool,
     /// How long the send has waited in its queue.
     waited_ms: u16,

@@ -276,7 +276,7 @@ async fn no_grpc_call_costs_more_on_the_event_loop_when_its_session_has_more_top
 /// The settings of a gRPC consumer that subscribes to this many topics.
 fn settings_with_topics(topic_count: usize) -> Settings {
     let entry = |number| SubscriptionEntry {
-        topic: Some(Resource::named(&format!("topic-{number}"))),
+        topic: Some(Resource::named(format!("topic-{number}"))),
         expression: None,
     };
     Settings {
