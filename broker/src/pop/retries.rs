@@ -461,6 +461,12 @@ fn move_queue_messages(
     let offsets = &broker.metadata.offsets;
     let source_name = source.name();
     let (min_offset, max_offset) = store.offset_range(source_name, queue_id).ok()?;
+
+    // A pending offset reset would keep `advance` from committing, so the same messages would be
+    // moved again and again. The reset's target is already the committed offset.
+    if start_offset.is_none() {
+        offsets.take_reset(group, source_name, queue_id);
+    }
     let committed = offsets.query(group, source_name, queue_id);
     let first_offset = start_offset
         .or(committed)
@@ -509,6 +515,13 @@ fn read_batch(
     migration: &QueueMigration<'_>,
     offsets: Range<i64>,
 ) -> Option<(Vec<Bytes>, i64)> {
+    // In a Raft log, the batch becomes one entry, which must fit into a segment.
+    let full_batch_bytes = if broker.node.config().enable_dleger_commit_log {
+        BATCH_BYTES.min(broker.store.segment_size() as usize / 8)
+    } else {
+        BATCH_BYTES
+    };
+
     let mut records = Vec::new();
     let mut bytes = 0;
     let mut batch_end = offsets.start;
@@ -517,7 +530,7 @@ fn read_batch(
         bytes += record.as_ref().map_or(0, Bytes::len);
         records.extend(record);
         batch_end = offset + 1;
-        if bytes >= BATCH_BYTES {
+        if bytes >= full_batch_bytes {
             break;
         }
     }

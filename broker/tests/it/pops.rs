@@ -1080,6 +1080,28 @@ async fn a_retry_for_pulls_of_an_unknown_topic_becomes_a_dead_letter_when_the_gr
     rig.stop().await;
 }
 
+#[apply(simulated_test!)]
+async fn a_reset_of_the_pull_retry_topic_of_a_popping_group_moves_each_retry_once() {
+    let rig = TestBroker::start().await;
+    let state = &rig.broker.state;
+    let client = rig.client();
+    for topic in ["T", "%RETRY%G"] {
+        client.create_topic(topic, 1).await;
+    }
+    client.create_group("G").await;
+    let properties = "RETRY_TOPIC\u{1}T\u{2}";
+    client.produce("%RETRY%G", 0, "retry", properties).await;
+    state.metadata.offsets.assign_reset("G", "%RETRY%G", 0, 0);
+
+    eventually("the retry", async || {
+        !pop(&client, "G", "1", LONG).await.is_empty()
+    })
+    .await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(state.store.max_offset("%RETRY%G_T", 0), 1);
+    rig.stop().await;
+}
+
 async fn create_again(rig: &TestBroker) {
     rig.admin
         .ok(code::DELETE_TOPIC_IN_BROKER, &[("topic", "T")])
