@@ -207,6 +207,7 @@ impl MetadataCustomResource for RocketTopic {
             cleanup_policy,
             lite_expiration_minutes: spec.lite_topic_expiration.map(expiration_minutes),
             quota: spec.quota.as_ref().map(Quota::from),
+            forbids_creation: false,
         });
 
         // Combine the topic's patch with the fields that topics, consumer groups and users have in
@@ -634,6 +635,12 @@ fn plan_change(
     // that still have messages.
     let queues_in_use = broker.queues_in_use.get(name).copied();
     let base_entry = current_entry.or_else(|| existing_ordered_topic(all_brokers, name));
+    let forbids_creation =
+        matches!(&declaration.patch, MetadataPatch::Topic(topic) if topic.forbids_creation);
+    if base_entry.is_none() && forbids_creation {
+        return None;
+    }
+
     let desired_entry = declaration.patch.apply(name, base_entry, queues_in_use);
     if current_entry == Some(&desired_entry) {
         return None;

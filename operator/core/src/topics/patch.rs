@@ -129,6 +129,8 @@ pub(super) struct TopicPatch {
     pub(super) cleanup_policy: Option<&'static str>,
     pub(super) lite_expiration_minutes: Option<i64>,
     pub(super) quota: Option<Quota>,
+    /// Whether the topic must not be created, because its cleanup policy is not allowed.
+    pub(super) forbids_creation: bool,
 }
 
 impl TopicPatch {

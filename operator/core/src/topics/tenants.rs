@@ -408,6 +408,7 @@ fn confine_topic(topic: &mut TopicPatch, tenant: &TenantSpec) -> Vec<String> {
         return Vec::new();
     }
     topic.cleanup_policy = None;
+    topic.forbids_creation = true;
     vec![COMPACTION_NOT_ALLOWED.to_owned()]
 }
 

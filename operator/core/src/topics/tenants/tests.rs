@@ -233,9 +233,6 @@ fn a_tenant_gets_a_compacted_topic_only_if_the_cluster_allows_it() {
     assert_eq!(reconcile("platform", &default_tenant, claims), created);
     assert_eq!(reconcile("one", &trusted_tenant, claims), created);
 
-    // An earlier claim of the name does not get the tenant a compacted topic either.
-    assert_eq!(
-        reconcile("one", &default_tenant, claims),
-        (vec![None], refusal)
-    );
+    // After an earlier claim of the name, the topic is not created without compaction either.
+    assert_eq!(reconcile("one", &default_tenant, claims), (vec![], refusal));
 }
