@@ -28,6 +28,10 @@ const FREE_ROOM_DIVISOR: usize = 8;
 const CAPACITY_DIVISOR: usize = 32;
 /// The upper bound on any share. It also bounds how long [`TableShares::release`] holds its lock.
 const MAX_ENTRIES_PER_USER: usize = 10_000;
+/// The number of calls of [`TableShares::release`], which runs every 5 s, for which a deferred entry
+/// stays charged before it appears. That is one hour. The entry may never appear, for example if a
+/// transaction is rolled back.
+const DEFERRED_CHARGE_RELEASES: u32 = 720;
 /// Each table's part of the process's memory limit is that limit divided by this number.
 const MEMORY_DIVISOR: u64 = 16;
 /// The capacity for retry and dead-letter topics, which have no limit of their own.
@@ -61,9 +65,9 @@ pub enum Creation {
     Deferred,
 }
 
-/// The entries that are charged to one user, by name. An entry's value changes to
-/// [`Creation::Immediate`] once the entry has appeared in the table.
-type Charges = HashMap<Box<str>, Creation>;
+/// The entries that are charged to one user, by name. The value is the number of calls of
+/// [`TableShares::release`] for which the charge is kept although the entry has not appeared yet.
+type Charges = HashMap<Box<str>, u32>;
 
 #[derive(Debug, Default)]
 struct Ledger {
@@ -127,9 +131,9 @@ impl TableShares {
                 return Err(ShareUsedUp { table: self.table });
             }
 
-            let charge = charges.entry(name.into()).or_insert(creation);
+            let releases_left = charges.entry(name.into()).or_default();
             if creation == Creation::Deferred {
-                *charge = creation;
+                *releases_left = DEFERRED_CHARGE_RELEASES;
             }
         } else {
             ledger.expected_entries = expected_usage.entries + 1;
@@ -165,12 +169,13 @@ impl TableShares {
             let Some(charges) = ledger.charges_by_user.get_mut(&user) else {
                 continue;
             };
-            charges.retain(|name, creation| {
-                if !exists(name) {
-                    return *creation == Creation::Deferred;
+            charges.retain(|name, releases_left| {
+                if exists(name) {
+                    *releases_left = 0;
+                    return is_crowded;
                 }
-                *creation = Creation::Immediate;
-                is_crowded
+                *releases_left = releases_left.saturating_sub(1);
+                *releases_left > 0
             });
         }
     }
@@ -306,6 +311,12 @@ mod tests {
         assert_eq!(admitted_count(Creation::Deferred, 0..20), 10);
         shares.release(empty_table, |name| name == "0");
         assert_eq!(admitted_count(Creation::Deferred, 20..40), 1);
+
+        // The charges for entries that never appear end, too.
+        for _ in 0..DEFERRED_CHARGE_RELEASES {
+            shares.release(empty_table, |_| false);
+        }
+        assert_eq!(admitted_count(Creation::Deferred, 40..60), 10);
     }
 
     #[test]
