@@ -288,8 +288,15 @@ fn build_server_config(
     tls: &Arc<TlsContext>,
 ) -> Result<ServerConfig, NamesrvStartError> {
     let defaults = ServerConfig::default();
+    let mut memory = memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within);
+
+    // If servers identify themselves with certificates, producers and consumers stay unidentified.
+    if tls.checks_peers() {
+        memory.client_ports.allow_anonymous_clients();
+    }
+
     Ok(ServerConfig {
-        memory: memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within),
+        memory,
         requires_authentication: tls.checks_peers(),
         max_connections: usize::try_from(config.max_connections).unwrap_or(usize::MAX),
         // Producers and consumers ask only for routes, so assume that any other request comes from

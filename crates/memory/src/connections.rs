@@ -39,11 +39,24 @@ pub struct ConnectionTaskSet {
 /// The ports on which a process serves clients. They share the process's file descriptors. So if
 /// the descriptors run out, a new connection can evict a connection of any of these ports.
 #[derive(Clone, Debug, Default)]
-pub struct ClientPorts(Arc<Mutex<Vec<Weak<Mutex<EvictionQueue>>>>>);
+pub struct ClientPorts {
+    queues: Arc<Mutex<Vec<Weak<Mutex<EvictionQueue>>>>>,
+    has_anonymous_clients: bool,
+}
 
 impl ClientPorts {
+    /// Lifts the limit on unidentified peers, for a server whose ordinary clients never identify
+    /// themselves. Call this before the first port is added.
+    pub fn allow_anonymous_clients(&mut self) {
+        self.has_anonymous_clients = true;
+    }
+
     fn eviction_queues(&self) -> Vec<Arc<Mutex<EvictionQueue>>> {
-        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+        self.queues
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     /// Whether the ports together have [`MAX_UNIDENTIFIED`] connections of unidentified peers.
@@ -161,7 +174,10 @@ impl ConnectionTaskSet {
     /// effective limit is lower if the process has too few file descriptors.
     pub fn for_clients(limit: usize, ports: &ClientPorts) -> Self {
         let set = Self::new(limit, Some(ports.clone()));
-        ports.0.lock().push(Arc::downgrade(&set.eviction_queue));
+        ports
+            .queues
+            .lock()
+            .push(Arc::downgrade(&set.eviction_queue));
         set
     }
 
@@ -198,7 +214,7 @@ impl ConnectionTaskSet {
             return Ok(ConnectionSlot { _permit: None });
         };
 
-        if client_ports.is_at_unidentified_limit() {
+        if !client_ports.has_anonymous_clients && client_ports.is_at_unidentified_limit() {
             self.has_replaced_task |= client_ports.evict();
         }
 
@@ -317,6 +333,19 @@ mod tests {
             .filter(|&index| connections[index].is_closed())
             .collect();
         assert_eq!(closed_indexes, [1, 2, 3]);
+    }
+
+    #[tokio::test]
+    async fn anonymous_clients_can_use_all_connections_where_they_are_allowed() {
+        let mut ports = ClientPorts::default();
+        ports.allow_anonymous_clients();
+        let mut set = ConnectionTaskSet::for_clients(4 * MAX_UNIDENTIFIED, &ports);
+        let mut connections = Vec::new();
+        for _ in 0..MAX_UNIDENTIFIED + 2 {
+            connections.push(connect(&mut set, 1).await);
+        }
+
+        assert!(!connections.iter().any(oneshot::Sender::is_closed));
     }
 
     #[tokio::test]
