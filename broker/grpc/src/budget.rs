@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
 use memory::{
-    DecodeReservation, MemoryBudget, MemoryPool, MemoryReservation, SMALL_BYTES, SlowPeerDetector,
+    DecodeReservation, MemoryBudget, MemoryPool, MemoryReservation, STALL_TIMEOUT, SlowPeerDetector,
 };
 use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
@@ -104,15 +104,29 @@ impl ConnectionBudget {
         !pool.is_under_pressure() && self.open_calls.try_reserve(pool)
     }
 
-    /// Adjusts the memory that is reserved for the open calls. Returns false if there is no room
-    /// for them, in which case the connection must be closed.
-    pub(crate) fn reserve_open_calls(&self) -> bool {
+    /// Adjusts the memory that is reserved for the open calls. Returns `Ready` when the connection
+    /// must be closed, because there is no room for them.
+    ///
+    /// An authenticated client may only be working through a burst of responses, so it is closed
+    /// only if there has been no room for [`STALL_TIMEOUT`]. `grace_timer` keeps that timer between
+    /// polls, so always pass the same one.
+    pub(crate) fn poll_out_of_memory(
+        &self,
+        cx: &mut Context<'_>,
+        grace_timer: &mut Option<Pin<Box<Sleep>>>,
+    ) -> Poll<()> {
         let pool = self.open_call_pool();
-        let has_room = self.open_calls.try_reserve(pool);
-        if !has_room {
-            pool.count_eviction();
+        if self.open_calls.try_reserve(pool) {
+            *grace_timer = None;
+            return Poll::Pending;
         }
-        has_room
+
+        if self.is_authenticated.load(Relaxed) {
+            let timer = grace_timer.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
+            ready!(timer.as_mut().poll(cx));
+        }
+        pool.count_eviction();
+        Poll::Ready(())
     }
 
     fn open_call_pool(&self) -> &MemoryPool {
@@ -256,9 +270,9 @@ impl ResponseTracker {
         Poll::Ready(())
     }
 
-    /// Charges `chunk` to the pool until its last slice is dropped. A small chunk is not charged.
+    /// Charges `chunk` to the pool until its last slice is dropped.
     fn charge_chunk(&self, chunk: Bytes) -> Bytes {
-        if chunk.len() <= SMALL_BYTES {
+        if chunk.is_empty() {
             return chunk;
         }
         self.pool.charge(chunk.len()).attach(MonitoredChunk {
@@ -340,7 +354,6 @@ mod tests {
 
     use futures::FutureExt as _;
     use http_body_util::{BodyExt as _, Full};
-    use memory::STALL_TIMEOUT;
 
     use super::*;
 

@@ -6,7 +6,7 @@
 //!
 //! The charges of a connection are summed up in [`OpenCalls`]. A small sum is free, and a larger
 //! one is reserved in a memory pool. If the pool is under pressure, the connection's new calls are
-//! refused. If the pool is full, the connection is closed.
+//! refused. If the pool stays full, the connection is closed.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -72,10 +72,12 @@ impl OpenCalls {
         has_room
     }
 
-    /// Charges a response until it is written.
+    /// Charges a response until it is written. If `may_be_long` is set, the response's content is
+    /// charged to the pool for responses instead, and only its overhead is charged here.
     pub(crate) fn charge_response<B>(
         self: &Arc<Self>,
         mut response: hyper::Response<B>,
+        may_be_long: bool,
     ) -> hyper::Response<ChargedBody<B>>
     where
         B: Body,
@@ -85,7 +87,7 @@ impl OpenCalls {
         if response.body().is_end_stream()
             && let Some(header) = response.headers_mut().get_mut("grpc-message")
         {
-            let text = self.charge_data(Bytes::copy_from_slice(header.as_bytes()));
+            let text = self.charge_data(Bytes::copy_from_slice(header.as_bytes()), true);
             if let Ok(charged_header) = HeaderValue::from_maybe_shared(Bytes::from_owner(text)) {
                 *header = charged_header;
                 header.set_sensitive(true);
@@ -95,13 +97,18 @@ impl OpenCalls {
         response.map(|body| ChargedBody {
             body,
             charge: self.charge(CALL_BYTES),
+            charges_content: !may_be_long,
         })
     }
 
-    fn charge_data(self: &Arc<Self>, bytes: Bytes) -> ChargedData {
-        // Longer data is charged to the pool for responses.
+    fn charge_data(self: &Arc<Self>, bytes: Bytes, charges_content: bool) -> ChargedData {
+        // Data longer than `SMALL_BYTES` is always charged to the pool for responses.
         let is_small = bytes.len() <= SMALL_BYTES;
-        let content_bytes = if is_small { bytes.len() } else { 0 };
+        let content_bytes = if charges_content && is_small {
+            bytes.len()
+        } else {
+            0
+        };
         ChargedData {
             bytes,
             _charge: self.charge(FRAME_BYTES + content_bytes),
@@ -137,6 +144,8 @@ impl Drop for CallCharge {
 pub(crate) struct ChargedBody<B> {
     body: B,
     charge: CallCharge,
+    /// Whether the content of the data frames is charged, in addition to their overhead.
+    charges_content: bool,
 }
 
 impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for ChargedBody<B> {
@@ -147,10 +156,14 @@ impl<B: Body<Data = Bytes, Error = Infallible> + Unpin> Body for ChargedBody<B> 
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<ChargedData>, Infallible>>> {
-        let Self { body, charge } = &mut *self;
-        Pin::new(body)
-            .poll_frame(cx)
-            .map_ok(|frame| frame.map_data(|bytes| charge.calls.charge_data(bytes)))
+        let Self {
+            body,
+            charge,
+            charges_content,
+        } = &mut *self;
+        Pin::new(body).poll_frame(cx).map_ok(|frame| {
+            frame.map_data(|bytes| charge.calls.charge_data(bytes, *charges_content))
+        })
     }
 
     fn is_end_stream(&self) -> bool {
@@ -193,7 +206,7 @@ mod tests {
     fn a_failed_call_is_charged_until_its_headers_are_dropped() {
         let calls = Arc::<OpenCalls>::default();
         let response = GrpcResponseBody::failed(&GrpcError::invalid_argument("text"));
-        let (head, body) = calls.charge_response(response).into_parts();
+        let (head, body) = calls.charge_response(response, false).into_parts();
         drop(body);
         assert_eq!(head.headers["grpc-message"], "text");
         assert_eq!(calls.charged_bytes.load(Relaxed), FRAME_BYTES + 4);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::stream::FuturesUnordered;
 use hyper::body::Incoming;
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
@@ -204,8 +204,9 @@ async fn serve_connection<
                 .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
 
             // Count a long response in the memory budget until the peer has read it.
-            let response = response.map(|body| budget.account_for(body.may_be_long(), body));
-            Ok::<_, Infallible>(budget.open_calls.charge_response(response))
+            let may_be_long = response.body().may_be_long();
+            let response = response.map(|body| budget.account_for(may_be_long, body));
+            Ok::<_, Infallible>(budget.open_calls.charge_response(response, may_be_long))
         }
     });
 
@@ -229,6 +230,7 @@ async fn serve_connection<
     let mut is_shutting_down = false;
     let mut calls = FuturesUnordered::new();
     let mut stall_check_timer = None;
+    let mut grace_timer = None;
     let driver = std::future::poll_fn(|cx| {
         time_slice::begin();
 
@@ -247,11 +249,13 @@ async fn serve_connection<
 
         // Poll the running calls first, so that the connection can send their responses in this
         // same poll.
-        while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
+        time_slice::run_calls(&mut calls, cx);
         let connection_poll = connection.as_mut().poll(cx);
 
         // The connection has written what it can, so the remaining calls wait for the client.
-        if connection_poll.is_pending() && !budget.reserve_open_calls() {
+        if connection_poll.is_pending()
+            && budget.poll_out_of_memory(cx, &mut grace_timer).is_ready()
+        {
             tracing::debug!(%peer, "closed a gRPC connection that leaves too many calls open");
             return Poll::Ready(Ok(()));
         }
@@ -260,7 +264,7 @@ async fn serve_connection<
         let has_new_calls = connection_poll.is_pending() && !new_calls.0.lock().is_empty();
         if has_new_calls {
             calls.extend(new_calls.0.lock().drain(..));
-            while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
+            time_slice::run_calls(&mut calls, cx);
         }
 
         // Close the connection if it is stalled.

@@ -6,10 +6,12 @@
 
 use std::cell::Cell;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use tokio::task::coop;
 use tokio::time::Instant;
 
@@ -77,14 +79,27 @@ pub(crate) fn poll_proceed(cx: &mut Context<'_>) -> Poll<()> {
     Poll::Ready(())
 }
 
-/// A call that runs only while the time slice of its connection lasts.
+/// Runs the calls that are ready, in order, until the time slice is over.
+pub(crate) fn run_calls(calls: &mut FuturesUnordered<SlicedCall>, cx: &mut Context<'_>) {
+    while !matches!(SLICE.get(), SliceState::Over) {
+        if !matches!(calls.poll_next_unpin(cx), Poll::Ready(Some(()))) {
+            return;
+        }
+    }
+    cx.waker().wake_by_ref();
+}
+
+/// A call whose polls count toward the time slice of its connection.
 pub(crate) struct SlicedCall(pub(crate) BoxFuture<'static, ()>);
 
 impl Future for SlicedCall {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        ready!(poll_proceed(cx));
+        // Once the slice is over, `poll_proceed` wakes this call, which makes `FuturesUnordered`
+        // return early. The call still runs now, because the wake-up moves it to the end of the
+        // queue, and later sends of the connection would overtake it.
+        let _ = poll_proceed(cx);
         self.0.as_mut().poll(cx)
     }
 }
@@ -92,10 +107,10 @@ impl Future for SlicedCall {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::Relaxed;
 
-    use futures::stream::FuturesUnordered;
-    use futures::{FutureExt, StreamExt};
+    use futures::FutureExt;
     use http_body_util::BodyExt;
     use runtime::event_loop::EventLoop;
 
@@ -119,21 +134,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn other_tasks_run_between_the_slow_calls_of_a_connection() {
+    async fn the_slow_calls_of_a_connection_run_in_order_and_other_tasks_run_between_them() {
         const CALLS: usize = 50;
         let finished_count = Arc::new(AtomicUsize::new(0));
-        let slow_call = |_| {
+        let slow_call = |index| {
             let finished_count = Arc::clone(&finished_count);
             SlicedCall(Box::pin(async move {
                 // The first poll of this future advances the clock.
                 let _ = tokio::time::advance(TIME_SLICE).now_or_never();
-                finished_count.fetch_add(1, Ordering::Relaxed);
+
+                // A call that runs out of order is not counted, so it fails the test.
+                let _ = finished_count.compare_exchange(index, index + 1, Relaxed, Relaxed);
             }))
         };
         let mut calls: FuturesUnordered<_> = (0..CALLS).map(slow_call).collect();
         let connection = std::future::poll_fn(move |cx| {
             begin();
-            while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
+            run_calls(&mut calls, cx);
             end(cx);
             if calls.is_empty() {
                 Poll::Ready(())
@@ -146,11 +163,12 @@ mod tests {
 
         // This task is not on the event loop, so it runs only when the loop yields to tokio.
         let mut previous_count = 0;
-        while previous_count < CALLS {
+        for _ in 0..10 * CALLS {
             tokio::task::yield_now().await;
-            let count = finished_count.load(Ordering::Relaxed);
+            let count = finished_count.load(Relaxed);
             assert!(count - previous_count <= 8, "{previous_count} to {count}");
             previous_count = count;
         }
+        assert_eq!(previous_count, CALLS);
     }
 }

@@ -190,12 +190,14 @@ impl GrpcRequestStream {
         match self.body.frame().await {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
+                    // Once the prefix has arrived, the buffer grows only with reserved memory.
+                    let is_unreserved = self.buffer.len() < PREFIX_BYTES;
                     self.buffer.extend_from_slice(data);
-
-                    // Beyond one frame, the buffer grows only with reserved memory.
-                    let unreserved_bytes = self.buffer.len().min(SMALL_BYTES);
-                    self.charge
-                        .resize(CALL_BYTES + self.excess_header_bytes + unreserved_bytes);
+                    if is_unreserved {
+                        let unreserved_bytes = self.buffer.len().min(SMALL_BYTES);
+                        self.charge
+                            .resize(CALL_BYTES + self.excess_header_bytes + unreserved_bytes);
+                    }
                 }
                 Ok(true)
             }
@@ -215,6 +217,9 @@ impl GrpcRequestStream {
             self.discard().await;
             return Err(no_memory());
         };
+
+        // The reservation covers the whole buffer, so the call's own charge no longer includes it.
+        self.charge.resize(CALL_BYTES + self.excess_header_bytes);
         self.buffer.reserve(length - self.buffer.len());
 
         let mut progress = SlowPeerDetector::default();

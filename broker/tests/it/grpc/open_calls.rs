@@ -136,6 +136,9 @@ async fn a_connection_is_closed_if_its_unfinished_calls_outgrow_the_pool() {
     for stream in (1..2 * CALLS).step_by(2) {
         client.send(DATA, 0, stream, &message).await;
     }
+    assert!(!client.is_closed().await);
+
+    tokio::time::sleep(STALL_TIMEOUT).await;
     assert!(client.is_closed().await);
     assert_eq!(pool.evictions(), 1);
     rig.stop().await;
