@@ -538,9 +538,11 @@ pub(super) fn invalidate_stale_checkpoints(
     }
 
     if !recovered.was_recovery_checkpoint_valid {
-        // The saved recovery checkpoint describes content that no longer exists.
+        // The saved recovery checkpoint describes content that no longer exists. A power cut must
+        // not bring it back, so sync the file.
         files
             .invalidate_recovery_checkpoint()
+            .and_then(|()| files.sync())
             .map_err(|e| StoreError::io("write", config.root.join("offsets"), e))?;
         super::remove_queue_table(disk, config)?;
     }

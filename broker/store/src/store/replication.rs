@@ -212,10 +212,13 @@ impl MessageStore {
             .unwrap_or(u64::MAX);
         self.update_fingerprints(recovery_checkpoint);
 
+        // Sync the files. Otherwise a power cut could bring back the old checkpoint, which would
+        // claim that the records written after the truncation were on disk.
         let path = self.config.root.join("checkpoint");
-        checkpoint_writer
-            .files
+        let files = &checkpoint_writer.files;
+        files
             .write(&checkpoint_writer.recovery_checkpoint)
+            .and_then(|()| files.sync())
             .map_err(|e| StoreError::io("write", path, e))
     }
 
