@@ -553,8 +553,8 @@ impl Principal {
     #[inline]
     pub(crate) fn user_memory(&self, broker: &BrokerState) -> Option<&Arc<MemoryBudget>> {
         let find_share = || {
-            let user = self.user_name().filter(|_| !self.is_administrator())?;
-            Some(broker.node.memory.for_user(user))
+            let user = self.user_name()?;
+            (!self.is_administrator()).then(|| broker.node.memory.for_user(user))
         };
         self.identity
             .as_ref()?

@@ -1,7 +1,9 @@
 //! Disks that fail, fill up or hang, under a leader and under a follower.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ pub(crate) struct DiskFaults {
 pub(crate) struct FaultyDisk {
     faults: Mutex<DiskFaults>,
     changed: Condvar,
+    /// The inode number of the file with the Raft state.
+    state_inode: Mutex<Option<u64>>,
 }
 
 impl FaultyDisk {
@@ -62,8 +66,21 @@ impl FaultyDisk {
 }
 
 impl Disk for FaultyDisk {
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
+        let file = RealDisk.open(path, options)?;
+        if path.ends_with("state") {
+            *self.state_inode.lock() = Some(file.metadata()?.ino());
+        }
+        Ok(file)
+    }
+
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-        self.passes(|faults| faults.write)?;
+        // The Raft state is overwritten in place, which needs no free space.
+        let is_overwrite = *self.state_inode.lock() == Some(file.metadata()?.ino());
+        self.passes(|faults| match faults.write {
+            DiskFault::Fails(ENOSPC) if is_overwrite => DiskFault::Nothing,
+            fault => fault,
+        })?;
         RealDisk.write_at(file, buffers, position)
     }
 
@@ -75,10 +92,7 @@ impl Disk for FaultyDisk {
 
 /// Starts three members. The first member has the faulty disk, and is either the leader or a
 /// follower.
-async fn group(
-    dir: &std::path::Path,
-    leads: bool,
-) -> (DLedgerCluster, Arc<FaultyDisk>, Arc<Broker>) {
+async fn group(dir: &Path, leads: bool) -> (DLedgerCluster, Arc<FaultyDisk>, Arc<Broker>) {
     let preferred = if leads {
         "preferredLeaderId=n0\n"
     } else {

@@ -333,6 +333,9 @@ async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
 /// for a success, and drop the message.
 #[apply(simulated_test!)]
 async fn a_send_back_that_fails_through_a_follower_gets_no_response() {
+    // This wait ends just before the connection is closed for being idle, after 120 s.
+    const PATIENCE: Duration = Duration::from_secs(115);
+
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, leader) = group(&dir, "").await;
     let follower = client(&cluster, (leader + 1) % 3);
@@ -341,13 +344,13 @@ async fn a_send_back_that_fails_through_a_follower_gets_no_response() {
         request(code::CONSUMER_SEND_MSG_BACK, &fields)
     };
 
-    let refused_by_leader = follower.try_send(send_back("16777215"), TIMEOUT).await;
+    let refused_by_leader = follower.try_send(send_back("16777215"), PATIENCE).await;
     assert!(refused_by_leader.is_none(), "{refused_by_leader:?}");
 
     cluster.nodes[leader].kill();
     cluster.nodes[(leader + 2) % 3].kill();
     for _ in 0..2 {
-        let without_leader = follower.try_send(send_back("0"), TIMEOUT).await;
+        let without_leader = follower.try_send(send_back("0"), PATIENCE).await;
         assert!(without_leader.is_none(), "{without_leader:?}");
     }
     cluster.end().await;

@@ -166,11 +166,12 @@ async fn controller_mode_is_turned_on_and_off_with_the_messages_kept() {
             group.settled().await
         } else {
             // Stop the slave, so that the master's log becomes the longer one. The next election
-            // must choose the member with the longer log.
+            // must choose the member with the longer log. A starting master waits for its slave, so
+            // the slave stops only once the master serves.
+            group.known_as_master(1).await;
             group.members[0].signal(Signal::TERM);
             group.members[0].wait();
             assert!(!group.members[1].store.join("epochFileCheckpoint").exists());
-            group.known_as_master(1).await;
             1
         };
         let client = group.client(master);
