@@ -1072,10 +1072,12 @@ impl IndexService {
             .first()
             .is_some_and(|f| f.header.end_phy_offset < log_min as i64)
         {
-            let old = files.sealed.remove(0);
+            // Forget a file only after it is deleted, so that the next call tries again.
+            let path = &files.sealed[0].path;
             self.disk
-                .remove_file(&old.path)
-                .map_err(|e| StoreError::io("remove", &old.path, e))?;
+                .remove_file_if_exists(path)
+                .map_err(|e| StoreError::io("remove", path, e))?;
+            files.sealed.remove(0);
         }
         Ok(())
     }

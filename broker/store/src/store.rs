@@ -476,6 +476,8 @@ pub struct MessageStore {
     pub(crate) deletable_below_phy_offset: AtomicU64,
     closed: AtomicBool,
     pub(crate) is_manual_cleanup_requested: AtomicBool,
+    /// Whether the queues and the index may still point into segments that retention has deleted.
+    is_expiry_pending: AtomicBool,
     since_last_cleanup: Mutex<Option<Stopwatch>>,
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
     /// The end position of the log and the monotonic time, both taken at this broker's last
@@ -685,6 +687,7 @@ impl MessageStore {
             // final. Other logs have no such limit.
             deletable_below_phy_offset: AtomicU64::new(if is_raft_log { 0 } else { u64::MAX }),
             is_manual_cleanup_requested: AtomicBool::new(false),
+            is_expiry_pending: AtomicBool::new(false),
             since_last_cleanup: Mutex::new(None),
             clock_step_detector: Mutex::default(),
 

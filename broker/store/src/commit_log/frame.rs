@@ -671,14 +671,17 @@ impl RaftFramePositionIndex {
         }
         compaction_point_file.save(last_compacted_entry, first_retained_position)?;
 
+        // The segment's sidecar file is only a cache of its frames' offsets. Delete that file
+        // before the index changes, so that the call can be repeated after an error.
+        let sidecar_path = self.sidecar_path(self.commit_log.min_offset());
+        remove_if_exists(&self.commit_log, &sidecar_path)?;
+
         let mut inner = self.inner.lock();
         inner.last_compacted = last_compacted_entry;
         inner.first_entry_phy_offset = first_retained_position;
 
-        // Forget the segment's frames. Its sidecar file is a cache of their offsets.
-        if let Some(removed) = inner.segments.pop_front() {
-            remove_if_exists(&self.commit_log, &self.sidecar_path(removed.base_offset))?;
-        }
+        // Forget the segment's frames.
+        inner.segments.pop_front();
         while inner
             .recent_headers
             .front()

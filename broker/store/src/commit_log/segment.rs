@@ -108,6 +108,9 @@ pub(crate) struct CommitLogSegments {
     pub(crate) disk: Arc<dyn Disk>,
     segments: RwLock<Vec<Arc<CommitLogSegment>>>,
     create_lock: Mutex<()>,
+    /// The file of a segment that has left the start of the log, but could not be deleted yet. No
+    /// later file is deleted before it, because the next start would find a gap in the log.
+    pending_removal: Mutex<Option<PathBuf>>,
     min_offset: AtomicU64,
     /// A position that the log is known to reach. Invalid data before this position is treated as
     /// damage, not as the end of the log.
@@ -171,6 +174,7 @@ impl CommitLogSegments {
             disk,
             segments: RwLock::new(segments),
             create_lock: Mutex::new(()),
+            pending_removal: Mutex::new(None),
             min_offset: AtomicU64::new(min_offset),
             known_end_offset: AtomicU64::new(0),
             is_read_ahead_enabled: AtomicBool::new(true),
@@ -408,7 +412,12 @@ impl CommitLogSegments {
     }
 
     /// Deletes the oldest segment, but never the last one. Returns false if nothing can be deleted.
+    ///
+    /// If the file cannot be deleted, the segment still leaves the log, and
+    /// [`Self::finish_removal`] deletes the file later.
     pub(crate) fn remove_first(&self) -> Result<bool, StoreError> {
+        self.finish_removal()?;
+
         let first = {
             let mut list = self.segments.write();
             if list.len() < 2 {
@@ -419,12 +428,30 @@ impl CommitLogSegments {
                 .store(list[0].base_offset, Ordering::Release);
             first
         };
-        first.remove(&*self.disk)?;
+
+        *self.pending_removal.lock() = Some(first.path.clone());
+        self.finish_removal()?;
         Ok(true)
+    }
+
+    /// Deletes the file of the segment that [`Self::remove_first`] has taken out of the log, unless
+    /// that has been done already.
+    pub(crate) fn finish_removal(&self) -> Result<(), StoreError> {
+        let mut pending_removal = self.pending_removal.lock();
+        if let Some(path) = pending_removal.as_deref() {
+            runtime::blocking::debug_assert_may_block();
+            self.disk
+                .remove_file_if_exists(path)
+                .map_err(|e| StoreError::io("remove", path, e))?;
+        }
+        *pending_removal = None;
+        Ok(())
     }
 
     /// Deletes all segments, and makes `position` the new start of the empty log.
     pub(crate) fn clear(&self, position: u64) -> Result<(), StoreError> {
+        self.finish_removal()?;
+
         let _creating = self.create_lock.lock();
         let old = std::mem::take(&mut *self.segments.write());
         for segment in old.iter().rev() {

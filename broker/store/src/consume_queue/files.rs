@@ -590,9 +590,12 @@ impl ConsumeQueueStore {
                     .lock()
                     .files_by_queue_and_position
                     .remove(&(queue.instance_id, file_start));
-                self.disk
-                    .remove_file(&path)
-                    .map_err(|e| StoreError::io("remove", path, e))?;
+                if let Err(error) = self.disk.remove_file_if_exists(&path) {
+                    // List the file again, so that the next call deletes it.
+                    let mut inner = queue.inner.lock();
+                    inner.file_start_positions.insert(0, file_start);
+                    return Err(StoreError::io("remove", path, error));
+                }
             }
         }
         self.light_queue_index.expire(log_start)

@@ -131,6 +131,14 @@ impl dyn Disk {
         self.update_directory(DirectoryUpdate::RemoveFile(path))
     }
 
+    /// Removes a file. It is not an error if the file does not exist.
+    pub(crate) fn remove_file_if_exists(&self, path: &Path) -> io::Result<()> {
+        match self.remove_file(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
     /// Renames a file, and replaces any file that has the new name.
     pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.update_directory(DirectoryUpdate::Rename(from, to))

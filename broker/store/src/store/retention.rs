@@ -168,13 +168,9 @@ impl MessageStore {
             self.move_file_times(clock_step, now);
         }
 
-        let result = self.delete_segments(now).and_then(|deleted_count| {
-            if deleted_count > 0 {
-                self.expire()
-            } else {
-                Ok(())
-            }
-        });
+        let result = self
+            .delete_segments(now)
+            .and_then(|()| self.expire_if_pending());
         if let Err(error) = result {
             tracing::error!(
                 error = error_chain(&error),
@@ -220,12 +216,12 @@ impl MessageStore {
         }
     }
 
-    /// Deletes expired commit log segments, oldest first, and returns their number (upstream
+    /// Deletes expired commit log segments, oldest first (upstream
     /// `CleanCommitLogService.deleteExpiredFiles`).
     ///
     /// Deletion runs at the configured hour, when the disk is too full, or on request. If the disk
     /// usage is above the limit for forced deletion, unexpired segments are deleted too.
-    fn delete_segments(&self, now: i64) -> Result<usize, StoreError> {
+    fn delete_segments(&self, now: i64) -> Result<(), StoreError> {
         let percent = self.disk_percent();
         let is_deletion_hour = self.dynamic_config.deletes_at(self.clock.local_hour());
         let is_disk_too_full = percent > self.dynamic_config.max_used_percent();
@@ -236,8 +232,12 @@ impl MessageStore {
         let is_requested = self
             .is_manual_cleanup_requested
             .swap(false, Ordering::AcqRel);
+
+        // An earlier round may have failed to delete a file.
+        self.log.finish_removal()?;
+
         if !(is_deletion_hour || is_disk_too_full || is_forced || is_requested) {
-            return Ok(0);
+            return Ok(());
         }
 
         let mut deleted_count = 0;
@@ -281,9 +281,13 @@ impl MessageStore {
             }
 
             // `remove_first` returns false for the only segment of the log, which is never deleted.
-            if !self.log.remove_first()? {
+            // If it fails, the segment has still left the log.
+            let removal = self.log.remove_first();
+            if matches!(removal, Ok(false)) {
                 break;
             }
+            self.is_expiry_pending.store(true, Ordering::Release);
+            removal?;
 
             let reason_text = match deletion_reason {
                 SegmentDeletionReason::Expired => "it has expired",
@@ -296,7 +300,7 @@ impl MessageStore {
             );
             deleted_count += 1;
         }
-        Ok(deleted_count)
+        Ok(())
     }
 
     /// Prepares the deletion of the oldest segment, and returns whether it may be deleted.
@@ -338,6 +342,20 @@ impl MessageStore {
             modified_ms(&oldest.path).map_err(|e| StoreError::io("look at", &oldest.path, e))?;
         let reserved_ms = self.dynamic_config.reserved_ms();
         Ok((now.saturating_sub(modified) > reserved_ms).then_some(SegmentDeletionReason::Expired))
+    }
+
+    /// Calls [`Self::expire`] if segments have been deleted. After a temporary error, the next
+    /// round calls it again.
+    fn expire_if_pending(&self) -> Result<(), StoreError> {
+        if !self.is_expiry_pending.swap(false, Ordering::AcqRel) {
+            return Ok(());
+        }
+
+        let result = self.expire();
+        if result.as_ref().is_err_and(StoreError::is_retryable) {
+            self.is_expiry_pending.store(true, Ordering::Release);
+        }
+        result
     }
 
     /// Removes the queue entries and index entries that point into deleted log segments.

@@ -29,6 +29,8 @@ struct FaultyDisk {
     reads_fail: AtomicBool,
     /// Whether the files of the log and of the timer index cannot be removed.
     removals_fail: AtomicBool,
+    /// A directory whose files cannot be removed.
+    unremovable_dir: Mutex<Option<std::path::PathBuf>>,
     /// The inode numbers of the files that the store only overwrites, which needs no free space.
     preallocated_inodes: Mutex<HashSet<u64>>,
     /// Whether the disk reports that 99 % of it are used. Otherwise it reports that it is empty.
@@ -67,6 +69,11 @@ impl Disk for FaultyDisk {
         let is_numbered = |path: &std::path::Path| path.file_name().unwrap().len() == 20;
         if matches!(update, DirectoryUpdate::RemoveFile(path) if is_numbered(path))
             && self.removals_fail.load(Ordering::SeqCst)
+        {
+            return Err(io::Error::from_raw_os_error(5));
+        }
+        if let DirectoryUpdate::RemoveFile(path) = update
+            && path.parent() == self.unremovable_dir.lock().as_deref()
         {
             return Err(io::Error::from_raw_os_error(5));
         }
@@ -326,6 +333,84 @@ fn a_truncation_that_cannot_remove_a_log_file_poisons_the_store() {
     disk.removals_fail.store(true, Ordering::SeqCst);
     assert!(store.truncate_to(kept_end).is_err());
     assert!(store.poisoned().is_some());
+}
+
+/// Lets all log files of a store expire, and runs retention while it cannot remove the files in
+/// `unremovable_dir`. The disk works again afterwards.
+fn fail_retention(
+    store: &MessageStore,
+    disk: &FaultyDisk,
+    clock: &TestClock,
+    unremovable_dir: &std::path::Path,
+) {
+    store.step(StoreBackgroundTaskKind::Flush);
+    store.step(StoreBackgroundTaskKind::SyncQueues);
+    clock.set(i64::MAX / 2);
+
+    *disk.unremovable_dir.lock() = Some(unremovable_dir.to_owned());
+    store.delete_expired_now();
+    store.step(StoreBackgroundTaskKind::Clean);
+    *disk.unremovable_dir.lock() = None;
+}
+
+#[test]
+fn a_file_that_retention_could_not_remove_is_removed_in_the_next_round() {
+    for subdirectory in ["commitlog", "consumequeue/t/0", "index"] {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(FaultyDisk::default());
+        let clock = TestClock::at(1_700_000_000_000);
+        let mut config = small(dir.path());
+        config.spawns_background_threads = false;
+        config.delete_commit_log_files_interval = Duration::ZERO;
+        let store = MessageStore::open_with_disk(config, clock.clone(), disk.clone()).unwrap();
+
+        let message = TestMessage {
+            body: &[7; 100],
+            key: "k",
+            ..TestMessage::default()
+        };
+        for _ in 0..500 {
+            append(&store, "t", 0, &[message]).unwrap();
+            store.drive_blocking();
+        }
+
+        let files_dir = dir.path().join(subdirectory);
+        fail_retention(&store, &disk, &clock, &files_dir);
+        let files = std::fs::read_dir(&files_dir).unwrap();
+        let oldest_file = files.map(|entry| entry.unwrap().path()).min().unwrap();
+
+        store.step(StoreBackgroundTaskKind::Clean);
+        assert!(!oldest_file.exists(), "{}", oldest_file.display());
+        assert!(store.min_offset("t", 0) > 0, "{subdirectory}");
+    }
+}
+
+#[test]
+fn retention_of_a_raft_log_continues_after_a_failed_removal() {
+    let dir = tempfile::tempdir().unwrap();
+    let log_dir = dir.path().join("dledger-n0");
+    let disk = Arc::new(FaultyDisk::default());
+    let clock = TestClock::at(1_700_000_000_000);
+    let mut config = small(dir.path());
+    config.spawns_background_threads = false;
+    config.commit_log_path = Some(log_dir.clone());
+    config.raft_log = Some(store::RaftLogOpenState::default());
+    let store = MessageStore::open_with_disk(config, clock.clone(), disk.clone()).unwrap();
+
+    while store.written_offset() < 2 * store.segment_size() {
+        store.append_entry(1, 1, &[7; 1_000]).unwrap();
+        store.drive_blocking();
+    }
+    store.advance_confirm(store.written_offset());
+    store
+        .allow_deletion_before(store.last_entry().index)
+        .unwrap();
+
+    fail_retention(&store, &disk, &clock, &log_dir);
+    store.delete_expired_now();
+    store.step(StoreBackgroundTaskKind::Clean);
+    assert_eq!(store.min_phy_offset(), 2 * store.segment_size());
+    assert_eq!(store.log_start().1, store.min_phy_offset());
 }
 
 /// Opens a timer index that has one file with one entry. Also returns the path of that file.
