@@ -100,7 +100,7 @@ impl StoreError {
 
     /// Whether the failed operation can be repeated, and will succeed once the cause of the error
     /// is gone.
-    pub(crate) fn is_retryable(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         self.is_disk_full() || self.is_descriptor_shortage() || self.is_device_error()
     }
 }

@@ -24,8 +24,8 @@ use tokio::time::Instant;
 
 /// How long the flush of the existing log may take at startup.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval at which a failed save of the state file is repeated.
-const SAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a failed truncation, or a failed save of the state file, is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a follower waits for its slow disk before it rejects the leader's entries.
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 /// After a wait for the disk has timed out, a follower rejects the leader's entries for this long
@@ -62,6 +62,8 @@ pub struct RaftCommitLog {
     /// When the member last waited for room in the store. `None` while there is room.
     capacity_backoff_started_at: Option<Instant>,
     read_error_throttle: RefCell<LogThrottle>,
+    /// See [`Self::retry_while`].
+    should_retry: Box<dyn Fn() -> bool + Send>,
 }
 
 impl RaftCommitLog {
@@ -79,7 +81,38 @@ impl RaftCommitLog {
             unpersisted_ends_by_index: VecDeque::new(),
             capacity_backoff_started_at: None,
             read_error_throttle: RefCell::default(),
+            should_retry: Box::new(|| false),
         })
+    }
+
+    /// Makes a truncation repeat itself after a temporary error as long as `condition` is true,
+    /// because an error would stop the member until the broker is restarted. The member sends
+    /// nothing while it waits.
+    pub fn retry_while(mut self, condition: impl Fn() -> bool + Send + 'static) -> Self {
+        self.should_retry = Box::new(condition);
+        self
+    }
+
+    /// Removes the entry at `index` and all later entries from the store. A truncation that fails
+    /// halfway makes the store fail, and is not repeated.
+    fn truncate_store(&self, index: u64) -> Result<(), StoreError> {
+        let mut log_throttle = LogThrottle::default();
+        while let Err(store_error) = self.store.truncate_from(index) {
+            let is_temporary = store_error.is_retryable() && self.store.poisoned().is_none();
+            if !is_temporary || !(self.should_retry)() {
+                return Err(store_error);
+            }
+
+            let error = store::error_chain(&store_error);
+            if log_throttle.record_failure(Instant::now(), &error) {
+                tracing::error!(
+                    error,
+                    "cannot truncate the Raft log: this member waits for its disk"
+                );
+            }
+            runtime::thread::sleep(RETRY_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Converts a failed read of an entry to `None`, and logs the error. The error is logged here
@@ -286,7 +319,7 @@ impl RaftEntryLog for RaftCommitLog {
 
     fn truncate_from(&mut self, index: u64) -> io::Result<()> {
         self.store.close_gate();
-        self.store.truncate_from(index).map_err(io_error)?;
+        self.truncate_store(index).map_err(io_error)?;
         self.last_index = self.last_index.min(index.saturating_sub(1));
 
         while self
@@ -510,7 +543,7 @@ impl HardStateStore for RaftStateFile {
             if log_throttle.record_failure(Instant::now(), &error.to_string()) {
                 tracing::error!(%error, "cannot save the Raft state: this member waits for its disk");
             }
-            runtime::thread::sleep(SAVE_RETRY_INTERVAL);
+            runtime::thread::sleep(RETRY_INTERVAL);
         }
         Ok(())
     }
@@ -519,6 +552,7 @@ impl HardStateStore for RaftStateFile {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::sync::atomic::AtomicBool;
 
     use broker_raft::entry::{Membership, RaftMemberDataLossState};
 
@@ -532,6 +566,62 @@ mod tests {
         let store = MessageStore::open(config, Arc::new(store::SystemClock)).unwrap();
         store.start_at(position).unwrap();
         store
+    }
+
+    #[derive(Default)]
+    struct FailingDisk {
+        writes_fail: AtomicBool,
+    }
+
+    impl store::Disk for FailingDisk {
+        fn write_at(
+            &self,
+            file: &fs::File,
+            buffers: &[io::IoSlice<'_>],
+            position: u64,
+        ) -> io::Result<usize> {
+            const EIO: i32 = 5;
+            if self.writes_fail.load(Ordering::Relaxed) {
+                return Err(io::Error::from_raw_os_error(EIO));
+            }
+            store::Disk::write_at(&store::RealDisk, file, buffers, position)
+        }
+
+        fn sync_data(&self, _: &fs::File) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_truncation_is_repeated_until_the_disk_accepts_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = store::StoreConfig::new(dir.path());
+        config.commit_log_path = Some(dir.path().join("log"));
+        config.segment_size = 16 * 1024;
+        config.max_message_size = 4 * 1024;
+        config.message_index_enable = false;
+        config.spawns_background_threads = false;
+        config.raft_log = Some(store::RaftLogOpenState::default());
+        let disk = Arc::new(FailingDisk::default());
+        let clock = Arc::new(store::SystemClock);
+        let store = MessageStore::open_with_disk(config, clock, disk.clone()).unwrap();
+
+        let kept_entry = store.append_entry(1, RaftFrameHeader::EMPTY, b"").unwrap();
+        store.append_entry(1, RaftFrameHeader::EMPTY, b"").unwrap();
+        store.drive_blocking();
+
+        // The disk recovers after the first attempt has failed.
+        disk.writes_fail.store(true, Ordering::Relaxed);
+        let repaired_disk = Arc::clone(&disk);
+        let mut log = RaftCommitLog::new(Arc::clone(&store), false)
+            .unwrap()
+            .retry_while(move || repaired_disk.writes_fail.swap(false, Ordering::Relaxed));
+        log.truncate_from(2).unwrap();
+
+        assert!(!disk.writes_fail.load(Ordering::Relaxed));
+        assert_eq!(log.last_index(), 1);
+        assert_eq!(store.written_offset(), kept_entry.end());
+        assert_eq!(store.poisoned(), None);
     }
 
     fn saved(directory: &Path, flushed: bool) -> PersistedRaftState {

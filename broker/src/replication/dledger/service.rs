@@ -645,7 +645,6 @@ fn open_member(
     sync_flush: bool,
 ) -> io::Result<(RaftMember<RaftCommitLog, RaftStateFile>, Arc<AtomicU64>)> {
     let store = &broker.store;
-    let log = RaftCommitLog::new(Arc::clone(store), sync_flush)?;
     let committed_phy_offset = startup_state
         .committed_phy_offset
         .min(store.written_offset());
@@ -661,6 +660,7 @@ fn open_member(
             !is_stopping && broker.store.poisoned().is_none()
         })
     };
+    let log = RaftCommitLog::new(Arc::clone(store), sync_flush)?.retry_while(can_recover.clone());
     let state_file = RaftStateFile::new(
         &startup_state.directory,
         Arc::clone(&visible_phy_offset),

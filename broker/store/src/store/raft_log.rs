@@ -404,7 +404,8 @@ impl MessageStore {
     /// # Errors
     ///
     /// If the entry is committed or already deleted, if the store accepts appends as leader, or on
-    /// an I/O error.
+    /// an I/O error. After an error, either no entry has been removed and the call can be repeated,
+    /// or the store has failed.
     pub fn truncate_from(&self, index: u64) -> Result<(), StoreError> {
         // An entry past the end of the log needs no removal. Any other missing entry was deleted by
         // retention.
@@ -489,8 +490,13 @@ impl MessageStore {
         }
 
         // Remove the entries from the frame index, and move the watermarks back to `position`.
-        self.frame_index()?
-            .truncate_to(position, |frame_position| self.header_at(frame_position))?;
+        // After an error, the index may lack only some of the entries, so the store cannot go on.
+        let read_header = |frame_position| self.header_at(frame_position);
+        if let Err(error) = self.frame_index()?.truncate_to(position, read_header) {
+            drop(state);
+            self.truncation_failed(&error);
+            return Err(error);
+        }
 
         for watermark in [
             &self.requested_confirm_offset,
