@@ -8,6 +8,9 @@
 //! only a part of the connections. The remaining connections are free or can be closed, so brokers
 //! and administrators can always connect. Their own connections are always protected. The shares
 //! cover all ports and both protocols together, because all ports use the same file descriptors.
+//!
+//! The memory limit also caps each user's share. The number of unprotected connections has a limit
+//! of its own, so the memory that one user's connections can take is bounded.
 
 use broker_core::BrokerState;
 use broker_core::shared_limit::{SharePermit, SharedLimit};
@@ -22,6 +25,8 @@ const CONNECTIONS_PER_UNPROTECTED: usize = 8;
 /// The protected connections of ordinary users.
 pub(crate) struct ConnectionShares {
     max_connections: usize,
+    /// How many connections of one user fit into the memory limit.
+    user_cap: usize,
     protected: SharedLimit,
 }
 
@@ -44,6 +49,7 @@ impl ConnectionShares {
         let configured = broker.node.settings.raw_config.max_connections;
         Self {
             max_connections: usize::try_from(configured).unwrap_or(1),
+            user_cap: broker.user_caps.connections,
             protected: SharedLimit::new(0),
         }
     }
@@ -51,6 +57,14 @@ impl ConnectionShares {
     /// Takes one connection from the share of an ordinary user. Returns `None` if the share is used
     /// up, or if a whitelist has admitted the request without a user.
     pub(crate) fn try_take(&self, principal: &Principal) -> Option<SharePermit> {
+        if self.protected.held_by(principal.user_name()) >= self.user_cap {
+            return None;
+        }
+        self.try_take_without_cap(principal)
+    }
+
+    /// Like [`Self::try_take`], but ignores the memory limit.
+    fn try_take_without_cap(&self, principal: &Principal) -> Option<SharePermit> {
         let user = principal.user_name()?;
 
         // The number of descriptors that are left for clients changes as the log grows.
@@ -89,9 +103,15 @@ impl ConnectionShares {
             return true;
         }
 
-        if !connection.uses_reserved_slot()
-            && let Some(permit) = self.try_take(principal)
-        {
+        let permit = if connection.uses_reserved_slot() {
+            None
+        } else if connection.is_identified() {
+            // The peer is another broker, so the user cannot make this connection take much memory.
+            self.try_take_without_cap(principal)
+        } else {
+            self.try_take(principal)
+        };
+        if let Some(permit) = permit {
             *claim = ConnectionClaim::Held { _permit: permit };
             connection.set_identified();
             return true;

@@ -27,7 +27,7 @@ use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
 use crate::delay::timers::TimerMessageService;
-use crate::fair_share::user_share;
+use crate::fair_share::{UserCaps, user_share};
 use crate::filter::FilterCache;
 use crate::lite::LiteSubscriptionTable;
 use crate::longpolling::PullRequestHoldService;
@@ -169,6 +169,8 @@ pub struct BrokerState {
     pub pending_send_acks: PendingSendAckTable,
     /// How many of the messages that wait to become durable belong to each user.
     pub send_backlogs: SendBacklogs,
+    /// How many connections and waiting polls one ordinary user may have.
+    pub user_caps: UserCaps,
     /// Pulls that wait for messages.
     pub suspended_polls: PullRequestHoldService,
     /// Limits how much consumers read from the old part of the log.
@@ -458,6 +460,7 @@ impl BrokerState {
             namesrv_client,
             replicas: SlaveReplicaSet::new(Arc::clone(&node.clock)),
             lite_subscriptions: Arc::clone(state_log.lite_subscriptions()),
+            user_caps: UserCaps::new(&node.settings.raw_config, node.settings.memory_limit_bytes),
             node,
             store,
             metadata,

@@ -332,7 +332,13 @@ fn register_waiter<'a>(
     broker: &'a BrokerState,
     request: &ValidatedPopRequest,
 ) -> Option<SuspendedPopGuard<'a>> {
-    broker.suspended_polls.register_pop(SuspendedPopCriteria {
+    // Only ordinary users have a share of the memory.
+    let user_cap = match request.user_memory {
+        Some(_) => broker.user_caps.waiting_pops,
+        None => usize::MAX,
+    };
+
+    let criteria = SuspendedPopCriteria {
         group: request.group.clone(),
         topic: match &request.lite_client {
             Some(lite) => lite
@@ -345,7 +351,8 @@ fn register_waiter<'a>(
         filter: request.filter.clone(),
         connection_id: request.connection_id,
         user: request.user.clone(),
-    })
+    };
+    broker.suspended_polls.register_pop(criteria, user_cap)
 }
 
 /// Runs [`attempt_with_disk`] on a thread that may block.

@@ -198,8 +198,14 @@ pub(crate) fn serve(
             let timeout = job.suspend_timeout.unwrap_or_default();
             let deadline = Instant::now() + timeout;
             let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
+            // Only ordinary users have a share of the memory.
+            let user_cap = match job.user_memory {
+                Some(_) => broker.user_caps.waiting_pulls,
+                None => usize::MAX,
+            };
+
             let polls = &broker.suspended_polls;
-            if let Some(job) = polls.hold(connection, job, deadline, max_pulls) {
+            if let Some(job) = polls.hold(connection, job, deadline, max_pulls, user_cap) {
                 // The pull was not suspended, because a message arrived meanwhile, the connection
                 // is closed, or too many pulls are waiting. Try once more, without waiting.
                 if let PullAttemptOutcome::MustBlock(job) =

@@ -365,14 +365,15 @@ fn a_disconnected_pop_passes_its_wakeup_to_the_next_waiter() {
     while suspended_polls.waiting_pop_count(POP_GROUP, TOPICS[0], -1) == 0 {
         environment.runtime.block_on(tokio::task::yield_now());
     }
-    let next = suspended_polls.register_pop(SuspendedPopCriteria {
+    let criteria = SuspendedPopCriteria {
         group: POP_GROUP.into(),
         topic: TOPICS[0].into(),
         queue_id: None,
         filter: SubscriptionFilter::All,
         connection_id: 0,
         user: None,
-    });
+    };
+    let next = suspended_polls.register_pop(criteria, usize::MAX);
     master.connection.close();
     suspended_polls.wake_pop(TOPICS[0], POP_GROUP);
     environment.finish_tasks();

@@ -274,17 +274,18 @@ impl PullRequestHoldService {
     ///
     /// If the pull's queue has received new messages since it was read, or if the connection has
     /// closed, the pull is not suspended. The same is true if `max_pulls` pulls are already
-    /// waiting, or if the pull's user has used up its share of `max_pulls`. In all these cases, the
-    /// request is handed back as `Some(request)`.
+    /// waiting, or if the pull's user has used up its share of `max_pulls`, which is at most
+    /// `user_cap`. In all these cases, the request is handed back as `Some(request)`.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
         request: ValidatedPullRequest,
         deadline: Instant,
         max_pulls: usize,
+        user_cap: usize,
     ) -> Option<ValidatedPullRequest> {
         let mut table = self.table.lock();
-        let Some(slot) = table.slots.take(request.user.as_ref(), max_pulls) else {
+        let Some(slot) = table.slots.take(request.user.as_ref(), max_pulls, user_cap) else {
             return Some(request);
         };
 

@@ -234,11 +234,16 @@ impl Drop for SuspendedPopGuard<'_> {
 
 impl PullRequestHoldService {
     /// Registers a pop request that will wait for messages. Returns `None` if too many pops are
-    /// already waiting, or if the request's user has used up its share of that limit.
+    /// already waiting, or if the request's user has used up its share of that limit, which is at
+    /// most `user_cap`.
     ///
     /// The caller must look for messages *after* this call, and only then wait on the returned
     /// guard. That way, each new message is either found by the caller or wakes the caller up.
-    pub fn register_pop(&self, criteria: SuspendedPopCriteria) -> Option<SuspendedPopGuard<'_>> {
+    pub fn register_pop(
+        &self,
+        criteria: SuspendedPopCriteria,
+        user_cap: usize,
+    ) -> Option<SuspendedPopGuard<'_>> {
         let mut table = self.pops.0.lock();
         let is_group_full = table
             .pops_by_topic_and_group
@@ -248,7 +253,9 @@ impl PullRequestHoldService {
         if is_group_full {
             return None;
         }
-        let slot = table.slots.take(criteria.user.as_ref(), MAX_POPS_TOTAL)?;
+        let slot = table
+            .slots
+            .take(criteria.user.as_ref(), MAX_POPS_TOTAL, user_cap)?;
 
         let id = table.next_id;
         table.next_id += 1;

@@ -30,15 +30,20 @@ fn slot_count(counter: &Arc<()>) -> usize {
 
 impl PollSlots {
     /// Takes a slot. Returns `None` if `limit` slots are taken, or if `user` has used up its share
-    /// of them. A poll without a user is subject only to `limit`.
-    pub(super) fn take(&mut self, user: Option<&Arc<str>>, limit: usize) -> Option<PollSlot> {
+    /// of them. That share is at most `user_cap`. A poll without a user is subject only to `limit`.
+    pub(super) fn take(
+        &mut self,
+        user: Option<&Arc<str>>,
+        limit: usize,
+        user_cap: usize,
+    ) -> Option<PollSlot> {
         let total_count = slot_count(&self.total);
         if total_count >= limit {
             return None;
         }
 
         let user_counter = match user {
-            Some(user) => Some(self.take_share(user, total_count, limit)?),
+            Some(user) => Some(self.take_share(user, total_count, limit, user_cap)?),
             None => None,
         };
         Some(PollSlot {
@@ -47,11 +52,17 @@ impl PollSlots {
         })
     }
 
-    fn take_share(&mut self, user: &Arc<str>, total_count: usize, limit: usize) -> Option<Arc<()>> {
+    fn take_share(
+        &mut self,
+        user: &Arc<str>,
+        total_count: usize,
+        limit: usize,
+        user_cap: usize,
+    ) -> Option<Arc<()>> {
         if let Some(counter) = self.by_user.get(user) {
             let own_count = slot_count(counter);
             let share = user_share(limit, total_count.saturating_sub(own_count));
-            return (own_count < share).then(|| Arc::clone(counter));
+            return (own_count < share.min(user_cap)).then(|| Arc::clone(counter));
         }
 
         // Before the map has to grow, remove the users who have no polls.

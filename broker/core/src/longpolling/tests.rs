@@ -93,7 +93,9 @@ impl Fixture {
             quota_permits: None,
         };
         let deadline = Instant::now() + TIMEOUT;
-        let refused = self.polls.hold(&self.connection, request, deadline, limit);
+        let refused = self
+            .polls
+            .hold(&self.connection, request, deadline, limit, usize::MAX);
         refused.is_none()
     }
 
@@ -109,14 +111,15 @@ impl Fixture {
         user: Option<&str>,
         filter: &SubscriptionFilter,
     ) -> Option<SuspendedPopGuard<'_>> {
-        self.polls.register_pop(SuspendedPopCriteria {
+        let criteria = SuspendedPopCriteria {
             group: group.to_string().into(),
             topic: "T".into(),
             queue_id: None,
             filter: filter.clone(),
             connection_id: self.connection.id(),
             user: user.map(Arc::from),
-        })
+        };
+        self.polls.register_pop(criteria, usize::MAX)
     }
 
     fn register_groups(

@@ -1,0 +1,88 @@
+//! The memory limit caps an ordinary user's connections and waiting polls.
+
+use broker::BrokerSettings;
+use broker_core::fair_share::UserCaps;
+use futures::future::join_all;
+use protocol::response_code::{POLLING_FULL, PULL_NOT_FOUND};
+
+use super::*;
+use crate::pops::pop_request;
+
+/// A wait that outlasts the timeout of the client.
+const LONG_POLL_MS: u64 = 120_000;
+/// More connections than may be unidentified at once.
+const STRANGERS: usize = 2_050;
+
+/// Starts a broker with the default limits on connections and polls, and with very little memory.
+async fn start_with_little_memory() -> (SharedBroker, UserCaps) {
+    let directory = tempfile::tempdir().unwrap();
+    let config = BrokerConfig {
+        memory_budget_bytes: 16 << 20,
+        ..secured(small_config(directory.path()))
+    };
+    let mut settings = BrokerSettings::new(config).unwrap();
+    settings.memory_limit_bytes = Some(1 << 20);
+
+    let broker = Broker::start(settings).await.unwrap();
+    eventually("the master serves", async || broker.state.node.is_master()).await;
+    let caps = broker.state.user_caps;
+    (SharedBroker::with_users(broker, directory).await, caps)
+}
+
+#[apply(simulated_test!)]
+async fn connections_that_exceed_a_users_memory_are_evicted() {
+    let (rig, caps) = start_with_little_memory().await;
+    assert_eq!(caps.connections, 1);
+    let mut clients = Vec::new();
+    for user in ["noisy", "noisy", "quiet", "chief", "chief"] {
+        clients.push(rig.connect(user, max_offset()).await.unwrap());
+    }
+
+    let address = rig.broker.state.node.listen_address();
+    let mut strangers = Vec::new();
+    for _ in 0..STRANGERS {
+        strangers.push(TcpStream::connect(address).await.unwrap());
+    }
+    // The broker accepts connections in order, so it has seen all strangers after this one.
+    rig.connect("chief", max_offset()).await.unwrap();
+
+    let mut are_served = Vec::new();
+    for (_, connection) in &clients {
+        are_served.push(connection.invoke(max_offset(), TIMEOUT).await.is_ok());
+    }
+    assert_eq!(are_served, [true, false, true, true, true]);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_memory_with_waiting_polls() {
+    let (rig, caps) = start_with_little_memory().await;
+    let polls = &rig.broker.state.suspended_polls;
+    let pull = || pull_request("G", "T", 0, 0, "*", LONG_POLL_MS);
+    let pop = || pop_request("P", "T", "1", &LONG_POLL_MS.to_string());
+    let noisy = rig.client("noisy");
+    let chief = rig.client("chief");
+
+    // A super user has no cap, so it can have one more of each.
+    let mut calls = Vec::new();
+    for (client, extra_count) in [(&noisy, 0), (&chief, 1)] {
+        calls.extend((0..caps.waiting_pulls + extra_count).map(|_| client.call(pull())));
+        calls.extend((0..caps.waiting_pops + extra_count).map(|_| client.call(pop())));
+    }
+
+    let exceed_caps = async {
+        eventually("all polls wait", async || {
+            polls.len() == 2 * caps.waiting_pulls + 1
+                && polls.waiting_pop_count("P", "T", -1) == 2 * caps.waiting_pops + 1
+        })
+        .await;
+        assert_eq!(noisy.call(pull()).await.code, PULL_NOT_FOUND);
+        assert_eq!(noisy.call(pop()).await.code, POLLING_FULL);
+    };
+    tokio::select! {
+        biased;
+        responses = join_all(calls) => panic!("the polls have ended: {responses:?}"),
+        () = exceed_caps => {}
+    }
+    rig.broker.shutdown().await;
+}
