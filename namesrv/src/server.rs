@@ -288,11 +288,19 @@ fn build_server_config(
     tls: &Arc<TlsContext>,
 ) -> Result<ServerConfig, NamesrvStartError> {
     let defaults = ServerConfig::default();
-    let mut memory = memory::cgroup::memory_limit().map_or(defaults.memory, MemoryBudget::within);
+    let memory_limit = memory::cgroup::memory_limit();
+    let mut memory = memory_limit.map_or(defaults.memory, MemoryBudget::within);
 
     // If servers identify themselves with certificates, producers and consumers stay unidentified.
+    // Their number follows from the memory limit, unless the administrator has chosen a number.
     if tls.checks_peers() {
-        memory.client_ports.allow_anonymous_clients();
+        let has_default_limit = config.max_connections == NamesrvConfig::default().max_connections;
+        let applied_limit = if has_default_limit {
+            memory_limit
+        } else {
+            None
+        };
+        memory.client_ports.allow_anonymous_clients(applied_limit);
     }
 
     Ok(ServerConfig {

@@ -20,6 +20,9 @@ const EVICTION_WINDOW: usize = 16;
 /// together. Each of them can hold about 100 KiB of an unfinished TLS handshake or HTTP/2 header
 /// block, which the memory budget does not include.
 const MAX_UNIDENTIFIED: usize = 2_048;
+/// Where ordinary clients are anonymous, each of them needs this much of the memory limit. Their
+/// connections can then take at most half of that limit.
+const MEMORY_LIMIT_PER_ANONYMOUS_CLIENT: u64 = 200 << 10;
 
 /// The tasks that serve a port's connections.
 ///
@@ -41,14 +44,19 @@ pub struct ConnectionTaskSet {
 #[derive(Clone, Debug, Default)]
 pub struct ClientPorts {
     queues: Arc<Mutex<Vec<Weak<Mutex<EvictionQueue>>>>>,
-    has_anonymous_clients: bool,
+    /// If set, this replaces [`MAX_UNIDENTIFIED`].
+    max_anonymous_clients: Option<usize>,
 }
 
 impl ClientPorts {
-    /// Lifts the limit on unidentified peers, for a server whose ordinary clients never identify
-    /// themselves. Call this before the first port is added.
-    pub fn allow_anonymous_clients(&mut self) {
-        self.has_anonymous_clients = true;
+    /// Raises the limit on unidentified peers to what fits into `memory_limit` bytes, or lifts it if
+    /// that is `None`. This is for a server whose ordinary clients never identify themselves. Call
+    /// this before the first port is added.
+    pub fn allow_anonymous_clients(&mut self, memory_limit: Option<u64>) {
+        let capacity = memory_limit
+            .and_then(|bytes| usize::try_from(bytes / MEMORY_LIMIT_PER_ANONYMOUS_CLIENT).ok())
+            .unwrap_or(usize::MAX);
+        self.max_anonymous_clients = Some(capacity.max(MAX_UNIDENTIFIED));
     }
 
     fn eviction_queues(&self) -> Vec<Arc<Mutex<EvictionQueue>>> {
@@ -59,11 +67,12 @@ impl ClientPorts {
             .collect()
     }
 
-    /// Whether the ports together have [`MAX_UNIDENTIFIED`] connections of unidentified peers.
+    /// Whether the ports together have as many connections of unidentified peers as they may.
     fn is_at_unidentified_limit(&self) -> bool {
+        let limit = self.max_anonymous_clients.unwrap_or(MAX_UNIDENTIFIED);
         let queues = self.eviction_queues();
         let candidate_count = || -> usize { queues.iter().map(|queue| queue.lock().0.len()).sum() };
-        if candidate_count() < MAX_UNIDENTIFIED {
+        if candidate_count() < limit {
             return false;
         }
 
@@ -71,7 +80,7 @@ impl ClientPorts {
         for queue in &queues {
             queue.lock().0.retain(EvictionCandidate::is_evictable);
         }
-        candidate_count() >= MAX_UNIDENTIFIED
+        candidate_count() >= limit
     }
 
     /// Evicts a connection of the port with the most candidates. Returns false if there is none.
@@ -214,7 +223,7 @@ impl ConnectionTaskSet {
             return Ok(ConnectionSlot { _permit: None });
         };
 
-        if !client_ports.has_anonymous_clients && client_ports.is_at_unidentified_limit() {
+        if client_ports.is_at_unidentified_limit() {
             self.has_replaced_task |= client_ports.evict();
         }
 
@@ -338,7 +347,7 @@ mod tests {
     #[tokio::test]
     async fn anonymous_clients_can_use_all_connections_where_they_are_allowed() {
         let mut ports = ClientPorts::default();
-        ports.allow_anonymous_clients();
+        ports.allow_anonymous_clients(None);
         let mut set = ConnectionTaskSet::for_clients(4 * MAX_UNIDENTIFIED, &ports);
         let mut connections = Vec::new();
         for _ in 0..MAX_UNIDENTIFIED + 2 {
@@ -346,6 +355,20 @@ mod tests {
         }
 
         assert!(!connections.iter().any(oneshot::Sender::is_closed));
+    }
+
+    #[tokio::test]
+    async fn anonymous_clients_are_evicted_only_beyond_what_fits_into_the_memory_limit() {
+        let mut ports = ClientPorts::default();
+        ports.allow_anonymous_clients(Some(512 << 20));
+        let mut set = ConnectionTaskSet::for_clients(4 * MAX_UNIDENTIFIED, &ports);
+        let mut connections = Vec::new();
+        for _ in 0..2_630 {
+            connections.push(connect(&mut set, 1).await);
+        }
+
+        connections.retain(|sender| !sender.is_closed());
+        assert_eq!(connections.len(), 2_621);
     }
 
     #[tokio::test]
