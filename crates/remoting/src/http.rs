@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{Either, Full};
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Authority;
@@ -21,11 +21,12 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use runtime::net::{TcpListener, TcpStream};
 use runtime::thread::JoinHandle;
-use tokio::sync::Semaphore;
+use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::listen;
+use crate::metrics_pages::{MetricsBody, MetricsPages};
 
 /// Limit of open connections. Probes and a metrics collector need only a few. A new connection
 /// beyond the limit replaces an old one, so that a probe never waits.
@@ -266,7 +267,7 @@ async fn accept_loop(
     let mut connections = HttpConnectionSet::new(max_connections);
 
     // Only one request at a time may render the metrics.
-    let metrics_semaphore = Arc::new(Semaphore::new(1));
+    let metrics_pages = Arc::new(Mutex::new(MetricsPages::default()));
 
     // Without `port_release`, this is a new token that is never cancelled.
     let release_requested = port_release
@@ -290,18 +291,19 @@ async fn accept_loop(
         let permitted_release = if is_local { port_release.clone() } else { None };
 
         let health = Arc::clone(&health);
-        let metrics_semaphore = Arc::clone(&metrics_semaphore);
+        let metrics_pages = Arc::clone(&metrics_pages);
         connections.spawn(stream, peer, move |request| {
             let permitted_release = permitted_release.clone();
             let health = Arc::clone(&health);
-            let metrics_semaphore = Arc::clone(&metrics_semaphore);
+            let metrics_pages = Arc::clone(&metrics_pages);
             async move {
                 let asks_for_port = request.method().as_str() == listen::RELEASE;
                 Ok(match permitted_release {
-                    Some(port_release) if asks_for_port => {
-                        port_release.close_port_and_respond().await
-                    }
-                    _ => handle_request(&request, health, metrics_semaphore).await,
+                    Some(port_release) if asks_for_port => port_release
+                        .close_port_and_respond()
+                        .await
+                        .map(Either::Left),
+                    _ => handle_request(&request, health, metrics_pages).await,
                 })
             }
         });
@@ -426,27 +428,24 @@ impl HttpConnectionSet {
 
 /// Collects the metrics on a blocking thread. Returns `None` if the collection panics.
 ///
-/// A semaphore allows only one collection at a time. The blocking thread holds the permit, rather
-/// than the request's task, so collections do not overlap even if the client disconnects.
+/// The lock allows only one collection at a time. The blocking thread holds the guard, rather than
+/// the request's task, so collections do not overlap even if the client disconnects.
 async fn metrics(
     health: Arc<dyn HealthCheck>,
-    metrics_semaphore: Arc<Semaphore>,
-) -> Option<String> {
-    let permit = metrics_semaphore.acquire_owned().await.ok()?;
-    let collect = move || {
-        let _permit = permit;
-        health.metrics()
-    };
+    metrics_pages: Arc<Mutex<MetricsPages>>,
+) -> Option<MetricsBody> {
+    let mut pages = metrics_pages.lock_owned().await;
+    let collect = move || pages.body(|| health.metrics());
     runtime::task::spawn_blocking(collect).await.ok()
 }
 
 async fn handle_request(
     request: &Request<Incoming>,
     health: Arc<dyn HealthCheck>,
-    metrics_semaphore: Arc<Semaphore>,
-) -> Response<Full<Bytes>> {
+    metrics_pages: Arc<Mutex<MetricsPages>>,
+) -> Response<Either<Full<Bytes>, MetricsBody>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        return text(StatusCode::METHOD_NOT_ALLOWED, String::new(), PLAIN);
+        return text(StatusCode::METHOD_NOT_ALLOWED, String::new()).map(Either::Left);
     }
 
     let verdict = match request.uri().path() {
@@ -454,18 +453,22 @@ async fn handle_request(
         "/readyz" => health.ready(),
         "/startupz" => health.started(),
         "/metrics" => {
-            return match metrics(health, metrics_semaphore).await {
-                Some(metrics) => text(StatusCode::OK, metrics, OPENMETRICS),
-                None => text(StatusCode::INTERNAL_SERVER_ERROR, String::new(), PLAIN),
+            return match metrics(health, metrics_pages).await {
+                Some(body) => response_with(StatusCode::OK, Either::Right(body), OPENMETRICS),
+                None => text(StatusCode::INTERNAL_SERVER_ERROR, String::new()).map(Either::Left),
             };
         }
-        _ => return not_found(),
+        _ => return not_found().map(Either::Left),
     };
-    probe_response(verdict)
+    probe_response(verdict).map(Either::Left)
 }
 
-fn text(status: StatusCode, text: String, content_type: &'static str) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from(text)));
+fn text(status: StatusCode, text: String) -> Response<Full<Bytes>> {
+    response_with(status, Full::new(Bytes::from(text)), PLAIN)
+}
+
+fn response_with<B>(status: StatusCode, body: B, content_type: &'static str) -> Response<B> {
+    let mut response = Response::new(body);
     *response.status_mut() = status;
     response
         .headers_mut()
@@ -474,17 +477,13 @@ fn text(status: StatusCode, text: String, content_type: &'static str) -> Respons
 }
 
 fn not_found() -> Response<Full<Bytes>> {
-    text(StatusCode::NOT_FOUND, "not found\n".to_owned(), PLAIN)
+    text(StatusCode::NOT_FOUND, "not found\n".to_owned())
 }
 
 fn probe_response(verdict: Result<(), HealthProbeFailure>) -> Response<Full<Bytes>> {
     match verdict {
-        Ok(()) => text(StatusCode::OK, "ok\n".to_owned(), PLAIN),
-        Err(reason) => text(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("{reason}\n"),
-            PLAIN,
-        ),
+        Ok(()) => text(StatusCode::OK, "ok\n".to_owned()),
+        Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
 }
 

@@ -34,6 +34,7 @@ pub mod keepalive;
 pub mod listen;
 pub mod log_throttle;
 pub mod metrics;
+mod metrics_pages;
 pub mod proxy_protocol;
 pub mod resolver;
 pub mod server;
