@@ -2,7 +2,7 @@
 //!
 //! Many log lines quote text that a client has chosen, and one request can cause many lines. So
 //! that no log statement has to guard against this by itself, the formatter escapes and truncates
-//! every value, and limits how many lines each statement writes per second.
+//! every value, and limits how much each statement and all statements together write.
 
 #![warn(missing_docs)]
 
@@ -40,7 +40,10 @@ fn subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     clock: impl Fn() -> std::time::Instant + Send + Sync + 'static,
 ) -> impl Subscriber + Send + Sync {
-    let format = tracing_subscriber::fmt::format().with_target(false);
+    // The rate limit formats each line into a buffer, which knows nothing of the writer's colors.
+    let format = tracing_subscriber::fmt::format()
+        .with_target(false)
+        .with_ansi(has_colors);
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer)
@@ -59,7 +62,9 @@ mod tests {
 
     use super::*;
     use crate::fields::{MAX_FIELD_BYTES, MAX_MESSAGE_BYTES};
-    use crate::rate_limit::MAX_LINES_PER_SECOND;
+    use crate::rate_limit::{
+        GUARANTEED_BYTES, MAX_LINES_PER_SECOND, MAX_TOTAL_BYTES, VOLUME_PERIOD,
+    };
 
     #[derive(Clone, Default)]
     struct Output(Arc<Mutex<Vec<u8>>>);
@@ -154,5 +159,34 @@ mod tests {
         assert_eq!(count("INFO other"), 1);
         assert_eq!(count("INFO audit"), MAX_LINES_PER_SECOND + 7);
         assert_eq!(count("DEBUG detail"), MAX_LINES_PER_SECOND + 7);
+    }
+
+    #[test]
+    fn a_flood_from_several_statements_is_bounded_and_hides_no_rare_or_audit_line() {
+        let text = "x".repeat(GUARANTEED_BYTES);
+        let flood = || {
+            tracing::info!("flood {text}");
+            tracing::warn!("flood {text}");
+        };
+        let lines = lines_of(|now| {
+            for _ in 0..MAX_LINES_PER_SECOND {
+                flood();
+            }
+            for _ in 0..3 {
+                tracing::error!("rare");
+                tracing::info!(name: AUDIT, "audit {text}");
+            }
+
+            *now.lock() += VOLUME_PERIOD;
+            flood();
+        });
+
+        let count = |part: &str| lines.iter().filter(|line| line.contains(part)).count();
+        let flood_count = count("flood") - count("left_out");
+        assert!(flood_count <= MAX_TOTAL_BYTES / text.len(), "{flood_count}");
+        assert_eq!(
+            [count("rare"), count("audit"), count("left_out")],
+            [3, 3, 2]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Limits how many lines each log statement writes per second.
+//! Limits how many lines each log statement writes per second, and how many bytes all statements
+//! write together.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,16 +14,72 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// The maximum number of lines that one log statement writes per second.
 pub(crate) const MAX_LINES_PER_SECOND: usize = 200;
+/// The period to which [`MAX_TOTAL_BYTES`] and [`GUARANTEED_BYTES`] apply.
+pub(crate) const VOLUME_PERIOD: Duration = Duration::from_secs(10);
+/// Once all statements together have written this many bytes in a period, each statement gets only
+/// its [`GUARANTEED_BYTES`].
+pub(crate) const MAX_TOTAL_BYTES: usize = 320 << 10;
+/// A statement may write a line if it has written less than this in the period, whatever the other
+/// statements have written. So a flood of lines cannot hide rare errors or role changes.
+pub(crate) const GUARANTEED_BYTES: usize = 2 << 10;
 
-/// Formats events with `inner`, but drops those that exceed their statement's rate. The statement's
-/// next line reports the number of dropped lines in the field `left_out`.
+/// Formats events with `inner`, but drops those that exceed their statement's rate or the total
+/// volume. The statement's next line reports the number of dropped lines in the field `left_out`.
 ///
 /// Audit events are never dropped. Neither are debug and trace events, because whoever has enabled
 /// them wants all of them.
 pub(crate) struct RateLimitedFormat<F, C> {
     inner: F,
     clock: C,
-    limiters: Mutex<HashMap<Identifier, RateLimiter>>,
+    usage: Mutex<Usage>,
+}
+
+/// What the statements have written recently.
+struct Usage {
+    period_start: Instant,
+    /// The bytes that all statements have written in this period.
+    total_bytes: usize,
+    statements: HashMap<Identifier, StatementUsage>,
+}
+
+struct StatementUsage {
+    limiter: RateLimiter,
+    /// The bytes that the statement has written in this period.
+    bytes: usize,
+}
+
+impl Usage {
+    /// Like [`RateLimiter::admit`], for a line of the statement `callsite`.
+    fn admit(&mut self, callsite: Identifier, now: Instant) -> Option<usize> {
+        if now.saturating_duration_since(self.period_start) >= VOLUME_PERIOD {
+            self.period_start = now;
+            self.total_bytes = 0;
+            for statement in self.statements.values_mut() {
+                statement.bytes = 0;
+            }
+        }
+
+        let statement = self
+            .statements
+            .entry(callsite)
+            .or_insert_with(|| StatementUsage {
+                limiter: RateLimiter::new(MAX_LINES_PER_SECOND, now),
+                bytes: 0,
+            });
+        if self.total_bytes >= MAX_TOTAL_BYTES && statement.bytes >= GUARANTEED_BYTES {
+            statement.limiter.dropped_count += 1;
+            return None;
+        }
+        statement.limiter.admit(now)
+    }
+
+    /// Counts the bytes of a line that was admitted.
+    fn record(&mut self, callsite: &Identifier, bytes: usize) {
+        self.total_bytes += bytes;
+        if let Some(statement) = self.statements.get_mut(callsite) {
+            statement.bytes += bytes;
+        }
+    }
 }
 
 /// Admits a limited number of log lines per second, and counts the others.
@@ -63,27 +120,16 @@ impl RateLimiter {
 
 impl<F, C: Fn() -> Instant> RateLimitedFormat<F, C> {
     pub(crate) fn new(inner: F, clock: C) -> Self {
+        let usage = Usage {
+            period_start: clock(),
+            total_bytes: 0,
+            statements: HashMap::new(),
+        };
         Self {
             inner,
             clock,
-            limiters: Mutex::default(),
+            usage: Mutex::new(usage),
         }
-    }
-
-    /// Like [`RateLimiter::admit`], for the statement that has produced `event`.
-    fn admit(&self, event: &Event<'_>) -> Option<usize> {
-        let metadata = event.metadata();
-        let is_verbose = *metadata.level() >= Level::DEBUG;
-        if is_verbose || metadata.name() == crate::AUDIT {
-            return Some(0);
-        }
-
-        let now = (self.clock)();
-        let mut limiters = self.limiters.lock();
-        let limiter = limiters
-            .entry(metadata.callsite())
-            .or_insert_with(|| RateLimiter::new(MAX_LINES_PER_SECOND, now));
-        limiter.admit(now)
     }
 }
 
@@ -100,15 +146,27 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        match self.admit(event) {
-            None => Ok(()),
-            Some(0) => self.inner.format_event(context, writer, event),
-            Some(dropped_count) => {
-                let mut line = String::new();
-                self.inner
-                    .format_event(context, Writer::new(&mut line), event)?;
-                writeln!(writer, "{} left_out={dropped_count}", line.trim_end())
-            }
+        let metadata = event.metadata();
+        let is_verbose = *metadata.level() >= Level::DEBUG;
+        if is_verbose || metadata.name() == crate::AUDIT {
+            return self.inner.format_event(context, writer, event);
         }
+
+        let now = (self.clock)();
+        let admission = self.usage.lock().admit(metadata.callsite(), now);
+        let Some(dropped_count) = admission else {
+            return Ok(());
+        };
+
+        // Formatting a value may log, so the lock is not held meanwhile.
+        let mut line = String::new();
+        self.inner
+            .format_event(context, Writer::new(&mut line), event)?;
+        if dropped_count > 0 {
+            line = format!("{} left_out={dropped_count}\n", line.trim_end());
+        }
+
+        self.usage.lock().record(&metadata.callsite(), line.len());
+        writer.write_str(&line)
     }
 }
