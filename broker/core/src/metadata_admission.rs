@@ -12,14 +12,15 @@ use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::metadata::shares::{
-    Creation, GROUP_TOPIC_CAPACITY, ShareUsedUp, TableShares, TableUsage, limit_of,
+    Creation, FORBIDDEN_PAIR_CAPACITY, GROUP_TOPIC_CAPACITY, ShareUsedUp, TableShares, TableUsage,
+    limit_of,
 };
 use crate::metadata::subscription::{MAX_AUTO_CREATED_GROUPS, may_auto_create};
 use crate::metadata::topic::is_group_topic;
 use crate::state::BrokerState;
 
-/// Separates the group from the topic in the name of a charge for consumer offsets. No name of a
-/// topic or light queue contains this character.
+/// Separates the group from the topic in the name of a charge. No name of a topic or light queue
+/// contains this character.
 const PAIR_SEPARATOR: char = '/';
 
 impl BrokerState {
@@ -50,6 +51,31 @@ impl BrokerState {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks that `user` may forbid the group to read the topic, unless that is already forbidden.
+    /// `group` must be a valid name.
+    pub fn admit_forbidden_pair(
+        &self,
+        user: &str,
+        group: &str,
+        topic: &str,
+    ) -> Result<(), ShareUsedUp> {
+        if self.metadata.groups.has_forbidden_pair(group, topic) {
+            return Ok(());
+        }
+
+        // A group that exists only implicitly is stored together with its first pair.
+        self.admit_group(Some(user), group)?;
+
+        let shares = &self.metadata.shares.forbidden_pairs;
+        let pair = format!("{group}{PAIR_SEPARATOR}{topic}");
+        shares.admit(
+            user,
+            &pair,
+            Creation::Immediate,
+            self.forbidden_pair_usage(),
+        )
     }
 
     /// Returns the settings of a consumer group. A missing group is created if the configuration
@@ -141,6 +167,14 @@ impl BrokerState {
         let has_group = |group: &str| metadata.groups.contains(group);
         shares.groups.release(self.group_usage(), has_group);
 
+        let is_forbidden = |pair: &str| {
+            pair.split_once(PAIR_SEPARATOR)
+                .is_some_and(|(group, topic)| metadata.groups.has_forbidden_pair(group, topic))
+        };
+        shares
+            .forbidden_pairs
+            .release(self.forbidden_pair_usage(), is_forbidden);
+
         let has_queue = |queue: &str| self.store.light_queue(queue).is_some();
         shares
             .light_queues
@@ -179,6 +213,15 @@ impl BrokerState {
             limit: MAX_AUTO_CREATED_GROUPS,
             entries: self.metadata.groups.count(),
             exempt_entries: 0,
+        }
+    }
+
+    fn forbidden_pair_usage(&self) -> TableUsage {
+        let entries = self.metadata.groups.forbidden_pair_count();
+        TableUsage {
+            limit: FORBIDDEN_PAIR_CAPACITY,
+            entries,
+            exempt_entries: entries,
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::subscription::validate_group;
+use broker_core::metadata::topic::MAX_RETRY_TOPIC_BYTES;
 use protocol::body::{
     DeleteSubscriptionGroupListRequestBody, GroupForbidden, SubscriptionGroupConfig,
     SubscriptionGroupList,
@@ -220,6 +221,19 @@ pub(crate) fn update_and_get_group_forbidden(
                 format!("subscription group [{group}] does not exist"),
             ));
         };
+
+        if !readable && let Some(user) = user {
+            // The topic need not exist, and the group may exist implicitly, so nothing else has
+            // checked the lengths of their names.
+            validate_group(group).map_err(|error| invalid(error.to_string()))?;
+            if topic.len() > MAX_RETRY_TOPIC_BYTES {
+                return Err(invalid(format!(
+                    "the name of a topic may have {MAX_RETRY_TOPIC_BYTES} bytes"
+                )));
+            }
+            broker.admit_forbidden_pair(user, group, topic)?;
+        }
+
         groups
             .forbid(&config, topic, READ_FORBIDDEN_BIT, !readable)
             .map_err(RequestError::unchanged)?;

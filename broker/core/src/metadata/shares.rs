@@ -36,6 +36,8 @@ const DEFERRED_CHARGE_RELEASES: u32 = 720;
 const MEMORY_DIVISOR: u64 = 16;
 /// The capacity for retry and dead-letter topics, which have no limit of their own.
 pub(crate) const GROUP_TOPIC_CAPACITY: usize = 4 * MAX_AUTO_CREATED_GROUPS;
+/// The capacity for forbidden pairs of group and topic, which have no limit of their own.
+pub(crate) const FORBIDDEN_PAIR_CAPACITY: usize = MAX_AUTO_CREATED_GROUPS;
 
 /// A user may not add another entry to a crowded table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -192,6 +194,8 @@ pub struct MetadataShares {
     pub(crate) offsets: TableShares,
     pub(crate) light_queues: TableShares,
     pub(crate) light_queue_offsets: TableShares,
+    /// Pairs of a group and a topic that the group is forbidden to read.
+    pub(crate) forbidden_pairs: TableShares,
 }
 
 impl MetadataShares {
@@ -230,6 +234,11 @@ impl MetadataShares {
             light_queue_offsets: table(
                 "offsets in light queues (maxLmqConsumerOffsets)",
                 limit_of(defaults.max_lmq_consumer_offsets),
+                1 << 10,
+            ),
+            forbidden_pairs: table(
+                "forbidden pairs of group and topic",
+                FORBIDDEN_PAIR_CAPACITY,
                 1 << 10,
             ),
         }

@@ -204,6 +204,23 @@ async fn one_user_cannot_use_up_the_consumer_groups() {
 }
 
 #[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_memory_with_forbidden_topics() {
+    let rig = SharedBroker::with_small_tables(Some(SMALL_MEMORY)).await;
+    let set_readable = |topic: &str, readable: &str| {
+        let fields = [("group", "G"), ("topic", topic), ("readable", readable)];
+        request(code::UPDATE_AND_GET_GROUP_FORBIDDEN, &fields)
+    };
+    let long_name = set_readable(&"t".repeat(256), "false");
+    assert!(!rig.client("noisy").call(long_name).await.is_success());
+
+    rig.fill("t", |topic| set_readable(topic, "false")).await;
+    rig.assert_served("noisy", set_readable("t0", "false"))
+        .await;
+    rig.assert_served("noisy", set_readable("t0", "true")).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_consumer_offsets() {
     let rig = SharedBroker::with_small_tables(None).await;
     // Groups with such names exist implicitly.

@@ -338,6 +338,25 @@ impl SubscriptionGroupManager {
         bits.is_some_and(|bits| bits & (1 << bit) != 0)
     }
 
+    /// Whether any operation on the topic is forbidden to the group.
+    pub(crate) fn has_forbidden_pair(&self, group: &str, topic: &str) -> bool {
+        let inner = self.inner.read();
+        inner
+            .forbidden_bits_by_group_topic
+            .get(group)
+            .is_some_and(|topics| topics.contains_key(topic))
+    }
+
+    /// The number of pairs of a group and a topic on which an operation is forbidden to that group.
+    pub(crate) fn forbidden_pair_count(&self) -> usize {
+        let inner = self.inner.read();
+        inner
+            .forbidden_bits_by_group_topic
+            .values()
+            .map(BTreeMap::len)
+            .sum()
+    }
+
     /// Forbids or permits one operation of a consumer group on `topic` (request 353).
     ///
     /// For each topic, a group has a bit mask of forbidden operations. `bit` is the position of the
