@@ -16,11 +16,11 @@ use crate::metadata::shares::{
     limit_of,
 };
 use crate::metadata::subscription::{MAX_AUTO_CREATED_GROUPS, may_auto_create};
-use crate::metadata::topic::is_group_topic;
+use crate::metadata::topic::{extra_queue_blocks, is_group_topic};
 use crate::state::BrokerState;
 
-/// Separates the group from the topic in the name of a charge. No name of a topic or light queue
-/// contains this character.
+/// Separates the two parts of a charge's name, such as a group and a topic. No name of a topic or
+/// light queue contains this character.
 const PAIR_SEPARATOR: char = '/';
 
 impl BrokerState {
@@ -40,6 +40,43 @@ impl BrokerState {
             (&shares.topics, self.topic_usage())
         };
         table.admit(user, topic, Creation::Immediate, usage)
+    }
+
+    /// Checks that `user` may create the topic with `queue_count` queues, unless the topic exists.
+    pub fn admit_topic_with_queues(
+        &self,
+        user: Option<&str>,
+        topic: &str,
+        queue_count: i32,
+    ) -> Result<(), ShareUsedUp> {
+        if user.is_none() || self.metadata.topics.table().get(topic).is_some() {
+            return Ok(());
+        }
+        self.admit_topic(user, topic)?;
+        self.admit_queues(user, topic, queue_count)
+    }
+
+    /// Checks that `user` may give a new or existing topic `queue_count` queues.
+    pub fn admit_queues(
+        &self,
+        user: Option<&str>,
+        topic: &str,
+        queue_count: i32,
+    ) -> Result<(), ShareUsedUp> {
+        let Some(user) = user else {
+            return Ok(());
+        };
+        let shares = &self.metadata.shares.queue_blocks;
+        let usage = self.queue_block_usage();
+        if shares.is_unlimited(usage.limit) {
+            return Ok(());
+        }
+
+        for block in self.extra_queue_blocks_of(topic)..extra_queue_blocks(queue_count) {
+            let name = format!("{topic}{PAIR_SEPARATOR}{block}");
+            shares.admit(user, &name, Creation::Immediate, usage)?;
+        }
+        Ok(())
     }
 
     /// Checks that `user` may create the consumer group, unless the group exists.
@@ -164,6 +201,18 @@ impl BrokerState {
             .group_topics
             .release(self.group_topic_usage(), has_topic);
 
+        let has_block = |name: &str| {
+            name.rsplit_once(PAIR_SEPARATOR)
+                .is_some_and(|(topic, block)| {
+                    block
+                        .parse::<usize>()
+                        .is_ok_and(|block| block < self.extra_queue_blocks_of(topic))
+                })
+        };
+        shares
+            .queue_blocks
+            .release(self.queue_block_usage(), has_block);
+
         let has_group = |group: &str| metadata.groups.contains(group);
         shares.groups.release(self.group_usage(), has_group);
 
@@ -203,6 +252,22 @@ impl BrokerState {
         let entries = self.metadata.topics.table().group_topic_count();
         TableUsage {
             limit: GROUP_TOPIC_CAPACITY,
+            entries,
+            exempt_entries: entries,
+        }
+    }
+
+    fn extra_queue_blocks_of(&self, topic: &str) -> usize {
+        let table = self.metadata.topics.table();
+        table
+            .get(topic)
+            .map_or(0, |topic| topic.extra_queue_blocks())
+    }
+
+    fn queue_block_usage(&self) -> TableUsage {
+        let entries = self.metadata.topics.table().extra_queue_blocks();
+        TableUsage {
+            limit: usize::MAX,
             entries,
             exempt_entries: entries,
         }

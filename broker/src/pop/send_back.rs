@@ -258,7 +258,7 @@ fn find_or_create_group_topic(
     queue_count: i32,
     unit_mode: bool,
 ) -> Result<Arc<Topic>, RequestError> {
-    broker.admit_topic(user, name)?;
+    broker.admit_topic_with_queues(user, name, queue_count)?;
     broker
         .metadata
         .topics

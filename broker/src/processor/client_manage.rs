@@ -228,7 +228,7 @@ fn register_consumer(
     // well as to the slaves, and the slaves copy the topic from the master.
     if group.retry_queue_nums > 0 && broker.node.is_master() {
         let topic = format!("{RETRY_GROUP_TOPIC_PREFIX}{}", consumer.group_name);
-        if let Err(error) = broker.admit_topic(user, &topic) {
+        if let Err(error) = broker.admit_topic_with_queues(user, &topic, group.retry_queue_nums) {
             tracing::debug!(topic, %error, "cannot create the retry topic");
         } else if let Err(error) = broker.metadata.topics.create_for_group(
             &topic,

@@ -1,5 +1,6 @@
 //! Requests that create, change, delete and list topics (upstream `AdminBrokerProcessor`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
@@ -130,6 +131,8 @@ fn create_or_change(
     validate_config(&config).map_err(|error| invalid(error.to_string()))?;
     check_quota(broker, request, name, Some(&config))?;
     broker.admit_topic(principal.ordinary_user(), name)?;
+    let queue_count = config.read_queue_nums.max(config.write_queue_nums);
+    broker.admit_queues(principal.ordinary_user(), name, queue_count)?;
 
     tracing::info!(
         topic = name,
@@ -190,6 +193,19 @@ pub(crate) fn update_and_create_topic_list(
         validate_config(config).map_err(|error| invalid(error.to_string()))?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
         broker.admit_topic(principal.ordinary_user(), &config.topic_name)?;
+    }
+
+    // The list may repeat a topic. Admit the topic's queues only once, for its largest entry.
+    let mut queue_counts: BTreeMap<&str, i32> = BTreeMap::new();
+    for config in &list.topic_config_list {
+        let queue_count = queue_counts.entry(&config.topic_name).or_default();
+        *queue_count = config
+            .read_queue_nums
+            .max(config.write_queue_nums)
+            .max(*queue_count);
+    }
+    for (name, queue_count) in queue_counts {
+        broker.admit_queues(principal.ordinary_user(), name, queue_count)?;
     }
 
     broker

@@ -1036,8 +1036,14 @@ impl<'a> MessageAppender<'a> {
         if topic_limit_check.is_ok() {
             // A send that cannot create its topic must not take any of the user's share.
             let template = topics.get(params.default_topic);
-            if template.is_some_and(|template| template.config.perm & perm::INHERIT != 0) {
-                self.broker.admit_topic(user, name)?;
+            if let Some(template) = template
+                && template.config.perm & perm::INHERIT != 0
+            {
+                let queue_count = params
+                    .default_queue_nums
+                    .min(template.config.write_queue_nums);
+                self.broker
+                    .admit_topic_with_queues(user, name, queue_count)?;
             }
 
             let created = topics.create_from_template(params, request.principal().address());

@@ -196,6 +196,8 @@ pub struct MetadataShares {
     pub(crate) light_queue_offsets: TableShares,
     /// Pairs of a group and a topic that the group is forbidden to read.
     pub(crate) forbidden_pairs: TableShares,
+    /// The [extra blocks of queues](super::topic::extra_queue_blocks) of all topics.
+    pub(crate) queue_blocks: TableShares,
 }
 
 impl MetadataShares {
@@ -241,6 +243,8 @@ impl MetadataShares {
                 FORBIDDEN_PAIR_CAPACITY,
                 1 << 10,
             ),
+            // Open queues.
+            queue_blocks: table("queues", usize::MAX, 16 << 10),
         }
     }
 }

@@ -181,6 +181,40 @@ async fn one_user_cannot_use_up_the_memory_with_retry_topics() {
 }
 
 #[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_memory_with_queues() {
+    // This leaves room for 128 blocks of 16 queues, and a user's share of them is 4 blocks.
+    let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
+    let with_queues =
+        |topic: &str, count: &str| create(topic).with_ext("writeQueueNums", count.to_owned());
+    let template = with_queues("template", "1600").with_ext("perm", "7");
+    let group = json!({"groupName": "G", "retryQueueNums": 160});
+    let create_group = with_json(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &group);
+    for request in [template, create_group] {
+        rig.assert_served("chief", request).await;
+    }
+    rig.assert_served("noisy", with_queues("a", "80")).await;
+
+    let list = json!({"topicConfigList": [{"topicName": "new", "readQueueNums": 160}]});
+    let from_template = send("new", "")
+        .with_ext("c", "template")
+        .with_ext("d", "160");
+    rig.assert_share_is_used_up([
+        with_queues("a", "81"),
+        with_queues("new", "17"),
+        with_json(code::UPDATE_AND_CREATE_TOPIC_LIST, &list),
+        from_template,
+        send_back("G"),
+    ])
+    .await;
+    rig.assert_served("noisy", heartbeat("G")).await;
+    assert!(rig.broker.state.metadata.topics.get("%RETRY%G").is_none());
+
+    rig.assert_served("noisy", with_queues("b", "16")).await;
+    rig.assert_served("quiet", with_queues("c", "80")).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_consumer_groups() {
     let rig = SharedBroker::with_small_tables(Some(SMALL_MEMORY)).await;
     rig.fill("g", heartbeat).await;

@@ -43,6 +43,8 @@ use crate::quota::{QuotaLimiter, QuotaScope, RequestQuotaLimiters};
 pub const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
 const BENCHMARK_TOPIC: &str = "BenchmarkTest";
 const BENCHMARK_QUEUES: i32 = 1024;
+/// Queues are charged to users in blocks of this many.
+const QUEUES_PER_BLOCK: usize = 16;
 const CLUSTER_TOPIC_QUEUES: i32 = 16;
 const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
 const OFFSET_MOVED_EVENT: &str = "OFFSET_MOVED_EVENT";
@@ -242,6 +244,15 @@ impl Topic {
         queue_id.checked_rem(queues).unwrap_or(0)
     }
 
+    /// See [`extra_queue_blocks`].
+    pub(crate) fn extra_queue_blocks(&self) -> usize {
+        extra_queue_blocks(
+            self.config
+                .read_queue_nums
+                .max(self.config.write_queue_nums),
+        )
+    }
+
     /// Returns a queue of this topic if [`Self::queue`] has returned it before.
     #[inline]
     pub fn cached_queue(&self, queue_id: i32) -> Option<&Arc<ConsumeQueue>> {
@@ -339,6 +350,12 @@ fn is_compacted(config: &TopicConfig) -> bool {
 fn queue_count(config: &TopicConfig) -> usize {
     let count = config.read_queue_nums.max(config.write_queue_nums);
     usize::try_from(count).unwrap_or(0)
+}
+
+/// Returns how many blocks of [`QUEUES_PER_BLOCK`] queues a topic with this many queues has besides
+/// the first block, which counts as a part of the topic.
+pub(crate) fn extra_queue_blocks(queue_count: i32) -> usize {
+    usize::try_from(queue_count).unwrap_or(0).saturating_sub(1) / QUEUES_PER_BLOCK
 }
 
 /// The fields of a send request that are used to create its topic automatically.

@@ -53,6 +53,7 @@ pub(super) struct TopicsByName {
     shards: [Arc<HashSet<NameKeyedTopic, RandomState>>; SHARDS],
     static_topic_count: usize,
     group_topic_count: usize,
+    extra_queue_blocks: usize,
     pub(super) order_topic_count: usize,
 }
 
@@ -63,6 +64,7 @@ impl Default for TopicsByName {
             shards: std::array::from_fn(|_| Arc::clone(&empty)),
             static_topic_count: 0,
             group_topic_count: 0,
+            extra_queue_blocks: 0,
             order_topic_count: 0,
         }
     }
@@ -89,6 +91,7 @@ impl TopicsByName {
         self.remove(topic.name());
         self.static_topic_count += usize::from(topic.config.mapping_detail.is_some());
         self.group_topic_count += usize::from(is_group_topic(topic.name()));
+        self.extra_queue_blocks += topic.extra_queue_blocks();
         self.order_topic_count += usize::from(topic.config.order);
         Arc::make_mut(&mut self.shards[shard_of(topic.name())]).insert(NameKeyedTopic(topic));
     }
@@ -105,6 +108,7 @@ impl TopicsByName {
             Arc::make_mut(&mut self.shards[shard_of(topic)]).take(topic)
         {
             self.group_topic_count -= usize::from(is_group_topic(topic));
+            self.extra_queue_blocks -= removed_topic.extra_queue_blocks();
             self.order_topic_count -= usize::from(removed_topic.config.order);
             self.static_topic_count -= usize::from(removed_topic.config.mapping_detail.is_some());
         }
@@ -159,6 +163,11 @@ impl TopicTable {
     /// The number of retry and dead-letter topics.
     pub(crate) fn group_topic_count(&self) -> usize {
         self.topics.group_topic_count
+    }
+
+    /// The sum of [`Topic::extra_queue_blocks`] over all topics.
+    pub(crate) fn extra_queue_blocks(&self) -> usize {
+        self.topics.extra_queue_blocks
     }
 
     /// The number of topics.
