@@ -352,10 +352,16 @@ fn queue_count(config: &TopicConfig) -> usize {
     usize::try_from(count).unwrap_or(0)
 }
 
+/// Lowers `queue_count` to the maximum number of queues of a topic.
+fn limit_queue_count(queue_count: i32) -> i32 {
+    i32::try_from(MAX_QUEUES_PER_TOPIC).map_or(queue_count, |limit| queue_count.min(limit))
+}
+
 /// Returns how many blocks of [`QUEUES_PER_BLOCK`] queues a topic with this many queues has besides
 /// the first block, which counts as a part of the topic.
 pub(crate) fn extra_queue_blocks(queue_count: i32) -> usize {
-    usize::try_from(queue_count).unwrap_or(0).saturating_sub(1) / QUEUES_PER_BLOCK
+    let queues = usize::try_from(limit_queue_count(queue_count)).unwrap_or(0);
+    queues.saturating_sub(1) / QUEUES_PER_BLOCK
 }
 
 /// The fields of a send request that are used to create its topic automatically.
@@ -658,10 +664,12 @@ impl TopicConfigManager {
             return Ok(Arc::clone(topic));
         }
 
+        // The number comes from the group's settings, which accept any value.
+        let queue_count = limit_queue_count(queues);
         let config = TopicConfig {
             topic_name: topic.to_owned(),
-            read_queue_nums: queues,
-            write_queue_nums: queues,
+            read_queue_nums: queue_count,
+            write_queue_nums: queue_count,
             perm,
             topic_sys_flag: if is_unit_mode { UNIT_SUB } else { 0 },
             ..TopicConfig::default()
@@ -1304,6 +1312,19 @@ mod tests {
                 .create_from_template(request("T", "TBW102", 4), REMOTE)
                 .unwrap()
                 .is_none()
+        );
+    }
+
+    #[test]
+    fn a_retry_topic_has_at_most_the_maximum_number_of_queues() {
+        let fixture = TopicManagerFixture::new();
+        let topics = fixture.load();
+        let topic = topics
+            .create_for_group("%RETRY%g", i32::MAX, 6, false)
+            .unwrap();
+        assert_eq!(
+            i64::from(topic.config.read_queue_nums),
+            MAX_QUEUES_PER_TOPIC
         );
     }
 
