@@ -20,6 +20,7 @@ use hyper::body::{Body, Frame};
 use memory::{
     DecodeReservation, MemoryBudget, MemoryPool, MemoryReservation, STALL_TIMEOUT, SlowPeerDetector,
 };
+use runtime::event_loop::{TimeShare, TimeShareCell};
 use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
@@ -61,7 +62,9 @@ pub(crate) struct ConnectionBudget {
     has_monitored_responses: AtomicBool,
     pub(crate) open_calls: Arc<OpenCalls>,
     /// Whether any call of the connection has passed authentication.
-    pub(crate) is_authenticated: AtomicBool,
+    is_authenticated: AtomicBool,
+    /// Tells the event loop whose time the connection's task uses.
+    pub(crate) time_share: TimeShareCell,
     /// Set once the connection may no longer be evicted.
     pub(crate) protection: OnceLock<GrpcConnectionProtection>,
 }
@@ -82,6 +85,7 @@ impl ConnectionBudget {
             has_monitored_responses: AtomicBool::new(false),
             open_calls: Arc::default(),
             is_authenticated: AtomicBool::new(false),
+            time_share: TimeShareCell::new(TimeShare::UNIDENTIFIED),
             protection: OnceLock::new(),
         }
     }
@@ -91,6 +95,13 @@ impl ConnectionBudget {
         self.user_memory
             .get()
             .map_or(&self.whole_memory, Arc::as_ref)
+    }
+
+    /// Records that a call has passed authentication. Set `user_memory` first.
+    #[inline]
+    pub(crate) fn set_authenticated(&self) {
+        self.is_authenticated.store(true, Relaxed);
+        self.time_share.set(self.memory().time_share);
     }
 
     /// Whether there is memory for a new call, which has already been charged.
@@ -362,6 +373,20 @@ mod tests {
     /// A budget with 3 MiB each for requests and responses, and 1 MiB for waiting calls.
     fn connection() -> ConnectionBudget {
         ConnectionBudget::new(MemoryBudget::new(8 * MIB), 0)
+    }
+
+    #[test]
+    fn an_authenticated_connection_uses_the_time_share_of_its_user() {
+        let connection = connection();
+        assert_eq!(connection.time_share.get(), TimeShare::UNIDENTIFIED);
+        connection.set_authenticated();
+        assert_eq!(connection.time_share.get(), TimeShare::UNLIMITED);
+
+        let user_memory = connection.whole_memory.for_user(&"user".into());
+        let user_share = user_memory.time_share;
+        connection.user_memory.get_or_init(|| user_memory);
+        connection.set_authenticated();
+        assert_eq!(connection.time_share.get(), user_share);
     }
 
     fn response(connection: &ConnectionBudget) -> AccountedBody<Full<Bytes>> {

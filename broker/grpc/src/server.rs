@@ -129,6 +129,7 @@ pub async fn serve<S, A, F, IO>(
         let service = Arc::clone(&service);
         let shutdown = shutdown.clone();
         let max_requests = limits.max_requests_per_connection;
+        let time_share = budget.time_share.clone();
         let task = async move {
             let _slot = slot;
             let handshake_result = tokio::select! {
@@ -140,7 +141,8 @@ pub async fn serve<S, A, F, IO>(
             }
         };
         let task = runtime::blocking::forbid_blocking(task);
-        connections.spawn(peer.ip(), is_protected, limits.event_loop.run(task));
+        let running = limits.event_loop.run(time_share, task);
+        connections.spawn(peer.ip(), is_protected, running);
     }
 
     // Stop accepting, and give the calls in flight the grace period to finish.
@@ -355,7 +357,7 @@ async fn handle_call<S: MessagingService>(
         budget.user_memory.get_or_init(|| memory);
     }
 
-    budget.is_authenticated.store(true, Ordering::Relaxed);
+    budget.set_authenticated();
     if !budget.admits_call() {
         return Err(wire::no_memory());
     }

@@ -28,6 +28,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use runtime::event_loop::TimeShare;
 use runtime::sync::Mutex;
 
 pub use connections::{ClientPorts, ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
@@ -95,6 +96,9 @@ pub struct MemoryBudget {
     pub throttled_oneway_sends: MemoryPool,
     /// The ports whose clients share this budget, and the file descriptors of the process.
     pub client_ports: ClientPorts,
+    /// The share of the event loop's time that belongs to the owner of this budget. It is unlimited
+    /// for the whole budget.
+    pub time_share: TimeShare,
     /// The shares of this budget. Unused shares are removed before the table has to grow.
     shares: Arc<Mutex<HashMap<ShareOwner, Arc<MemoryBudget>>>>,
 }
@@ -113,6 +117,7 @@ impl MemoryBudget {
             decoded_requests: eighths(2),
             throttled_oneway_sends: MemoryPool::new(THROTTLED_ONEWAY_BYTES),
             client_ports: ClientPorts::default(),
+            time_share: TimeShare::UNLIMITED,
             shares: Arc::default(),
         }
     }
@@ -152,6 +157,7 @@ impl MemoryBudget {
             decoded_requests: self.decoded_requests.new_share(),
             throttled_oneway_sends: self.throttled_oneway_sends.new_share(),
             client_ports: self.client_ports.clone(),
+            time_share: TimeShare::unique(),
             shares: Arc::default(),
         });
         shares.insert(owner, Arc::clone(&share));

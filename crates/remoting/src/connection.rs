@@ -38,6 +38,7 @@ use protocol::namespace::Namespace;
 use protocol::{
     DecodeError, RemotingCommand, RemotingHeaderCache, RemotingHeaderView, SerializeType,
 };
+use runtime::event_loop::{TimeShare, TimeShareCell};
 use runtime::net::TcpStream;
 use runtime::net::{OwnedReadHalf, OwnedWriteHalf};
 use runtime::sync::Mutex;
@@ -240,6 +241,8 @@ pub struct Connection {
     address_memory: Option<Arc<MemoryBudget>>,
     /// See [`Connection::set_user_memory`].
     user_memory: OnceLock<Arc<MemoryBudget>>,
+    /// See [`Connection::set_time_share_cell`].
+    time_share: OnceLock<TimeShareCell>,
     /// The lock that lets only one large response be queued at a time; see
     /// [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
@@ -313,6 +316,7 @@ impl Connection {
             whole_memory: config.memory.clone(),
             address_memory,
             user_memory: OnceLock::new(),
+            time_share: OnceLock::new(),
             large_response_lock: Arc::default(),
             outbox_drained: Notify::new(),
             shared,
@@ -362,7 +366,26 @@ impl Connection {
     /// requests of unauthenticated peers.
     #[inline]
     pub fn set_identified(&self) {
-        self.is_peer_identified.store(true, Ordering::Relaxed);
+        if !self.is_identified() {
+            self.is_peer_identified.store(true, Ordering::Relaxed);
+            self.update_time_share();
+        }
+    }
+
+    /// Sets the cell that tells the event loop whose time the connection's task uses. The
+    /// connection updates the cell when its peer authenticates.
+    pub(crate) fn set_time_share_cell(&self, cell: TimeShareCell) {
+        self.time_share.get_or_init(|| cell);
+    }
+
+    /// Moves the connection's task to its user's time share, or lifts the limit if the peer has
+    /// authenticated and has no share.
+    #[cold]
+    fn update_time_share(&self) {
+        if let Some(cell) = self.time_share.get() {
+            let user_memory = self.user_memory.get();
+            cell.set(user_memory.map_or(TimeShare::UNLIMITED, |memory| memory.time_share));
+        }
     }
 
     /// Whether the connection is safe from being closed to make room for a new connection.
@@ -371,11 +394,14 @@ impl Connection {
         self.is_peer_identified.load(Ordering::Relaxed)
     }
 
-    /// Charges the connection's memory to a user's share from now on. Only the first call takes
-    /// effect.
+    /// Charges the connection's memory, and its time on the event loop, to a user's share from now
+    /// on. Only the first call takes effect.
     #[inline]
     pub fn set_user_memory(&self, memory: &Arc<MemoryBudget>) {
-        self.user_memory.get_or_init(|| Arc::clone(memory));
+        if self.user_memory.get().is_none() {
+            self.user_memory.get_or_init(|| Arc::clone(memory));
+            self.update_time_share();
+        }
     }
 
     /// The budget to which the connection's memory is charged. That is the share of its user, or

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use memory::{ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
 use protocol::{RemotingCommand, response_code};
+use runtime::event_loop::{TimeShare, TimeShareCell};
 use runtime::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -117,7 +118,9 @@ fn spawn_connection<S: RemotingService>(
         }
     };
 
+    let time_share = TimeShareCell::new(TimeShare::UNIDENTIFIED);
     let task = {
+        let time_share = time_share.clone();
         let config = Arc::clone(config);
         let service = Arc::clone(service);
         let shared = Arc::clone(shared);
@@ -130,11 +133,13 @@ fn spawn_connection<S: RemotingService>(
             if let Some(filter) = first_request_filter {
                 connection.restrict_first_request(filter);
             }
+            connection.set_time_share_cell(time_share);
             connection_cell.get_or_init(|| Arc::downgrade(&connection));
             serve_tcp(stream, &connection, &config, &shared, &*service).await;
         }
     };
-    tasks.spawn(peer.ip(), is_identified, config.event_loop.run(task));
+    let running = config.event_loop.run(time_share, task);
+    tasks.spawn(peer.ip(), is_identified, running);
 }
 
 /// The connection slot that was granted to a new connection, and the set of tasks to which that

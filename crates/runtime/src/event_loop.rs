@@ -6,17 +6,22 @@
 //! there is a backlog (`docs/adr/0023-event-loop.md`).
 //!
 //! Tasks are polled in the order in which they were woken. They use tokio's sockets and timers as
-//! usual.
+//! usual. The exception are tasks whose [`TimeShare`] has used up its time: they let all other
+//! tasks go first.
 
-use std::collections::VecDeque;
+mod time_share;
+
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 
-use async_task::{Runnable, Task};
+use async_task::Task;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::coop;
+use tokio::time::Instant;
 
+use self::time_share::{ReadyTask, ReadyTasks};
+pub use self::time_share::{TimeShare, TimeShareCell};
 use crate::context::IS_DRIVING;
 
 /// The number of ready tasks per awake driver above which another driver is woken. One send request
@@ -40,7 +45,7 @@ struct Scheduler {
 
 #[derive(Default)]
 struct RunQueue {
-    tasks: VecDeque<Runnable>,
+    tasks: ReadyTasks,
     /// The wakeup signals of the idle drivers. The driver that became idle most recently is woken
     /// first, because its CPU cache is the warmest.
     idle_drivers: Vec<Arc<Notify>>,
@@ -71,19 +76,28 @@ impl EventLoop {
     ///
     /// Panics if the first call of this method is made outside of a tokio runtime.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.start(task).detach();
+        self.start(None, task).detach();
     }
 
-    /// Returns a future that runs `task` on this loop. Dropping the future cancels the task, and a
-    /// panic of the task propagates to the future.
-    pub fn run<F>(&self, task: F) -> impl Future<Output = ()> + Send + use<F>
+    /// Like [`Self::spawn`], but charges the task's time to `share`.
+    pub fn spawn_in_share(
+        &self,
+        share: TimeShare,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.start(Some(TimeShareCell::new(share)), task).detach();
+    }
+
+    /// Returns a future that runs `task` on this loop, and charges the task's time to `share`.
+    /// Dropping the future cancels the task, and a panic of the task propagates to the future.
+    pub fn run<F>(&self, share: TimeShareCell, task: F) -> impl Future<Output = ()> + Send + use<F>
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let event_loop = self.clone();
         let task = Box::pin(task);
         async move {
-            event_loop.start(task).fallible().await;
+            event_loop.start(Some(share), task).fallible().await;
         }
     }
 
@@ -106,15 +120,20 @@ impl EventLoop {
         self.0.run_queue.lock().unanswered_relief_count
     }
 
-    fn start(&self, task: impl Future<Output = ()> + Send + 'static) -> Task<()> {
+    fn start(
+        &self,
+        share: Option<TimeShareCell>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Task<(), Option<TimeShareCell>> {
         let scheduler = Arc::clone(&self.0);
         scheduler
             .drivers_spawned
             .get_or_init(|| scheduler.spawn_drivers());
 
         let (runnable, task) = async_task::Builder::new()
+            .metadata(share)
             .propagate_panic(true)
-            .spawn(|()| task, move |runnable| scheduler.schedule(runnable));
+            .spawn(|_| task, move |runnable| scheduler.schedule(runnable));
         self.0.schedule(runnable);
         task
     }
@@ -134,16 +153,30 @@ impl Scheduler {
         }
     }
 
-    fn schedule(&self, task: Runnable) {
+    fn schedule(&self, task: ReadyTask) {
         let mut queue = self.run_queue.lock();
         if queue.is_closed {
             drop(queue);
             return drop(task);
         }
 
-        queue.tasks.push_back(task);
+        queue.tasks.push(task);
         if queue.needs_driver(IS_DRIVING.get()) {
             wake_driver(queue);
+        }
+    }
+
+    /// Polls a task once, and charges the time to `share`.
+    #[inline]
+    fn run_task(&self, task: ReadyTask, share: TimeShare) {
+        let started_at = (share != TimeShare::UNLIMITED).then(Instant::now);
+        IS_DRIVING.set(true);
+        task.run();
+        IS_DRIVING.set(false);
+
+        if let Some(started_at) = started_at {
+            let duration = started_at.elapsed();
+            self.run_queue.lock().tasks.charge(share, duration);
         }
     }
 }
@@ -177,13 +210,22 @@ impl RunQueue {
 
         // Do not rely on a running driver, because it may be stuck, for example in a write to a
         // slow disk. Wake a driver if none is waking up already, or if there is a backlog.
-        self.notified_driver_count == 0 || self.tasks.len() > MAX_BACKLOG_PER_DRIVER * awake
+        self.notified_driver_count == 0
+            || self.tasks.queued_count() > MAX_BACKLOG_PER_DRIVER * awake
     }
 }
 
 struct Driver {
     scheduler: Weak<Scheduler>,
     wakeup: Arc<Notify>,
+}
+
+/// What a driver does next.
+enum DriverStep {
+    Run(ReadyTask, TimeShare),
+    /// Only postponed tasks are ready, so tokio can poll the sockets before the next round.
+    EndRound,
+    Sleep,
 }
 
 impl Driver {
@@ -200,32 +242,50 @@ impl Driver {
                 queue.running_driver_count += 1;
             }
 
-            while let Some(task) = self.next_task(&scheduler) {
-                IS_DRIVING.set(true);
-                task.run();
-                IS_DRIVING.set(false);
+            let mut has_yielded = true;
+            loop {
+                match self.next_step(&scheduler, has_yielded) {
+                    DriverStep::Run(task, share) => scheduler.run_task(task, share),
+                    DriverStep::EndRound => {
+                        tokio::task::yield_now().await;
+                        has_yielded = true;
+                        continue;
+                    }
+                    DriverStep::Sleep => break,
+                }
 
                 // All tasks share the driver's cooperative budget. Once the budget is used up,
                 // tokio's sockets and timers report that they are not ready. Yielding to tokio
-                // renews the budget.
+                // renews the budget. `consume_budget` itself yields if no budget is left.
+                has_yielded = !coop::has_budget_remaining();
                 coop::consume_budget().await;
                 if !coop::has_budget_remaining() {
                     tokio::task::yield_now().await;
+                    has_yielded = true;
                 }
             }
         }
     }
 
-    /// Takes the next ready task. If there is none, registers this driver as idle.
-    fn next_task(&self, scheduler: &Scheduler) -> Option<Runnable> {
+    /// Takes the next task that may run. If no task is ready, registers this driver as idle.
+    /// `has_yielded` says whether the driver has returned to tokio since its previous step.
+    fn next_step(&self, scheduler: &Scheduler, has_yielded: bool) -> DriverStep {
         let mut queue = scheduler.run_queue.lock();
         queue.unanswered_relief_count = 0;
-        let task = queue.tasks.pop_front();
-        if task.is_none() {
-            queue.running_driver_count -= 1;
-            queue.idle_drivers.push(Arc::clone(&self.wakeup));
+        if has_yielded {
+            queue.tasks.try_begin_round();
         }
-        task
+
+        if let Some((task, share)) = queue.tasks.pop() {
+            return DriverStep::Run(task, share);
+        }
+        if queue.tasks.has_postponed() {
+            return DriverStep::EndRound;
+        }
+
+        queue.running_driver_count -= 1;
+        queue.idle_drivers.push(Arc::clone(&self.wakeup));
+        DriverStep::Sleep
     }
 }
 
@@ -246,12 +306,68 @@ impl Drop for Driver {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-    use std::task::Poll;
+    use std::task::{Context, Poll, Waker};
     use std::time::Duration;
 
     use tokio::sync::oneshot;
 
+    use super::time_share::TIME_PER_ROUND;
     use super::*;
+
+    fn unlimited() -> TimeShareCell {
+        TimeShareCell::new(TimeShare::UNLIMITED)
+    }
+
+    /// Advances the paused clock without yielding, as if the caller were computing.
+    fn compute_for(duration: Duration) {
+        let advance = std::pin::pin!(tokio::time::advance(duration));
+        let _ = advance.poll(&mut Context::from_waker(Waker::noop()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_busy_tasks_of_one_share_run_in_order_and_delay_another_share_only_briefly() {
+        const TASKS: u32 = 100;
+        for poll_time in [TIME_PER_ROUND / 5, 8 * TIME_PER_ROUND] {
+            let event_loop = EventLoop::default();
+            let started_at = Instant::now();
+            let busy_share = TimeShare::unique();
+            let (finished, mut order) = tokio::sync::mpsc::unbounded_channel();
+            for index in 0..TASKS {
+                let finished = finished.clone();
+                event_loop.spawn_in_share(busy_share, async move {
+                    compute_for(poll_time);
+                    finished.send(index).unwrap();
+                });
+            }
+
+            let (done, ended) = oneshot::channel();
+            event_loop.spawn_in_share(TimeShare::unique(), async move {
+                done.send(started_at.elapsed()).unwrap();
+            });
+            assert_eq!(ended.await, Ok(poll_time.max(TIME_PER_ROUND)));
+
+            // The loop is never idle while tasks are postponed.
+            for index in 0..TASKS {
+                assert_eq!(order.recv().await, Some(index));
+            }
+            assert_eq!(started_at.elapsed(), TASKS * poll_time);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn postponed_tasks_run_although_another_task_is_always_ready() {
+        let event_loop = EventLoop::default();
+        event_loop.spawn(std::future::poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        }));
+
+        let share = TimeShareCell::new(TimeShare::unique());
+        for _ in 0..3 {
+            let slow_task = async { compute_for(8 * TIME_PER_ROUND) };
+            event_loop.run(share.clone(), slow_task).await;
+        }
+    }
 
     fn awake_drivers(event_loop: &EventLoop) -> usize {
         let queue = event_loop.0.run_queue.lock();
@@ -301,7 +417,7 @@ mod tests {
         });
         begun.await.unwrap();
         event_loop
-            .run(async move { unblock.send(()).unwrap() })
+            .run(unlimited(), async move { unblock.send(()).unwrap() })
             .await;
     }
 
@@ -340,7 +456,7 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::Pending
         }));
-        event_loop.run(tokio::task::yield_now()).await;
+        event_loop.run(unlimited(), tokio::task::yield_now()).await;
         // Poll more than 128 times, which is the cooperative budget of a tokio task.
         let mut polls = 0..1000;
         let has_budget = std::future::poll_fn(move |cx| {
@@ -348,16 +464,16 @@ mod tests {
             cx.waker().wake_by_ref();
             polls.next().map_or(Poll::Ready(()), |_| Poll::Pending)
         });
-        event_loop.run(has_budget).await;
+        event_loop.run(unlimited(), has_budget).await;
     }
 
     #[tokio::test]
     async fn a_panic_reaches_the_owner_of_its_task_and_no_other() {
         let event_loop = EventLoop::default();
         event_loop.spawn(async { panic!("detached") });
-        let owned = tokio::spawn(event_loop.run(async { panic!("owned") }));
+        let owned = tokio::spawn(event_loop.run(unlimited(), async { panic!("owned") }));
         assert!(owned.await.unwrap_err().is_panic());
-        event_loop.run(async {}).await;
+        event_loop.run(unlimited(), async {}).await;
     }
 
     /// A task that never ends, and a receiver that fails when the task is dropped.
@@ -373,7 +489,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_is_cancelled_with_its_owner_and_the_drivers_end_with_the_last_task() {
         let (task, dropped) = endless();
-        let owner = tokio::spawn(EventLoop::default().run(task));
+        let owner = tokio::spawn(EventLoop::default().run(unlimited(), task));
         tokio::task::yield_now().await;
         owner.abort();
         dropped.await.unwrap_err();

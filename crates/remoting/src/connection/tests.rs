@@ -197,6 +197,49 @@ async fn other_tasks_run_between_slow_pipelined_requests() {
     expect_end(&mut rig.peer).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_busy_connections_of_one_user_or_of_strangers_delay_another_user_only_briefly() {
+    const BUSY_CONNECTIONS: u32 = 50;
+    let config = ServerConfig {
+        requires_authentication: true,
+        ..ServerConfig::default()
+    };
+    let connect = |user: Option<&str>| {
+        let (peer, io) = duplex(1 << 16);
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let connection = Connection::new(address, address, &config, Arc::default(), None);
+        let time_share = TimeShareCell::new(TimeShare::UNIDENTIFIED);
+        connection.set_time_share_cell(time_share.clone());
+        if let Some(user) = user {
+            connection.set_user_memory(&config.memory.for_user(&user.into()));
+            connection.set_identified();
+        }
+
+        let task_config = config.clone();
+        let task = async move { run(&connection, io, &task_config, &EchoService::default()).await };
+        tokio::spawn(config.event_loop.run(time_share, task));
+        peer
+    };
+
+    for busy_user in [Some("noisy"), None] {
+        let slow_frame = request(SLOW, 0, b"").to_frame();
+        let mut busy_peers = Vec::new();
+        for _ in 0..BUSY_CONNECTIONS {
+            let mut peer = connect(busy_user);
+            peer.write_all(&slow_frame).await.unwrap();
+            busy_peers.push(peer);
+        }
+
+        let started_at = Instant::now();
+        echo(&mut connect(Some("quiet")), 1).await;
+        assert!(started_at.elapsed() < BUSY_CONNECTIONS / 2 * TIME_SLICE);
+
+        for peer in &mut busy_peers {
+            assert!(read_frame(peer).await.is_response());
+        }
+    }
+}
+
 /// The paused clock advances only while all tasks wait, so this test hangs if the connection's timer
 /// keeps firing for a deadline that does not apply.
 #[tokio::test(start_paused = true)]
