@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, ConnectionBudget};
 use crate::service::{GrpcAuthenticationError, GrpcCallContext, MessagingService};
-use crate::time_slice::{self, SlicedCall};
+use crate::time_slice::{self, SlicedCall, SlicedStream};
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
@@ -223,7 +223,7 @@ async fn serve_connection<
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(stream), handler);
+    let connection = builder.serve_connection(TokioIo::new(SlicedStream(stream)), handler);
     tokio::pin!(connection);
 
     let shutdown_requested = shutdown.token.cancelled();

@@ -3,21 +3,28 @@
 //! The calls run in the task of their connection, and thousands of them can be ready at once. Each
 //! poll of that task is one *time slice*. A call that is ready after the slice has ended waits for
 //! the next slice.
+//!
+//! Reading has a limit of its own, because HTTP/2 handles frames such as `PING` and `SETTINGS`
+//! without starting a call. Busy calls therefore never keep a connection from reading.
 
 use std::cell::Cell;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::Instant;
 
 /// How long a connection may run calls without a pause. The slice is long enough for the
 /// acknowledgements of a batch of messages, so that they share one write to the log.
 const TIME_SLICE: Duration = Duration::from_millis(10);
+/// While a connection reads, the clock is read once for this many bytes.
+const BYTES_PER_CLOCK_READ: usize = 4 * 1024;
 /// The cooperative budget of a tokio task.
 const COOP_BUDGET: usize = 128;
 
@@ -35,12 +42,18 @@ enum SliceState {
 thread_local! {
     /// The time slice of the connection that this thread is polling.
     static SLICE: Cell<SliceState> = const { Cell::new(SliceState::Inactive) };
+    /// The bytes that the connection has read in this slice since the clock was last read.
+    static UNMEASURED_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// When the connection must stop reading. `None` until it has read enough to be measured.
+    static READING_ENDS_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// Begins a time slice. Call this at the start of each poll of a connection's task.
 #[inline]
 pub(crate) fn begin() {
     SLICE.set(SliceState::Unused);
+    UNMEASURED_BYTES.set(0);
+    READING_ENDS_AT.set(None);
 }
 
 /// Ends a time slice. Call this last in each poll of a connection's task.
@@ -104,6 +117,74 @@ impl Future for SlicedCall {
     }
 }
 
+/// The stream of a connection, which pauses reading when the time slice is over.
+pub(crate) struct SlicedStream<IO>(pub(crate) IO);
+
+/// Returns whether the time slice allows more reading. If not, the slice is over, and the
+/// connection is polled again in a later slice.
+fn poll_continue_reading(cx: &mut Context<'_>) -> Poll<()> {
+    let now = Instant::now();
+    let deadline = READING_ENDS_AT.get().unwrap_or(now + TIME_SLICE);
+    if now >= deadline {
+        SLICE.set(SliceState::Over);
+        cx.waker().wake_by_ref();
+        return Poll::Pending;
+    }
+
+    READING_ENDS_AT.set(Some(deadline));
+    UNMEASURED_BYTES.set(0);
+    Poll::Ready(())
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for SlicedStream<IO> {
+    #[inline]
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if UNMEASURED_BYTES.get() >= BYTES_PER_CLOCK_READ {
+            ready!(poll_continue_reading(cx));
+        }
+
+        let earlier_bytes = buffer.filled().len();
+        let result = ready!(Pin::new(&mut self.0).poll_read(cx, buffer));
+        let read_bytes = buffer.filled().len() - earlier_bytes;
+        UNMEASURED_BYTES.set(UNMEASURED_BYTES.get() + read_bytes);
+        Poll::Ready(result)
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for SlicedStream<IO> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -113,9 +194,31 @@ mod tests {
     use futures::FutureExt;
     use http_body_util::BodyExt;
     use runtime::event_loop::EventLoop;
+    use tokio::io::AsyncReadExt;
 
     use super::*;
     use crate::wire::{GrpcResponseBody, GrpcResponseChunk};
+
+    #[tokio::test(start_paused = true)]
+    async fn input_that_is_slow_to_handle_is_read_in_several_slices() {
+        let input = vec![0_u8; 10 * BYTES_PER_CLOCK_READ];
+        let mut stream = SlicedStream(input.as_slice());
+        let mut buffer = [0; BYTES_PER_CLOCK_READ];
+
+        for _ in 0..3 {
+            begin();
+            let mut read_count = 0;
+            while let Some(Ok(1..)) = stream.read(&mut buffer).now_or_never() {
+                let _ = tokio::time::advance(TIME_SLICE).now_or_never();
+                read_count += 1;
+            }
+            assert_eq!(read_count, 2);
+
+            // HTTP/2 tries again after each new call.
+            assert!(stream.read(&mut buffer).now_or_never().is_none());
+            end(&mut Context::from_waker(std::task::Waker::noop()));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn slow_chunks_of_a_response_are_built_in_several_slices() {
