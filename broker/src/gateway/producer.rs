@@ -18,6 +18,7 @@ use prost::Message as _;
 use protocol::header::{
     EndTransactionRequestHeader, RecallMessageRequestHeader, RecallMessageResponseHeader,
 };
+use protocol::lite;
 use protocol::message::sys_flag;
 use protocol::placement::OrderTopicQueueCounts;
 use protocol::send::SendHeader;
@@ -37,6 +38,7 @@ use crate::blocking::run_blocking;
 use crate::cold_queues;
 use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
+use crate::send::light_queue_limit::LightQueueCounter;
 use crate::send::put::{
     MessageAppender, ProducerHandle, ProducerSendRequest, PutMessageBuffers, wait_for_new_topic,
 };
@@ -170,6 +172,7 @@ impl GrpcGateway {
         let messages = request.messages;
         if messages.len() != 1 {
             check_batch(&messages)?;
+            check_light_queue_count(&messages)?;
             let max_body_bytes = max_body_bytes(&self.broker.node.config());
             messages::check_compressed_total(&messages, max_body_bytes)?;
         }
@@ -739,6 +742,22 @@ fn check_batch(messages: &[Message]) -> Result<(), Status> {
     Err(Status::new(code::MESSAGE_CORRUPTED, text))
 }
 
+/// Fails if the messages of a request enter too many light queues or lite topics.
+fn check_light_queue_count(messages: &[Message]) -> Result<(), RequestError> {
+    let mut counter = LightQueueCounter::default();
+    for message in messages {
+        if let Some(system) = &message.system_properties
+            && let Some(lite_topic) = &system.lite_topic
+        {
+            counter.add(lite_topic)?;
+        }
+        if let Some(names) = message.user_properties.get(lite::QUEUES_PROPERTY) {
+            store::light_queues(names).try_for_each(|(_, queue)| counter.add(queue))?;
+        }
+    }
+    Ok(())
+}
+
 /// Fails if the topic does not accept messages of this [`message_type`].
 #[inline]
 fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Status> {
@@ -938,5 +957,27 @@ fn record_rejection(
                 error.into()
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lite_topics_and_light_queues_of_a_call_are_limited() {
+        let for_lite_topic = |number: usize| Message {
+            system_properties: Some(SystemProperties {
+                lite_topic: Some(number.to_string()),
+                ..SystemProperties::default()
+            }),
+            ..Message::default()
+        };
+        let mut messages: Vec<Message> = (0..4_096).map(for_lite_topic).collect();
+        assert!(check_light_queue_count(&messages).is_ok());
+
+        let properties = &mut messages[0].user_properties;
+        properties.insert(lite::QUEUES_PROPERTY.to_owned(), "%LMQ%more".to_owned());
+        assert!(check_light_queue_count(&messages).is_err());
     }
 }

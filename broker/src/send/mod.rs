@@ -2,6 +2,7 @@
 //! exception is the response to a send, which is written from a prepared template.
 
 mod backlog_shares;
+pub(crate) mod light_queue_limit;
 pub(crate) mod put;
 pub(crate) mod quotas;
 pub(crate) mod recall;

@@ -36,6 +36,7 @@ use store::{
 };
 
 use super::backlog_shares::BackloggedSend;
+use super::light_queue_limit::LightQueueCounter;
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
 use crate::append::delivery_time::{
     DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_timer_target,
@@ -727,6 +728,7 @@ impl<'a> MessageAppender<'a> {
         // other. A message's `scanned` holds the byte ranges of its tags and keys. These ranges are
         // relative to the start of that message's properties, not to the start of `buffer`.
         let mut entries: SmallVec<[BatchEntry<'_>; 16]> = SmallVec::new();
+        let mut light_queue_counter = LightQueueCounter::default();
         for decoded in batch_messages(request.body) {
             let message =
                 decoded.map_err(|e| illegal_batch(format!("the batch cannot be read: {e}")))?;
@@ -762,6 +764,9 @@ impl<'a> MessageAppender<'a> {
                     &mut properties,
                     Creation::Immediate,
                 )?;
+                for queue in light_queues(plain_text(&properties)?) {
+                    light_queue_counter.add(queue)?;
+                }
                 buffer.append(&mut properties);
             }
             buffer.extend_from_slice(&self.broker.node.added_message_properties());

@@ -3,8 +3,8 @@
 
 use broker::BrokerConfig;
 use harness::{RecordingClient, TestBroker, eventually, pull_request, send_request, start_broker};
-use protocol::message::records;
-use protocol::{json, request_code as code};
+use protocol::message::{BatchMessage, push_batch_message, records};
+use protocol::{json, request_code as code, response_code};
 
 use crate::admin::support::property;
 use crate::ha::support::{level, master, points_at, same_queues, slave};
@@ -59,6 +59,42 @@ fn odd(messages: usize) -> Vec<(String, String)> {
         .filter(|n| n % 2 == 1)
         .map(|n| (n.to_string(), format!("{},{n}", n / 2)))
         .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_for_too_many_light_queues_is_refused_as_a_whole() {
+    const QUEUES_PER_MESSAGE: usize = 64;
+    let rig = TestBroker::start_with(light).await;
+    rig.admin.create_topic("T", 1).await;
+    let batch = |message_count: usize, queue_count: usize| {
+        let mut queues = (0..queue_count).cycle().map(|n| format!("%LMQ%{n}"));
+        let mut body = Vec::new();
+        for _ in 0..message_count {
+            let names: Vec<String> = queues.by_ref().take(QUEUES_PER_MESSAGE).collect();
+            let properties = named(&[names.join(",").as_str()]);
+            let message = BatchMessage {
+                flag: 0,
+                body: b"x",
+                properties: properties.as_bytes(),
+            };
+            push_batch_message(&mut body, &message).unwrap();
+        }
+
+        let mut request = send_request("T", 0, 1, "", &body).with_ext("m", "true");
+        request.code = code::SEND_BATCH_MESSAGE;
+        request
+    };
+
+    // The first batch has one queue too many, and the second has too many entries.
+    for request in [batch(65, 4_097), batch(257, QUEUES_PER_MESSAGE)] {
+        let response = rig.admin.send(request).await;
+        assert_eq!(response.code, response_code::MESSAGE_ILLEGAL);
+    }
+    assert!(content(&rig.admin, "%LMQ%0").await.is_empty());
+
+    let response = rig.admin.send(batch(256, 4_096)).await;
+    assert!(response.is_success(), "{response:?}");
+    rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
