@@ -54,6 +54,7 @@ use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
 use runtime::blocking::forbid_blocking;
+use runtime::event_loop::{EventLoop, TimeShare};
 
 use self::forward::Interception;
 use self::handler::{RequestError, RequestHandlerResult};
@@ -557,6 +558,8 @@ fn dispatch(
 
             let state = Arc::clone(broker);
             let client_connection = Arc::clone(connection);
+            let time_share = principal.memory(broker).time_share;
+            let body_bytes = command.body.len();
 
             // A reply message (in request-reply messaging) may be forwarded to another master. That
             // master may require a user even while this broker does not. So for a reply message,
@@ -569,7 +572,7 @@ fn dispatch(
             };
             let reply_key = request.reply_key();
 
-            runtime::task::spawn(async move {
+            spawn_request_task(&broker.event_loop, time_share, body_bytes, async move {
                 let _reservation = reservation;
                 let serving = forbid_blocking(serve_async(state, principal, command));
                 let response = strip_namespace(serving.await);
@@ -577,6 +580,22 @@ fn dispatch(
                 client_connection.send(&reply_to(&reply_key, result));
             });
         }
+    }
+}
+
+/// Starts the task of a request whose body has `body_bytes`. A long body, such as a list of queues
+/// to lock, takes long to serve. Its task therefore runs on the event loop, where it counts toward
+/// the time share of its user.
+fn spawn_request_task(
+    event_loop: &EventLoop,
+    time_share: TimeShare,
+    body_bytes: usize,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    if body_bytes > SMALL_BYTES && time_share != TimeShare::UNLIMITED {
+        event_loop.spawn_in_share(time_share, task);
+    } else {
+        runtime::task::spawn(task);
     }
 }
 
@@ -827,5 +846,21 @@ fn within_budget(
         Ok(response)
     } else {
         Err(busy())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_task_of_a_long_request_runs_in_the_time_share_of_its_user() {
+        let event_loop = EventLoop::default();
+        for body_bytes in [SMALL_BYTES, SMALL_BYTES + 1] {
+            let (sender, is_on_event_loop) = tokio::sync::oneshot::channel();
+            let task = async move { sender.send(EventLoop::is_current()).unwrap() };
+            spawn_request_task(&event_loop, TimeShare::unique(), body_bytes, task);
+            assert_eq!(is_on_event_loop.await, Ok(body_bytes > SMALL_BYTES));
+        }
     }
 }
