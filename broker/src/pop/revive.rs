@@ -3,7 +3,7 @@
 //! message to the group's retry topic. After too many attempts, the message goes to the group's
 //! dead-letter topic instead.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +48,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The maximum number of expired messages that are copied in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
+/// After copying this many batches, a step ends as soon as all users have had their turn. The next
+/// step also finds the leases that have expired in the meantime.
+const BATCHES_PER_STEP: usize = 256;
 /// The size in bytes at which a batch of copied messages is full.
 const MAX_BYTES: usize = 1 << 20;
 /// The number of records that are read from the lease topic at a time.
@@ -209,6 +212,18 @@ type ExpiredPopBatch = (PopQueueId, PopBatchId, Vec<i64>);
 
 /// The queue, the batch and the offset of one message whose lease has expired.
 type ExpiredMessage = (PopQueueId, PopBatchId, i64);
+
+/// The groups and topics of one user that have expired messages, in the order of their next turns.
+type RedeliveryQueue = VecDeque<Arc<GroupTopicPopLeases>>;
+
+/// Expired messages of one group and topic that may be copied now.
+struct DueRedelivery {
+    batches: Vec<ExpiredPopBatch>,
+    /// When the oldest lease expired, in ms since 1970.
+    expired_at_ms: i64,
+    /// See [`GroupTopicPopLeasesInner::user`].
+    user: Option<Arc<str>>,
+}
 
 impl PopReviveService {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Self {
@@ -373,74 +388,140 @@ impl PopReviveService {
     /// Redelivers the popped messages whose lease (invisible time) has expired, by copying them to
     /// their retry or dead-letter topics.
     ///
+    /// Users take turns, and each turn copies one batch. A user's groups and topics share that
+    /// user's turns. So neither a long backlog nor a large number of groups delays another user by
+    /// more than one step; see [`BATCHES_PER_STEP`].
+    ///
     /// Returns when this function must run again, in ms since 1970, or `i64::MAX` if there is
     /// nothing to wait for.
     fn revive(&self, now: i64) -> i64 {
         let mut next_run_ms = i64::MAX;
-        for topic_leases in self.state.pop_leases.all() {
-            // Each pass copies a limited number of messages, so repeat until no expired message is
-            // left.
-            loop {
-                let Some(mut lease_queues) = topic_leases.lock() else {
-                    break;
-                };
+        let mut user_queues = self.queue_redeliveries(now, &mut next_run_ms);
 
-                // A consumer offset moves past an expired message only once the message's copy is
-                // durable. Move the offsets now for the copies that earlier passes have made. If
-                // some copies are not durable yet, check again soon.
-                let has_pending_copies = self.commit_durable(&topic_leases, &mut lease_queues);
-                if has_pending_copies {
-                    next_run_ms = next_run_ms.min(now + FLUSH_POLL_INTERVAL_MS);
-                }
-                let scan = scan_for_expired(&mut lease_queues, now);
-                let quota_delay = match &lease_queues.retry_quota {
-                    Some(quota) => quota.redelivery_delay(self.state.node.clock.monotonic()),
-                    None => Duration::ZERO,
-                };
-                drop(lease_queues);
+        let mut copied_batches = 0;
+        while !user_queues.is_empty() {
+            if copied_batches >= BATCHES_PER_STEP {
+                return now;
+            }
 
-                // The expired messages of an ordered queue are not copied, because the next pop
-                // delivers them again from the same queue. So only wake the waiting consumers.
-                if scan.unblocks_ordered_queue {
-                    let GroupTopicPopLeases { topic, group, .. } = &*topic_leases;
-                    self.state.wake_consumers(topic, group);
+            for user_queue in &mut user_queues {
+                if let Some(topic_leases) = user_queue.pop_front()
+                    && self.redeliver_batch(&topic_leases, now, &mut next_run_ms)
+                {
+                    copied_batches += 1;
+                    user_queue.push_back(topic_leases);
                 }
-                if scan.batches.is_empty() {
-                    next_run_ms = next_run_ms.min(scan.next_expiry_ms);
-                    break;
-                }
-
-                // While the consumer's user is over its quota, postpone copying the expired
-                // messages.
-                if !quota_delay.is_zero() {
-                    let delay_ms = quota_delay.min(CLOCK_CHECK_INTERVAL).as_millis() as i64 + 1;
-                    next_run_ms = next_run_ms.min(now + delay_ms);
-                    break;
-                }
-
-                let reviver = ExpiredPopReviver {
-                    broker: &self.state,
-                    topic_leases: &topic_leases,
-                    orderly_reconsume_times: 0,
-                };
-                if let Err(error) = reviver.redeliver(&scan.batches) {
-                    tracing::warn!(
-                        group = &*topic_leases.group,
-                        topic = &*topic_leases.topic,
-                        %error,
-                        "cannot yet redeliver messages that were not acknowledged in time; will try again"
-                    );
-                    let retry_after_ms = i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1);
-                    next_run_ms = next_run_ms.min(now + retry_after_ms);
-                    break;
-                }
-
                 if self.is_stopped() {
                     return next_run_ms;
                 }
             }
+            user_queues.retain(|user_queue| !user_queue.is_empty());
         }
         next_run_ms
+    }
+
+    /// Returns a queue for each user who has expired messages that may be copied now. Lowers
+    /// `next_run_ms` to the time at which any other group or topic needs attention.
+    ///
+    /// Each queue begins with the oldest expiry, so that a group that gets no turn in one step
+    /// moves ahead in the following steps.
+    fn queue_redeliveries(&self, now: i64, next_run_ms: &mut i64) -> Vec<RedeliveryQueue> {
+        let mut due_entries = Vec::new();
+        for topic_leases in self.state.pop_leases.all() {
+            if let Some(due) = self.find_due(&topic_leases, now, next_run_ms) {
+                due_entries.push((due.expired_at_ms, due.user, topic_leases));
+            }
+        }
+        due_entries.sort_by_key(|(expired_at_ms, ..)| *expired_at_ms);
+
+        let mut queues_by_user: BTreeMap<Option<Arc<str>>, RedeliveryQueue> = BTreeMap::new();
+        for (_, user, topic_leases) in due_entries {
+            let user_queue = queues_by_user.entry(user).or_default();
+            user_queue.push_back(topic_leases);
+        }
+        queues_by_user.into_values().collect()
+    }
+
+    /// Returns the next batch of expired messages of one group and topic, if it may be copied now.
+    /// Lowers `next_run_ms` to the time at which these leases must be examined again.
+    fn find_due(
+        &self,
+        topic_leases: &GroupTopicPopLeases,
+        now: i64,
+        next_run_ms: &mut i64,
+    ) -> Option<DueRedelivery> {
+        let mut lease_queues = topic_leases.lock()?;
+
+        // A consumer offset moves past an expired message only once the message's copy is durable.
+        // Move the offsets now for the copies of earlier batches. If some copies are not durable
+        // yet, check again soon.
+        let has_pending_copies = self.commit_durable(topic_leases, &mut lease_queues);
+        if has_pending_copies {
+            *next_run_ms = (*next_run_ms).min(now + FLUSH_POLL_INTERVAL_MS);
+        }
+        let scan = scan_for_expired(&mut lease_queues, now);
+        let quota_delay = match &lease_queues.retry_quota {
+            Some(quota) => quota.redelivery_delay(self.state.node.clock.monotonic()),
+            None => Duration::ZERO,
+        };
+        let user = lease_queues.user.clone();
+        drop(lease_queues);
+
+        // The expired messages of an ordered queue are not copied, because the next pop delivers
+        // them again from the same queue. So only wake the waiting consumers.
+        if scan.unblocks_ordered_queue {
+            let GroupTopicPopLeases { topic, group, .. } = topic_leases;
+            self.state.wake_consumers(topic, group);
+        }
+        if scan.batches.is_empty() {
+            *next_run_ms = (*next_run_ms).min(scan.next_expiry_ms);
+            return None;
+        }
+
+        // While the consumer's user is over its quota, postpone copying the expired messages.
+        if !quota_delay.is_zero() {
+            let delay_ms = quota_delay.min(CLOCK_CHECK_INTERVAL).as_millis() as i64 + 1;
+            *next_run_ms = (*next_run_ms).min(now + delay_ms);
+            return None;
+        }
+
+        Some(DueRedelivery {
+            batches: scan.batches,
+            expired_at_ms: scan.next_expiry_ms,
+            user,
+        })
+    }
+
+    /// Copies one batch of expired messages of one group and topic, and returns true. If no batch
+    /// can be copied now, lowers `next_run_ms` to the time of the next attempt and returns false.
+    fn redeliver_batch(
+        &self,
+        topic_leases: &GroupTopicPopLeases,
+        now: i64,
+        next_run_ms: &mut i64,
+    ) -> bool {
+        let Some(due) = self.find_due(topic_leases, now, next_run_ms) else {
+            return false;
+        };
+
+        let reviver = ExpiredPopReviver {
+            broker: &self.state,
+            topic_leases,
+            orderly_reconsume_times: 0,
+        };
+        let Err(error) = reviver.redeliver(&due.batches) else {
+            return true;
+        };
+
+        tracing::warn!(
+            group = &*topic_leases.group,
+            topic = &*topic_leases.topic,
+            %error,
+            "cannot yet redeliver messages that were not acknowledged in time; will try again"
+        );
+        let retry_after_ms = i64::try_from(RETRY_AFTER.as_millis()).unwrap_or(1);
+        *next_run_ms = (*next_run_ms).min(now + retry_after_ms);
+        false
     }
 
     /// Advances the committed offsets past each expired message whose copy in a retry or

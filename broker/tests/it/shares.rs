@@ -26,6 +26,7 @@ use crate::grpc::GrpcTestClient;
 use crate::support::TestClient;
 use crate::users::{acl, admin, secured, user};
 
+mod background;
 mod enumeration;
 mod memory_pools;
 mod metadata;

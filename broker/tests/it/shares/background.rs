@@ -1,0 +1,47 @@
+//! One user's backlog of background work delays that of other users only by a bounded amount.
+
+use std::time::Duration;
+
+use broker::BrokerSettings;
+use harness::AdjustableClock;
+
+use super::*;
+use crate::pops::pop_request;
+
+#[apply(simulated_test!)]
+async fn users_take_turns_in_the_redelivery_of_expired_messages() {
+    const NOISY_GROUPS: [&str; 5] = ["a", "b", "c", "d", "e"];
+    let directory = tempfile::tempdir().unwrap();
+    let settings = BrokerSettings::new(secured(small_config(directory.path()))).unwrap();
+    let clock = Arc::<AdjustableClock>::default();
+    let starting = Broker::start_with_clock(settings, Arc::clone(&clock) as _);
+    let broker = starting.await.unwrap();
+    eventually("the master serves", async || broker.state.node.is_master()).await;
+    let rig = SharedBroker::with_users(broker, directory).await;
+
+    let noisy = rig.client("noisy");
+    let quiet = rig.client("quiet");
+    let send = send_request("T", 0, 1, "", b"x");
+    assert_eq!(quiet.call(send).await.code, SUCCESS);
+    for group in NOISY_GROUPS {
+        let response = noisy.call(pop_request(group, "T", "1", "1000")).await;
+        assert_eq!(response.code, SUCCESS, "{:?}", response.remark);
+    }
+    let response = quiet.call(pop_request("z", "T", "1", "1000")).await;
+    assert_eq!(response.code, SUCCESS, "{:?}", response.remark);
+
+    // All leases expire at the same moment.
+    clock.set_forward(Duration::from_secs(70));
+    let position_of_retry = |group: &str| {
+        let store = &rig.broker.state.store;
+        let units = store.query_consume_queue(&format!("%RETRY%{group}_T"), 0, 0, 1);
+        units.unwrap().first().map(|(position, ..)| *position)
+    };
+    for group in NOISY_GROUPS.into_iter().chain(["z"]) {
+        eventually(group, async || position_of_retry(group).is_some()).await;
+    }
+
+    let is_earlier = |group: &&str| position_of_retry(group) < position_of_retry("z");
+    assert_eq!(NOISY_GROUPS.into_iter().filter(is_earlier).count(), 1);
+    rig.broker.shutdown().await;
+}
