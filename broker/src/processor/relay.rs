@@ -39,10 +39,11 @@ const STATUS_QUERY_BYTES: usize = 2 * 1024;
 /// GET_CONSUMER_RUNNING_INFO (307).
 pub(crate) async fn get_consumer_running_info(
     broker: Arc<BrokerState>,
+    principal: Principal,
     request: RemotingCommand,
 ) -> RequestHandlerResult {
     let relayed = with_fields(&request, &["consumerGroup", "clientId", "jstackEnable"]);
-    call_consumer(&broker, relayed).await
+    call_consumer(&broker, &principal, relayed).await
 }
 
 /// CONSUME_MESSAGE_DIRECTLY (309): asks a consumer to consume one message. The request contains
@@ -104,7 +105,7 @@ pub(crate) async fn consume_message_directly(
     let relayed = with_fields(&request, RELAYED_FIELDS)
         .with_ext("brokerName", broker.node.name())
         .with_body(record);
-    call_consumer(&broker, relayed).await
+    call_consumer(&broker, &principal, relayed).await
 }
 
 /// Returns a new request that has the code of `request` and those of its ext fields that are listed
@@ -122,7 +123,11 @@ fn with_fields(request: &RemotingCommand, names: &[&str]) -> RemotingCommand {
 /// Sends `request` to the consumer that its fields `consumerGroup` and `clientId` name, and returns
 /// the consumer's response. Fails if the consumer uses gRPC, is offline, has too old a version, or
 /// does not respond in time.
-async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> RequestHandlerResult {
+async fn call_consumer(
+    broker: &BrokerState,
+    sender: &Principal,
+    request: RemotingCommand,
+) -> RequestHandlerResult {
     let group = request.text("consumerGroup")?.to_owned();
     let client_id = request.text_or_blank("clientId").to_owned();
     let member = broker
@@ -160,7 +165,7 @@ async fn call_consumer(broker: &BrokerState, request: RemotingCommand) -> Reques
     }
 
     match connection
-        .invoke_with_backpressure(request, RELAY_TIMEOUT)
+        .invoke_with_backpressure(sender.ordinary_user(), request, RELAY_TIMEOUT)
         .await
     {
         // Stock consumers send no ext fields, so none are relayed.
@@ -235,9 +240,10 @@ pub(crate) async fn get_consumer_status(
                 .with_ext("group", group);
         let memory = principal.memory(&broker).clone();
         let query_memory = Arc::clone(&query_memory);
+        let sender = principal.ordinary_user().map(str::to_owned);
         let query = async move {
             let _query_memory = query_memory;
-            query_status(&memory, &connection, status_request).await
+            query_status(&memory, sender.as_deref(), &connection, status_request).await
         };
         calls.push((member.client_id, runtime::task::spawn(query)));
     }
@@ -266,11 +272,12 @@ pub(crate) async fn get_consumer_status(
 /// Returns `None` if the consumer sends no valid response in time. Fails if there is no memory.
 async fn query_status(
     memory: &MemoryBudget,
+    sender: Option<&str>,
     connection: &Connection,
     request: RemotingCommand,
 ) -> Result<Option<(GetConsumerStatusBody, DecodeReservation)>, RequestError> {
     let response = match connection
-        .invoke_with_backpressure(request, STATUS_TIMEOUT)
+        .invoke_with_backpressure(sender, request, STATUS_TIMEOUT)
         .await
     {
         Ok(response) if response.is_success() && !response.body.is_empty() => response,

@@ -5,7 +5,6 @@
 //! master rejects the reply, and the consumer has to try one master after another. Here, a master
 //! that does not know the producer forwards the reply to the other masters.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -165,7 +164,6 @@ async fn deliver(
     is_forwarded: bool,
 ) -> Result<(), RequestError> {
     let deadline = Instant::now() + FIRST_HEARTBEAT_TIMEOUT;
-    let consumer_address = principal.address();
     loop {
         let clients = &broker.clients;
         let connection_id = clients.producers.connection_of_client(producer_client_id);
@@ -173,7 +171,7 @@ async fn deliver(
             return push(
                 broker,
                 &connection,
-                consumer_address,
+                principal,
                 header,
                 producer_client_id,
                 request,
@@ -203,7 +201,7 @@ async fn deliver(
 async fn push(
     broker: &BrokerState,
     connection: &Connection,
-    consumer_address: SocketAddr,
+    consumer: &Principal,
     header: &SendMessageRequestHeader,
     client_id: &str,
     request: &RemotingCommand,
@@ -229,14 +227,14 @@ async fn push(
             properties: Some(String::from_utf8_lossy(&properties).into_owned()),
             reconsume_times: header.reconsume_times,
             unit_mode: header.unit_mode,
-            born_host: consumer_address.to_string(),
+            born_host: consumer.address().to_string(),
             store_host: broker.node.store_host().to_string(),
             store_timestamp: now,
         })
         .with_body(request.body.clone());
 
     match connection
-        .invoke_with_backpressure(push_request, PUSH_TIMEOUT)
+        .invoke_with_backpressure(consumer.ordinary_user(), push_request, PUSH_TIMEOUT)
         .await
     {
         Ok(response) if response.is_success() => Ok(()),

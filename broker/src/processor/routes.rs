@@ -484,8 +484,8 @@ const ROUTES: &[RequestDispatchEntry] = &[
         Box::pin(relay::get_consumer_status(b, p, r))
     })
     .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::on_own_task(code::GET_CONSUMER_RUNNING_INFO, |b, _, r| {
-        Box::pin(relay::get_consumer_running_info(b, r))
+    RequestDispatchEntry::on_own_task(code::GET_CONSUMER_RUNNING_INFO, |b, from, r| {
+        Box::pin(relay::get_consumer_running_info(b, from, r))
     })
     .needs(RequiredPermission::group(A::GET)),
     RequestDispatchEntry::on_own_task(code::CONSUME_MESSAGE_DIRECTLY, |b, from, r| {

@@ -26,7 +26,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ use runtime::net::TcpStream;
 use runtime::net::{OwnedReadHalf, OwnedWriteHalf};
 use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
+use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
@@ -65,6 +65,13 @@ const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest length field that plausibly comes from a remoting peer. If a peer speaks a text
 /// protocol instead, its first four bytes usually decode to a larger value.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
+
+/// The total size of the unanswered requests that one user can have relayed to a connection. A
+/// larger request is relayed when it is the user's only one.
+const MAX_RELAYED_BYTES: usize = 1024 * 1024;
+
+/// A relayed request counts as at least this size, which limits the number of small requests.
+const MIN_RELAYED_BYTES: usize = 4 * 1024;
 
 /// A marker value for `Connection::request_deferral_us`. It means that the service is handling a
 /// request that was deferred earlier.
@@ -243,6 +250,8 @@ pub struct Connection {
     /// The lock that lets only one large response be queued at a time; see
     /// [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The remaining part of [`MAX_RELAYED_BYTES`] for each user who is relaying requests.
+    relay_windows: Mutex<Vec<(Box<str>, Weak<Semaphore>)>>,
     /// Notified when the connection is no longer congested, or has closed.
     outbox_drained: Notify,
     shared: Arc<SharedConnectionState>,
@@ -314,6 +323,7 @@ impl Connection {
             address_memory,
             user_memory: OnceLock::new(),
             large_response_lock: Arc::default(),
+            relay_windows: Mutex::default(),
             outbox_drained: Notify::new(),
             shared,
             open: AtomicBool::new(true),
@@ -681,16 +691,27 @@ impl Connection {
     /// waits until the peer has read its earlier output, and until the memory budget has room. So
     /// the other client can neither overfill the outbox nor overdraw the budget.
     ///
+    /// If the other client's user is given as `sender`, the request also waits until the peer has
+    /// answered enough of that user's earlier requests. One user's backlog therefore waits outside
+    /// the outbox, where it delays neither the peer's own responses nor other users' requests.
+    ///
     /// # Errors
     ///
     /// The same as those of [`Connection::invoke`]. `timeout` includes the wait.
     pub async fn invoke_with_backpressure(
         &self,
+        sender: Option<&str>,
         mut command: RemotingCommand,
         timeout: Duration,
     ) -> Result<RemotingCommand, InvokeError> {
         let deadline = Instant::now() + timeout;
         let bytes = command.payload_bytes();
+
+        let wait_for_window = self.relay_permit(sender, bytes);
+        let Ok(_relay_permit) = tokio::time::timeout_at(deadline, wait_for_window).await else {
+            return Err(InvokeError::Timeout(self.peer.to_string(), timeout));
+        };
+
         let wait_for_room = async {
             if bytes <= SMALL_BYTES && !self.is_congested() {
                 return None;
@@ -711,6 +732,32 @@ impl Connection {
         drop((command, room));
         let remaining_time = deadline.saturating_duration_since(Instant::now());
         pending_response.response(remaining_time).await
+    }
+
+    /// Waits until a request of `bytes` fits into the [`MAX_RELAYED_BYTES`] of `sender`. Returns
+    /// `None` at once if there is no sender.
+    async fn relay_permit(
+        &self,
+        sender: Option<&str>,
+        bytes: usize,
+    ) -> Option<OwnedSemaphorePermit> {
+        let window = self.relay_window(sender?);
+        let counted_bytes = bytes.clamp(MIN_RELAYED_BYTES, MAX_RELAYED_BYTES);
+        window.acquire_many_owned(counted_bytes as u32).await.ok()
+    }
+
+    /// Returns the semaphore of `sender`, which exists while any request holds or awaits a permit.
+    fn relay_window(&self, sender: &str) -> Arc<Semaphore> {
+        let mut windows = self.relay_windows.lock();
+        let entry = windows.iter().find(|(user, _)| &**user == sender);
+        if let Some(window) = entry.and_then(|(_, window)| window.upgrade()) {
+            return window;
+        }
+
+        windows.retain(|(_, window)| window.strong_count() > 0);
+        let window = Arc::new(Semaphore::new(MAX_RELAYED_BYTES));
+        windows.push((sender.into(), Arc::downgrade(&window)));
+        window
     }
 
     /// Prepares a request and registers it as waiting for a response.

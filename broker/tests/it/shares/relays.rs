@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ::memory::SMALL_BYTES;
+use futures::future::join_all;
 use protocol::json::{self, MessageQueueJsonKeyStyle};
 use protocol::message::MessageId;
 
@@ -111,6 +112,44 @@ async fn a_long_response_to_a_query_is_refused_while_there_is_no_memory() {
                 request.code, response.remark
             );
         }
+    }
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn the_replies_of_one_user_cannot_fill_the_connection_of_a_producer() {
+    const LARGE_BYTES: usize = 400_000;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(secured(small_config(directory.path()))).await;
+    let rig = SharedBroker::with_users(broker, directory).await;
+
+    // The producer answers only small replies.
+    let producer = rig.client("third");
+    let unanswered = Arc::<AtomicUsize>::default();
+    let counter = Arc::clone(&unanswered);
+    producer.client.set_handler(move |_, push| {
+        let is_large = push.body.len() == LARGE_BYTES;
+        counter.fetch_add(usize::from(is_large), Ordering::SeqCst);
+        (!is_large).then(|| RemotingCommand::response(SUCCESS))
+    });
+    assert_eq!(producer.call(heartbeat("c")).await.code, SUCCESS);
+
+    let noisy = rig.client("noisy");
+    let large_reply = reply("c", &"x".repeat(LARGE_BYTES)).with_ext("b", "T");
+    let flood = join_all((0..4).map(|_| noisy.call(large_reply.clone())));
+    let check = async {
+        let has_arrived = async || unanswered.load(Ordering::SeqCst) >= 2;
+        eventually("the first replies have arrived", has_arrived).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        let small_reply = reply("c", "x").with_ext("b", "T");
+        assert_eq!(rig.client("quiet").call(small_reply).await.code, SUCCESS);
+        assert_eq!(unanswered.load(Ordering::SeqCst), 2);
+    };
+    tokio::select! {
+        biased;
+        responses = flood => panic!("the replies did not wait: {responses:?}"),
+        () = check => {}
     }
     rig.broker.shutdown().await;
 }
