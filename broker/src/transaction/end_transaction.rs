@@ -64,9 +64,19 @@ pub(crate) fn end_in_memory(
         return Ok(Some(DurabilityRequirement::nothing(broker)));
     }
 
-    let is_loaded = broker.half_messages.is_loaded();
-    let half_message = is_loaded.then(|| broker.store.record_in_memory(position));
-    match half_message.flatten() {
+    if !broker.half_messages.is_loaded() {
+        return Ok(None);
+    }
+
+    // Check a user's permission before the body is copied, because the body may be large.
+    if request.principal().user().is_some() {
+        let Some(bodyless) = broker.store.bodyless_record_in_memory(position) else {
+            return Ok(None);
+        };
+        check_request(request, &bodyless)?;
+    }
+
+    match broker.store.record_in_memory(position) {
         Some(bytes) => end(appender, request, &bytes, false),
         None => Ok(None),
     }
@@ -81,6 +91,12 @@ pub(crate) fn end_from_disk(
 ) -> Result<DurabilityRequirement, RequestError> {
     broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
+
+    // Check a user's permission before the body is read, because the body may be large.
+    if request.principal().user().is_some() {
+        let bodyless = broker.store.bodyless_record_at(position)?;
+        check_request(request, &bodyless.ok_or_else(not_found)?)?;
+    }
     let half_message = broker.store.record_at(position)?.ok_or_else(not_found)?;
 
     let appender = MessageAppender {
@@ -102,16 +118,7 @@ fn end(
     may_block: bool,
 ) -> Result<Option<DurabilityRequirement>, RequestError> {
     let ack_epoch = appender.broker.pending_send_acks.epoch();
-    let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
-    let principal = request.principal();
-    principal.check_stored(request.code(), publish_resource(half.real_topic))?;
-
-    half.matches(
-        &request.producer_group,
-        request.queue_offset,
-        request.phy_offset,
-    )
-    .map_err(|error| RequestError::system_error(error.to_string()))?;
+    let half = check_request(request, half_message)?;
 
     // A commit appends the message to its real queue, which may have to be loaded first.
     let is_real_queue_cold = || {
@@ -130,6 +137,24 @@ fn end(
         end_phy_offset: ended.end_phy_offset,
         pending_ack_table_epoch: ack_epoch,
     }))
+}
+
+/// Parses a half message, and checks that the request matches it and is allowed to end it.
+fn check_request<'a>(
+    request: &Authorized<EndTransactionRequest>,
+    half_message: &'a [u8],
+) -> Result<HalfMessage<'a>, RequestError> {
+    let half = HalfMessage::parse(half_message).ok_or_else(not_found)?;
+    let principal = request.principal();
+    principal.check_stored(request.code(), publish_resource(half.real_topic))?;
+
+    half.matches(
+        &request.producer_group,
+        request.queue_offset,
+        request.phy_offset,
+    )
+    .map_err(|error| RequestError::system_error(error.to_string()))?;
+    Ok(half)
 }
 
 fn not_found() -> RequestError {

@@ -31,6 +31,7 @@ mod enumeration;
 mod memory_pools;
 mod metadata;
 mod relays;
+pub(crate) mod transactions;
 
 const PASSWORD: &str = "secret-1";
 const USERS: [&str; 4] = ["noisy", "quiet", "third", "fourth"];

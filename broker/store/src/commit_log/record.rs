@@ -113,6 +113,23 @@ pub(crate) fn peek(bytes: &[u8]) -> PeekResult {
     }
 }
 
+/// The position of a record's body. `head` must contain at least the bytes before the body.
+#[inline]
+pub(crate) fn body_range(head: &[u8]) -> Option<Range<usize>> {
+    let sys_flag = i32_at(head, SYS_FLAG_AT)?;
+
+    // A host is an IPv6 address (16 bytes) or an IPv4 address (4), followed by a port (4).
+    let store_host_len = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
+
+    // The store timestamp (8 bytes) is followed by the store host, `reconsumeTimes` (4) and
+    // `preparedTransactionOffset` (8). Then come body, topic and properties, each preceded by its
+    // length.
+    let body_len_at = store_timestamp_position(sys_flag) + 8 + store_host_len + 4 + 8;
+    let body_len = usize::try_from(i32_at(head, body_len_at)?).ok()?;
+    let body_at = body_len_at + 4;
+    Some(body_at..body_at.checked_add(body_len)?)
+}
+
 /// The positions of those parts of a record that do not lie at a fixed offset.
 struct CommitLogRecordLayout {
     store_timestamp_at: usize,
@@ -128,19 +145,9 @@ impl CommitLogRecordLayout {
     fn of(bytes: &[u8]) -> Option<Self> {
         const MAGIC_AT: usize = 4;
 
-        let sys_flag = i32_at(bytes, SYS_FLAG_AT)?;
-        let store_timestamp_at = store_timestamp_position(sys_flag);
-
-        // A host is an IPv6 address (16 bytes) or an IPv4 address (4), followed by a port (4).
-        let store_host_len = if sys_flag & STORE_HOST_V6 != 0 { 20 } else { 8 };
-
-        // The store timestamp (8 bytes) is followed by the store host, `reconsumeTimes` (4) and
-        // `preparedTransactionOffset` (8). Then come body, topic and properties, each preceded by
-        // its length.
-        let body_len_at = store_timestamp_at + 8 + store_host_len + 4 + 8;
-        let body_len = usize::try_from(i32_at(bytes, body_len_at)?).ok()?;
-        let body_at = body_len_at + 4;
-        let topic_len_at = body_at.checked_add(body_len)?;
+        let store_timestamp_at = store_timestamp_position(i32_at(bytes, SYS_FLAG_AT)?);
+        let body = body_range(bytes)?;
+        let topic_len_at = body.end;
 
         // The topic's length takes two bytes in format V2, and one byte in format V1.
         let (topic_at, topic_len) = if i32_at(bytes, MAGIC_AT)? == MAGIC_V2 {
@@ -159,7 +166,7 @@ impl CommitLogRecordLayout {
         let properties_len = usize::from(u16::from_be_bytes([len[0], len[1]]));
         (properties_at + properties_len == bytes.len()).then_some(Self {
             store_timestamp_at,
-            body: body_at..topic_len_at,
+            body,
             topic: topic_at..topic_at + topic_len,
             properties_at,
         })

@@ -38,6 +38,13 @@ fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
         && usize::try_from(unit.size) == Ok(record.size)
 }
 
+/// Parses a record whose body was left out, and restores its stored `size`. Returns `None` unless
+/// the record says that it is stored at `phy_offset`.
+fn parse_bodyless(bytes: &[u8], phy_offset: u64, size: usize) -> Option<StoredRecord<'_>> {
+    let record = StoredRecord::parse(bytes, false)?;
+    (record.phy_offset == phy_offset).then_some(StoredRecord { size, ..record })
+}
+
 impl MessageStore {
     /// Whether the record at `phy_offset` is visible to consumers. The position and size come from
     /// a consume queue unit.
@@ -287,6 +294,93 @@ impl MessageStore {
             self.queues
                 .unit_in_memory(record.topic, record.queue_id, record.queue_offset)?;
         is_unit_of(unit, &record).then_some(bytes)
+    }
+
+    /// Like [`MessageStore::record_at`], but does not read the body. The result is a record with an
+    /// empty body, whose checksum is still that of the real body.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read now.
+    pub fn bodyless_record_at(&self, phy_offset: u64) -> Result<Option<Vec<u8>>, ReadError> {
+        let mut read_error = None;
+        let bodyless = self.read_around_body(phy_offset, |position, len, out| {
+            let result = self.read_if_present(position, len, out);
+            result.unwrap_or_else(|error| {
+                read_error = Some(error);
+                false
+            })
+        });
+        let Some((bytes, size)) = bodyless else {
+            return read_error.map_or(Ok(None), Err);
+        };
+
+        let Some(record) = parse_bodyless(&bytes, phy_offset, size) else {
+            return Ok(None);
+        };
+        let Some(queue) = self.try_find_queue(record.topic, record.queue_id)? else {
+            return Ok(None);
+        };
+        let unit = self.read_unit(&queue, record.queue_offset)?;
+        let is_listed = unit.is_some_and(|unit| is_unit_of(unit, &record));
+        Ok(is_listed.then_some(bytes))
+    }
+
+    /// Like [`MessageStore::bodyless_record_at`], but only from memory. Never reads a file.
+    pub fn bodyless_record_in_memory(&self, phy_offset: u64) -> Option<Vec<u8>> {
+        let mut cursor = self.tail_cache.cursor();
+        let (bytes, size) = self.read_around_body(phy_offset, |position, len, out| {
+            let end = position + len as u64;
+            cursor.read(position, end, |piece| out.extend_from_slice(piece))
+        })?;
+
+        let record = parse_bodyless(&bytes, phy_offset, size)?;
+        let unit =
+            self.queues
+                .unit_in_memory(record.topic, record.queue_id, record.queue_offset)?;
+        is_unit_of(unit, &record).then_some(bytes)
+    }
+
+    /// Joins the parts before and after the body of the visible record at `phy_offset` into a
+    /// record with an empty body. Also returns the size of the stored record.
+    ///
+    /// `read` gets a log position and a length. It appends those bytes, or returns false.
+    fn read_around_body(
+        &self,
+        phy_offset: u64,
+        mut read: impl FnMut(u64, usize, &mut Vec<u8>) -> bool,
+    ) -> Option<(Vec<u8>, usize)> {
+        let visible_bytes = self.confirm_offset().saturating_sub(phy_offset);
+        if phy_offset < self.min_phy_offset() || visible_bytes < END_FILE_MIN_BLANK {
+            return None;
+        }
+        let segment_rest = self.log.segment_size() - phy_offset % self.log.segment_size();
+        let readable_bytes = visible_bytes.min(segment_rest);
+
+        let mut bytes = Vec::new();
+        let head_len = readable_bytes.min(record::MAX_HEAD as u64) as usize;
+        if !read(phy_offset, head_len, &mut bytes) {
+            return None;
+        }
+        let PeekResult::Record { size } = record::peek(&bytes) else {
+            return None;
+        };
+        let body = record::body_range(&bytes)?;
+        let tail_len = size.checked_sub(body.end)?;
+
+        bytes.truncate(body.start);
+        let is_read = size as u64 <= readable_bytes
+            && tail_len <= record::RECORD_OVERHEAD
+            && read(phy_offset + body.end as u64, tail_len, &mut bytes);
+        if !is_read {
+            return None;
+        }
+
+        // The record begins with its size, and the body follows its length. Both take four bytes.
+        let bodyless_size = bytes.len() as u32;
+        bytes[..4].copy_from_slice(&bodyless_size.to_be_bytes());
+        bytes[body.start - 4..body.start].fill(0);
+        Some((bytes, size))
     }
 
     /// Returns up to `max` records whose key or unique key has the same hash as `key`, stored

@@ -520,6 +520,33 @@ fn lookup_by_position_reads_no_more_than_the_longest_record() {
 }
 
 #[test]
+fn a_bodyless_record_has_everything_but_the_body() {
+    const BODY_AT: usize = 88;
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(small(dir.path()));
+    let position = put(&store, "topic", 0, b"body").phy_offset;
+    let unlisted = put(&store, "deleted", 0, b"body").phy_offset;
+    store.delete_topic("deleted").unwrap();
+
+    let mut expected = store.record_at(position).unwrap().unwrap().to_vec();
+    let body: Vec<u8> = expected.drain(BODY_AT..BODY_AT + 4).collect();
+    assert_eq!(body, b"body");
+    let size = expected.len() as u32;
+    expected[..4].copy_from_slice(&size.to_be_bytes());
+    expected[BODY_AT - 4..BODY_AT].fill(0);
+
+    for (position, expected) in [
+        (position, Some(expected)),
+        (position + 1, None),
+        (unlisted, None),
+        (u64::MAX, None),
+    ] {
+        assert_eq!(store.bodyless_record_at(position).unwrap(), expected);
+        assert_eq!(store.bodyless_record_in_memory(position), expected);
+    }
+}
+
+#[test]
 fn lookup_by_position_finds_only_records_listed_in_their_queue() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(small(dir.path()));
