@@ -457,6 +457,7 @@ impl<'a> MessageAppender<'a> {
             keys: text_at(scanned.keys)?,
         };
         let appended = self.append(&[message])?;
+        quotas::charge_index_entries(self.broker, request.principal(), &topic, &message);
 
         // In the statistics, a half message counts for the half topic now, and for its real topic only
         // when it is committed.
@@ -806,6 +807,9 @@ impl<'a> MessageAppender<'a> {
         // The batch does not wait for the store if all its messages have the property `WAIT=false`.
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
         let appended = self.append(&messages)?;
+        for message in &messages {
+            quotas::charge_index_entries(self.broker, request.principal(), &topic, message);
+        }
         drop(messages);
         self.record_stats(&topic, &appended);
 

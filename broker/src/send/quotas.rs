@@ -11,6 +11,7 @@ use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
 use broker_core::quota::MAX_DELAY;
 use protocol::message::batch_messages;
+use store::PutMessage;
 
 use super::put::ProducerSendRequest;
 use crate::authorization::{Authorized, Principal};
@@ -19,6 +20,11 @@ use crate::request_error::{RequestError, busy};
 /// The maximum total size of the sends that wait for a quota, per connection or gRPC client. At
 /// this limit, a further send is rejected if it would have to wait.
 pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
+
+/// The number of keys of a message whose index entries are not charged to the quotas.
+const FREE_KEYS: usize = 32;
+/// The size of a key's entry in an index file.
+const INDEX_ENTRY_BYTES: usize = 20;
 
 /// How the caller slows down a send that is over a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,6 +149,35 @@ pub(super) fn admit_send(
             Err(SendNotAppendedReason::Deferred(delay))
         }
         SendThrottleMode::Resumed | SendThrottleMode::RestOfBatch => Ok(()),
+    }
+}
+
+/// Charges the index entries of an appended message that has very many keys. Those entries can be
+/// ten times as large as the message.
+#[inline]
+pub(super) fn charge_index_entries(
+    broker: &BrokerState,
+    principal: &Principal,
+    topic: &Topic,
+    message: &PutMessage<'_>,
+) {
+    // A key and its separator take at least two bytes.
+    if message.keys.len() > 2 * FREE_KEYS {
+        charge_keys(broker, principal, topic, message.keys);
+    }
+}
+
+#[cold]
+fn charge_keys(broker: &BrokerState, principal: &Principal, topic: &Topic, keys: &str) {
+    let quotas = topic.quotas(principal.quota());
+    if quotas.is_empty() {
+        return;
+    }
+
+    let key_count = keys.split(' ').filter(|key| !key.is_empty()).count();
+    if key_count > FREE_KEYS && broker.node.config().message_index_enable {
+        let bytes = (key_count - FREE_KEYS) * INDEX_ENTRY_BYTES;
+        quotas.charge_stored_bytes(bytes as u64, broker.node.clock.monotonic());
     }
 }
 

@@ -33,6 +33,7 @@ use crate::users::{acl, admin, secured, user};
 
 mod replies_and_recalls;
 mod retries;
+mod stored_bytes;
 
 const PASSWORD: &str = "secret-1";
 const LONG_POLL_MS: u64 = 60_000;

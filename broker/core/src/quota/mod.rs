@@ -381,6 +381,12 @@ impl<'a> RequestQuotaLimiters<'a> {
         Ok(delay)
     }
 
+    /// Charges additional bytes that an admitted send request has stored. If they exceed a quota,
+    /// the next send request waits longer.
+    pub fn charge_stored_bytes(self, bytes: u64, now: Duration) {
+        self.charge(SEND_RATES, [0, bytes], nanoseconds(now));
+    }
+
     /// Refuses a send request that has waited too long for its quota, and counts the refusal.
     /// Returns the error, which names the limit that is reported as the cause. Returns `None` if no
     /// quota limits sends any more.
