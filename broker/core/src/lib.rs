@@ -32,6 +32,7 @@ pub mod state;
 pub mod state_log;
 pub mod stored_message;
 pub mod transaction;
+pub mod transaction_shares;
 
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]

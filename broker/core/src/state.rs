@@ -51,6 +51,7 @@ use crate::send_backlog::SendBacklogs;
 use crate::shared_limit::SharedLimit;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
+use crate::transaction_shares::TransactionShares;
 
 /// Maximum number of concurrent disk reads for pulls. This many reads keep a disk busy, but leave
 /// enough disk capacity for other work.
@@ -179,6 +180,8 @@ pub struct BrokerState {
     pub schedule: Arc<ScheduleMessageService>,
     /// Tracks which half messages of transactions are still open.
     pub half_messages: HalfMessageTable,
+    /// Each user's share of the open transactions.
+    pub transaction_shares: TransactionShares,
     /// Messages that consumers have popped.
     pub pop_leases: PopLeaseTable,
     /// Subscriptions to lite topics.
@@ -470,6 +473,7 @@ impl BrokerState {
             filters: FilterCache::default(),
             schedule,
             half_messages: HalfMessageTable::default(),
+            transaction_shares: TransactionShares::default(),
             pop_leases: PopLeaseTable::default(),
             timers,
             controller_mode_state: OnceLock::new(),

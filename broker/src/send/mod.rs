@@ -5,3 +5,4 @@ mod backlog_shares;
 pub(crate) mod put;
 pub(crate) mod quotas;
 pub(crate) mod recall;
+mod waiting_shares;

@@ -37,6 +37,7 @@ use store::{
 
 use super::backlog_shares::BackloggedSend;
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
+use super::waiting_shares::WaitingShare;
 use crate::append::delivery_time::{
     DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_timer_target,
 };
@@ -456,8 +457,18 @@ impl<'a> MessageAppender<'a> {
             unique_key,
             keys: text_at(scanned.keys)?,
         };
+
+        let sender = request.principal();
+        let waiting_share = if is_half_message {
+            WaitingShare::reserve(self.broker, sender, &message, is_half_message)?
+        } else {
+            None
+        };
         let appended = self.append(&[message])?;
-        quotas::charge_index_entries(self.broker, request.principal(), &topic, &message);
+        if let Some(share) = waiting_share {
+            share.count(self.broker, sender, appended.queue_offset);
+        }
+        quotas::charge_index_entries(self.broker, sender, &topic, &message);
 
         // In the statistics, a half message counts for the half topic now, and for its real topic only
         // when it is committed.

@@ -91,6 +91,10 @@ impl MessageAppender<'_> {
                 count(&self.broker.node.metrics.rolled_back_transactions)
             }
         }
+        if result.is_ok() {
+            let shares = &self.broker.transaction_shares;
+            shares.end(half.offset.original_queue_offset);
+        }
         result.map(Some)
     }
 

@@ -142,6 +142,7 @@ impl Service for TransactionCheckWorker {
     /// Invalidates the table of half messages, because another broker is now responsible for them.
     fn finish(&mut self) {
         self.service.state.half_messages.invalidate();
+        self.service.state.transaction_shares.clear();
     }
 }
 
@@ -188,6 +189,8 @@ impl TransactionCheckService {
 
         if !table.is_loaded() {
             worker.waiting = WaitingHalfMessages::default();
+            self.state.transaction_shares.clear();
+
             // The table is loaded from the half queue and the op queue. So first wait until these
             // queues have all records that came from the previous master.
             let store = &self.state.store;
@@ -214,6 +217,7 @@ impl TransactionCheckService {
             if let Err(error) = self.check_round(&mut worker.waiting) {
                 tracing::warn!(%error, "the check of open transactions failed; it is retried in the next round");
             }
+            self.release_ended_shares();
         }
 
         if let Some(position) = table.take_release_request()
@@ -225,6 +229,13 @@ impl TransactionCheckService {
 
         let until_next_round = (worker.last_check_at + interval).saturating_sub(clock.monotonic());
         NextStep::After(until_next_round.min(ADVANCE_INTERVAL))
+    }
+
+    /// Releases the users' shares of the transactions that have ended without a decision.
+    fn release_ended_shares(&self) {
+        let table = &self.state.half_messages;
+        let is_open = |offset: i64| !table.open_offsets(offset, offset + 1, 1).is_empty();
+        self.state.transaction_shares.retain_open(is_open);
     }
 
     /// Loads the table that says which half messages are still open. It is built from the half
@@ -638,6 +649,8 @@ impl TransactionCheckService {
             }
         };
 
+        self.account_for_copies(moves, &appended);
+
         // A producer's response refers to the copy, so the copy must be in the half queue before
         // the check request is sent.
         if !self.state.wait_written(appended.end_phy_offset, epoch) {
@@ -646,6 +659,26 @@ impl TransactionCheckService {
 
         self.ask_producers(moves, &appended);
         Ok(())
+    }
+
+    /// Charges the copies of half messages to the users who began the transactions. Record `i` of
+    /// `appended` is the copy for `moves[i]`.
+    fn account_for_copies(
+        &self,
+        moves: &[(HalfMessage<'_>, HalfMessageMoveReason)],
+        appended: &AppendResult,
+    ) {
+        let shares = &self.state.transaction_shares;
+        let now = self.state.node.clock.monotonic();
+
+        for ((half, reason), copy) in moves.iter().zip(appended.records.iter()) {
+            let original_offset = half.offset.original_queue_offset;
+            let bytes = half.record.body.len() + half.record.properties.len();
+            shares.charge_copy(original_offset, bytes, now);
+            if *reason != HalfMessageMoveReason::GiveUp {
+                shares.record_move(original_offset, copy.queue_offset);
+            }
+        }
     }
 
     /// Handles a batch in which at least one half message is too large to be copied, by trying each

@@ -53,3 +53,43 @@ async fn a_commit_without_permission_does_not_copy_the_half_message() {
     assert!(pulled.body.len() > BODY_BYTES);
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_open_transactions() {
+    let rig = SharedBroker::start().await;
+    let state = &rig.broker.state;
+    eventually("the table is loaded", async || {
+        state.half_messages.is_loaded()
+    })
+    .await;
+    let limit = state.transaction_shares.limit();
+    limit.set_limit(4);
+
+    let noisy = rig.client("noisy");
+    let mut commits = Vec::new();
+    for _ in 0..3 {
+        commits.push(commit(&noisy.call(half_message(1)).await));
+    }
+    for (user, expected) in [
+        ("noisy", SYSTEM_BUSY),
+        ("chief", SUCCESS),
+        ("quiet", SUCCESS),
+    ] {
+        assert_eq!(rig.client(user).call(half_message(1)).await.code, expected);
+    }
+
+    // A decision releases the share of its transaction.
+    assert_eq!(noisy.call(commits.remove(0)).await.code, SUCCESS);
+    assert_eq!(limit.used(), 3);
+    assert_eq!(noisy.call(half_message(1)).await.code, SUCCESS);
+
+    // So does giving up on the transaction.
+    state.update_config(|config| {
+        config.transaction_check_interval = 100;
+        config.transaction_time_out = 0;
+        config.transaction_check_max = 2;
+    });
+    state.half_messages.signal().wake();
+    eventually("the shares are released", async || limit.used() == 0).await;
+    rig.broker.shutdown().await;
+}
