@@ -26,6 +26,7 @@ use crate::client::{
 use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
+use crate::delay::timer_shares::TimerShares;
 use crate::delay::timers::TimerMessageService;
 use crate::fair_share::user_share;
 use crate::filter::FilterCache;
@@ -188,6 +189,8 @@ pub struct BrokerState {
     pub lite_subscriptions: Arc<LiteSubscriptionTable>,
     /// Delivers timer messages, each of which has its own delivery time.
     pub timers: Arc<TimerMessageService>,
+    /// Each user's share of the timer messages that are due at the same time.
+    pub timer_shares: TimerShares,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
@@ -474,6 +477,7 @@ impl BrokerState {
             schedule,
             half_messages: HalfMessageTable::default(),
             transaction_shares: TransactionShares::default(),
+            timer_shares: TimerShares::default(),
             pop_leases: PopLeaseTable::default(),
             timers,
             controller_mode_state: OnceLock::new(),

@@ -459,8 +459,10 @@ impl<'a> MessageAppender<'a> {
         };
 
         let sender = request.principal();
-        let waiting_share = if is_half_message {
-            WaitingShare::reserve(self.broker, sender, &message, is_half_message)?
+        let waiting_share = if is_half_message || timer_slot.is_some() {
+            // A half message with a delivery time becomes a timer message when it is committed.
+            let due_ms = timer_slot.or_else(|| self.timer_slot(message.properties).ok().flatten());
+            WaitingShare::reserve(self.broker, sender, &message, is_half_message, due_ms)?
         } else {
             None
         };

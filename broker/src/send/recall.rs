@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::delay::timer_shares::ScheduledRecord;
 use broker_core::metadata::topic::{Topic, perm};
 use broker_core::state::DurabilityWaitError;
 use config::broker::BrokerConfig;
@@ -13,6 +14,7 @@ use smallvec::smallvec;
 use store::TIMER_DEL_UNIQKEY;
 
 use super::quotas::wait_for_send_quota;
+use super::waiting_shares::{check_timer_share, count_timer_share};
 use crate::append::delivery_time::{DeliveryTimeLimits, RecallHandle};
 use crate::append::inner::{BrokerProducedMessage, put_message};
 use crate::authorization::{AccessControlledRequest, AclResources, Authorized, publish_resource};
@@ -108,7 +110,10 @@ async fn owning_master(broker: &BrokerState, request: &RecallRequest) -> Option<
 
 /// Recalls a delayed message that this broker has stored, so that it is not delivered. Appends a
 /// recall record, and blocks until that record is durable. Returns the id of the recalled message.
-fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<String, RequestError> {
+fn recall_here(
+    broker: &Arc<BrokerState>,
+    request: &Authorized<RecallRequest>,
+) -> Result<String, RequestError> {
     let config = broker.node.config();
     if !config.recall_message_enable {
         let reason = "operation is forbidden (recallMessageEnable=false)";
@@ -144,6 +149,13 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
     // slot. When the slot is due, the recall record cancels the message. The body of the recall
     // record is only a placeholder.
     let properties = recall_properties(request, &handle);
+    let scheduled = ScheduledRecord {
+        due_ms: handle.delivery_timestamp_ms,
+        bytes: properties.len(),
+        is_recall: true,
+    };
+    check_timer_share(broker, request.principal(), scheduled)?;
+
     let ack_epoch = broker.pending_send_acks.epoch();
     let stored = put_message(
         broker,
@@ -161,6 +173,10 @@ fn recall_here(broker: &Arc<BrokerState>, request: &RecallRequest) -> Result<Str
             delay_level: 0,
         },
     );
+
+    if stored.is_ok() {
+        count_timer_share(broker, request.principal(), scheduled);
+    }
 
     let outcome = stored
         .map_err(DurabilityWaitError::from)

@@ -1,6 +1,9 @@
 //! Applies the users' shares of background work to messages that wait for their delivery.
 
+use std::sync::Arc;
+
 use broker_core::BrokerState;
+use broker_core::delay::timer_shares::ScheduledRecord;
 use broker_core::shared_limit::SharePermit;
 use protocol::response_code;
 use store::PutMessage;
@@ -11,21 +14,33 @@ use crate::request_error::RequestError;
 /// The room that an ordinary user's waiting message needs, from its admission until it is appended.
 pub(super) struct WaitingShare {
     transaction: Option<SharePermit>,
+    timer: Option<ScheduledRecord>,
 }
 
 impl WaitingShare {
     /// Checks that the sender has room for `message`. Returns `None` if the sender needs no share.
+    /// `due_ms` is the message's timer slot, if it has a delivery time.
     #[inline(never)]
     pub(super) fn reserve(
         broker: &BrokerState,
         sender: &Principal,
         message: &PutMessage<'_>,
         is_half_message: bool,
+        due_ms: Option<i64>,
     ) -> Result<Option<Self>, RequestError> {
-        let Some(user) = sender.user_name().filter(|_| !sender.is_administrator()) else {
+        let Some(user) = limited_user(sender) else {
             return Ok(None);
         };
         let bytes = message.body.len() + message.properties.len();
+
+        let timer = due_ms.map(|due_ms| ScheduledRecord {
+            due_ms,
+            bytes,
+            is_recall: false,
+        });
+        if let Some(record) = timer {
+            check_timer_share(broker, sender, record)?;
+        }
 
         let transaction = if is_half_message {
             let permit = broker.transaction_shares.reserve(user, bytes);
@@ -33,17 +48,48 @@ impl WaitingShare {
         } else {
             None
         };
-        Ok(Some(Self { transaction }))
+        Ok(Some(Self { transaction, timer }))
     }
 
     /// Counts the message after it was appended at `queue_offset` of its system topic.
     #[inline(never)]
     pub(super) fn count(self, broker: &BrokerState, sender: &Principal, queue_offset: i64) {
+        if let Some(record) = self.timer {
+            count_timer_share(broker, sender, record);
+        }
         if let Some(permit) = self.transaction {
             let quota = sender.quota().cloned();
             broker.transaction_shares.begin(queue_offset, permit, quota);
         }
     }
+}
+
+/// Fails if the sender has used up its share of the timer messages that are due with `record`.
+pub(super) fn check_timer_share(
+    broker: &BrokerState,
+    sender: &Principal,
+    record: ScheduledRecord,
+) -> Result<(), RequestError> {
+    if limited_user(sender).is_none_or(|user| broker.timer_shares.has_room(user, record)) {
+        Ok(())
+    } else {
+        Err(share_used_up(
+            "the timer messages that are due at that time",
+        ))
+    }
+}
+
+/// Counts a record that was appended to the timer topic toward its sender's share.
+pub(super) fn count_timer_share(broker: &BrokerState, sender: &Principal, record: ScheduledRecord) {
+    if let Some(user) = limited_user(sender) {
+        let now_ms = broker.node.clock.now_ms();
+        broker.timer_shares.count(user, record, now_ms);
+    }
+}
+
+/// The sender's user; `None` without access control, and for an administrator.
+fn limited_user(sender: &Principal) -> Option<&Arc<str>> {
+    sender.user_name().filter(|_| !sender.is_administrator())
 }
 
 fn share_used_up(limit: &str) -> RequestError {

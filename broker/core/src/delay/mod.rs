@@ -2,4 +2,5 @@
 
 pub mod delivery;
 pub mod schedule;
+pub mod timer_shares;
 pub mod timers;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broker::BrokerSettings;
 use harness::AdjustableClock;
+use store::{Clock, SystemClock};
 
 use super::*;
 use crate::pops::pop_request;
@@ -43,5 +44,48 @@ async fn users_take_turns_in_the_redelivery_of_expired_messages() {
 
     let is_earlier = |group: &&str| position_of_retry(group) < position_of_retry("z");
     assert_eq!(NOISY_GROUPS.into_iter().filter(is_earlier).count(), 1);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_schedule_unlimited_timer_messages_for_the_same_time() {
+    let rig = SharedBroker::start().await;
+    let state = &rig.broker.state;
+    state.update_config(|config| config.recall_message_enable = true);
+    // Each small message counts as 1 KiB.
+    state.timer_shares.set_bytes_per_window(2 << 10);
+
+    let start_ms = SystemClock.now_ms();
+    let schedule = async |user: &str, minutes: i64| {
+        let due_ms = start_ms + minutes * 60_000;
+        let properties = format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}");
+        let send = send_request("T", 0, 1, &properties, b"x");
+        rig.client(user).call(send).await
+    };
+
+    // The only user of timers has no limit.
+    let first = schedule("noisy", 10).await;
+    for _ in 0..2 {
+        assert_eq!(schedule("noisy", 10).await.code, SUCCESS);
+    }
+    for (user, minutes, expected) in [
+        ("quiet", 10, SUCCESS),
+        ("noisy", 10, SYSTEM_BUSY),
+        ("noisy", 11, SUCCESS),
+        ("quiet", 10, SUCCESS),
+    ] {
+        assert_eq!(schedule(user, minutes).await.code, expected, "{user}");
+    }
+
+    // Recalls can use a second share.
+    let handle = first.ext("recallHandle").unwrap();
+    let recall = request(
+        code::RECALL_MESSAGE,
+        &[("topic", "T"), ("recallHandle", handle)],
+    );
+    for expected in [SUCCESS, SYSTEM_BUSY] {
+        let response = rig.client("noisy").call(recall.clone()).await;
+        assert_eq!(response.code, expected, "{:?}", response.remark);
+    }
     rig.broker.shutdown().await;
 }

@@ -1,0 +1,91 @@
+//! Limits how many timer messages one ordinary user can schedule for the same time.
+//!
+//! Timer messages are delivered in the order of their due times. Without a limit, a user could send
+//! messages for days that are all due in one second, and so delay the timers of all other users.
+//! The limit applies to windows of several seconds, because a backlog also delays the next slots.
+//!
+//! The log does not record the user, so each broker counts only the messages that it has accepted
+//! since its start.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use runtime::sync::Mutex;
+
+/// The length of the windows of due times.
+const WINDOW_MS: i64 = 30_000;
+/// The total size of one user's messages that are due in one window.
+const MAX_BYTES_PER_WINDOW: u64 = 4 << 30;
+/// A message counts as at least this size, which limits the number of small messages.
+const MIN_MESSAGE_BYTES: u64 = 1 << 10;
+/// The number of windows that are counted for each user. They cover more than five days. If a user
+/// has messages in more windows, the latest windows are not limited.
+const MAX_WINDOWS: usize = 1 << 14;
+
+/// A record for the timer topic.
+#[derive(Clone, Copy, Debug)]
+pub struct ScheduledRecord {
+    /// The due time, in ms since 1970.
+    pub due_ms: i64,
+    /// The size of the body and the properties.
+    pub bytes: usize,
+    /// Whether the record recalls a message. Recalls may use a second share, so that a user who has
+    /// filled a window can still cancel its messages.
+    pub is_recall: bool,
+}
+
+/// Counts each user's timer messages by their due times; see the module documentation.
+pub struct TimerShares(Mutex<TimerUsage>);
+
+struct TimerUsage {
+    bytes_per_window: u64,
+    /// For each user who has ever scheduled a message, the bytes by the number of their window.
+    windows_by_user: HashMap<Arc<str>, BTreeMap<i64, u64>>,
+}
+
+impl Default for TimerShares {
+    fn default() -> Self {
+        Self(Mutex::new(TimerUsage {
+            bytes_per_window: MAX_BYTES_PER_WINDOW,
+            windows_by_user: HashMap::new(),
+        }))
+    }
+}
+
+impl TimerShares {
+    /// Replaces the limit, so that a test can reach it.
+    pub fn set_bytes_per_window(&self, bytes: u64) {
+        self.0.lock().bytes_per_window = bytes;
+    }
+
+    /// Whether `user` may add `record`. The only user of timers delays nobody else, and is
+    /// therefore not limited.
+    pub fn has_room(&self, user: &str, record: ScheduledRecord) -> bool {
+        let usage = self.0.lock();
+        let Some(windows) = usage.windows_by_user.get(user) else {
+            return true;
+        };
+
+        let used_bytes = windows.get(&(record.due_ms / WINDOW_MS)).copied();
+        let share_count = if record.is_recall { 2 } else { 1 };
+        let is_only_user = usage.windows_by_user.len() == 1;
+        is_only_user || used_bytes.unwrap_or(0) < share_count * usage.bytes_per_window
+    }
+
+    /// Counts a record that `user` has stored, and forgets the user's windows that have passed.
+    pub fn count(&self, user: &Arc<str>, record: ScheduledRecord, now_ms: i64) {
+        let mut usage = self.0.lock();
+        let windows = usage.windows_by_user.entry(Arc::clone(user)).or_default();
+        while let Some(oldest) = windows.first_entry()
+            && *oldest.key() < now_ms / WINDOW_MS
+        {
+            oldest.remove();
+        }
+
+        let counted_bytes = MIN_MESSAGE_BYTES.max(record.bytes as u64);
+        *windows.entry(record.due_ms / WINDOW_MS).or_default() += counted_bytes;
+        if windows.len() > MAX_WINDOWS {
+            windows.pop_last();
+        }
+    }
+}
