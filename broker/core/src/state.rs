@@ -26,6 +26,7 @@ use crate::client::{
 use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
 use crate::delay::schedule::ScheduleMessageService;
+use crate::delay::timer_shares::TimerShares;
 use crate::delay::timers::TimerMessageService;
 use crate::fair_share::{UserCaps, user_share};
 use crate::filter::FilterCache;
@@ -51,6 +52,7 @@ use crate::send_backlog::SendBacklogs;
 use crate::shared_limit::SharedLimit;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
+use crate::transaction_shares::TransactionShares;
 
 /// Maximum number of concurrent disk reads for pulls. This many reads keep a disk busy, but leave
 /// enough disk capacity for other work.
@@ -181,12 +183,16 @@ pub struct BrokerState {
     pub schedule: Arc<ScheduleMessageService>,
     /// Tracks which half messages of transactions are still open.
     pub half_messages: HalfMessageTable,
+    /// Each user's share of the open transactions.
+    pub transaction_shares: TransactionShares,
     /// Messages that consumers have popped.
     pub pop_leases: PopLeaseTable,
     /// Subscriptions to lite topics.
     pub lite_subscriptions: Arc<LiteSubscriptionTable>,
     /// Delivers timer messages, each of which has its own delivery time.
     pub timers: Arc<TimerMessageService>,
+    /// Each user's share of the timer messages that are due at the same time.
+    pub timer_shares: TimerShares,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
@@ -473,6 +479,8 @@ impl BrokerState {
             filters: FilterCache::default(),
             schedule,
             half_messages: HalfMessageTable::default(),
+            transaction_shares: TransactionShares::default(),
+            timer_shares: TimerShares::default(),
             pop_leases: PopLeaseTable::default(),
             timers,
             controller_mode_state: OnceLock::new(),

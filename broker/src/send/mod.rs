@@ -6,3 +6,4 @@ pub(crate) mod light_queue_limit;
 pub(crate) mod put;
 pub(crate) mod quotas;
 pub(crate) mod recall;
+mod waiting_shares;

@@ -38,6 +38,7 @@ use store::{
 use super::backlog_shares::BackloggedSend;
 use super::light_queue_limit::LightQueueCounter;
 use super::quotas::{self, SendNotAppendedReason, SendThrottleMode};
+use super::waiting_shares::WaitingShare;
 use crate::append::delivery_time::{
     DeliveryTimeLimits, RecallHandle, TIMER_PROPERTIES, delivery_slot_ms, set_timer_target,
 };
@@ -457,7 +458,20 @@ impl<'a> MessageAppender<'a> {
             unique_key,
             keys: text_at(scanned.keys)?,
         };
+
+        let sender = request.principal();
+        let waiting_share = if is_half_message || timer_slot.is_some() {
+            // A half message with a delivery time becomes a timer message when it is committed.
+            let due_ms = timer_slot.or_else(|| self.timer_slot(message.properties).ok().flatten());
+            WaitingShare::reserve(self.broker, sender, &message, is_half_message, due_ms)?
+        } else {
+            None
+        };
         let appended = self.append(&[message])?;
+        if let Some(share) = waiting_share {
+            share.count(self.broker, sender, appended.queue_offset);
+        }
+        quotas::charge_index_entries(self.broker, sender, &topic, &message);
 
         // In the statistics, a half message counts for the half topic now, and for its real topic only
         // when it is committed.
@@ -811,6 +825,9 @@ impl<'a> MessageAppender<'a> {
         // The batch does not wait for the store if all its messages have the property `WAIT=false`.
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
         let appended = self.append(&messages)?;
+        for message in &messages {
+            quotas::charge_index_entries(self.broker, request.principal(), &topic, message);
+        }
         drop(messages);
         self.record_stats(&topic, &appended);
 

@@ -26,11 +26,13 @@ use crate::grpc::GrpcTestClient;
 use crate::support::TestClient;
 use crate::users::{acl, admin, secured, user};
 
+mod background;
 mod enumeration;
 mod memory_limit;
 mod memory_pools;
 mod metadata;
 mod relays;
+pub(crate) mod transactions;
 
 const PASSWORD: &str = "secret-1";
 const USERS: [&str; 4] = ["noisy", "quiet", "third", "fourth"];
