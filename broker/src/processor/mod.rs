@@ -573,9 +573,9 @@ fn dispatch(
             let reply_key = request.reply_key();
 
             spawn_request_task(&broker.event_loop, time_share, body_bytes, async move {
-                let _reservation = reservation;
                 let serving = forbid_blocking(serve_async(state, principal, command));
                 let response = strip_namespace(serving.await);
+                drop(reservation);
                 let result = within_budget(&client_connection, route, response);
                 client_connection.send(&reply_to(&reply_key, result));
             });
@@ -712,8 +712,8 @@ fn serve_blocking(
     let send_back_key =
         waits_for_quota.then(|| SendBackKey::new(connection.id(), principal.user_name(), &command));
     let job = move || {
-        let _reservation = reservation;
         let response = within_budget(&client_connection, route, serve(&command));
+        drop(reservation);
         let reply = reply_to(&command, response);
         if refusal_policy.sends(&reply) {
             client_connection.send(&reply);
@@ -793,6 +793,9 @@ fn serve_within_retry_quota(
 /// limit. If there is no room in that half, the request may fill the overflow pool up to half of
 /// its limit. Requests of administrators and other brokers may use all of the overflow pool. A user
 /// who is not an administrator is also limited to its share of the memory.
+///
+/// Release the memory before sending the response. Otherwise the client's next request may arrive
+/// first, and find no room.
 fn reserve_memory(
     context: &BrokerContext,
     principal: &Principal,
