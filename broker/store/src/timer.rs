@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use checkpoint::TimerCheckpoint;
+pub(crate) use progress::discard_unsynced_progress;
 pub use progress::{
     TimerClockRollbackHistory, TimerDeliveryProgress, TimerProgressFiles, synced_timer_progress,
 };
@@ -331,6 +332,8 @@ impl TimerIndex {
             let mut period_file = TimerIndexPeriodFile {
                 // An incomplete entry at the end is not counted, and will be overwritten.
                 entry_count: fs::metadata(index.path(period_start))?.len() / ENTRY_BYTES as u64,
+                // The previous user of the file may have left entries in the page cache.
+                needs_fsync: true,
                 ..TimerIndexPeriodFile::default()
             };
             index.visit_file_entries(period_start, period_file.entry_count, |entry| {

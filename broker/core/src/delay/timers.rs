@@ -30,8 +30,8 @@ use protocol::message::{
 };
 use runtime::sync::Mutex;
 use store::{
-    ApacheTimerWheelFiles, AppendPriority, Clock, DispatchedMessage, LastShutdown, MessageStore,
-    ReadError, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
+    ApacheTimerWheelFiles, AppendPriority, Clock, DispatchedMessage, MessageStore, ReadError,
+    TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
     TimerCheckpoint, TimerDeliveryProgress, TimerHandOver, TimerIndex, TimerIndexEntry,
     TimerProgressFiles, TimerRecordKind, timer_dir,
 };
@@ -573,17 +573,12 @@ impl TimerMessageService {
     /// worker resumes where the last user of the store stopped, whether that was this broker or
     /// Apache's broker.
     fn open(&self) -> std::io::Result<TimerWorkerState> {
-        let was_power_lost = self.store.last_shutdown() == LastShutdown::PowerLost;
         let apache_wheel_files = ApacheTimerWheelFiles::new(&self.root);
         let apache_checkpoint = apache_wheel_files.checkpoint()?;
         let disk = self.store.disk();
         let dir = timer_dir(&self.root);
-        let (mut progress_files, saved_progress) = TimerProgressFiles::open(
-            Arc::clone(disk),
-            &dir,
-            was_power_lost,
-            apache_checkpoint.as_ref(),
-        )?;
+        let (mut progress_files, saved_progress) =
+            TimerProgressFiles::open(Arc::clone(disk), &dir, apache_checkpoint.as_ref())?;
 
         let (index, progress) = match saved_progress {
             Some(progress) => (

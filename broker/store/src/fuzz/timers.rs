@@ -34,7 +34,7 @@ pub fn timers(bytes: &[u8]) {
     let file: Vec<u8> = entries.chunks(ENTRY).flat_map(with_crc).collect();
     write(&dir.join(file_name(u64::from_be_bytes(*name))), &file);
 
-    let opened = TimerProgressFiles::open(Arc::new(RealDisk), dir, false, None);
+    let opened = TimerProgressFiles::open(Arc::new(RealDisk), dir, None);
     let Ok((_, Some(stored))) = opened else {
         panic!("any bytes are a progress");
     };

@@ -24,6 +24,7 @@ use crate::recovery::checkpoint::{
 use crate::recovery::flush_mark::{self, CommitLogFlushStateFile, SavedCommitLogFlushState};
 use crate::recovery::lost_tail::LostTailMarker;
 use crate::recovery::{self, PreviousStop, StoreRecoveryResult, format_check, identity};
+use crate::timer::{discard_unsynced_progress, timer_dir};
 
 /// The ratio of the size of a commit log segment to the size of a journal file of the light queues.
 const JOURNAL_FILES_PER_SEGMENT: u64 = 4;
@@ -148,6 +149,14 @@ impl RecoveredStoreComponents {
             io_failed,
         );
         let index = open_index(config, disk, clock, &previous_run)?;
+
+        // Do this before the recovery records the new boot, after which the power cut is forgotten.
+        if previous_run.last_shutdown() == LastShutdown::PowerLost {
+            let directory = timer_dir(root);
+            let result = discard_unsynced_progress(&**disk, &directory)
+                .map_err(|e| StoreError::io("restore the timer progress in", &directory, e));
+            recovery::ignore_disk_full(result)?;
+        }
 
         // Find the end of the log, and make queues and index match it.
         let previous_stop = PreviousStop {

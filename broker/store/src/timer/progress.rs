@@ -9,7 +9,7 @@ use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::TimerCheckpoint;
-use crate::fs::disk::{Disk, open_or_create, write_all_at};
+use crate::fs::disk::{Disk, create_empty, open_or_create, write_all_at};
 use crate::fs::slot_file::DoubleBufferedFile;
 
 /// The maximum number of clock rollbacks that are remembered. A rollback must be remembered until
@@ -189,8 +189,30 @@ pub fn synced_timer_progress(synced: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(DoubleBufferedFile::read(synced)?.filter(|bytes| bytes.len() == NEWEST_LEN))
 }
 
-/// The two files that store the delivery progress. The file `newest` is used after `kill -9`, and
-/// the file `synced` is used after a power cut.
+/// Replaces the progress in the file `newest` with the progress in the file `synced`. After a power
+/// cut, `newest` may count index entries that have not reached the disk.
+///
+/// The store calls this while it recovers, because only the first start after a power cut knows
+/// about that power cut. The broker may stop again before it has opened the timer index.
+pub(crate) fn discard_unsynced_progress(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    let synced_bytes = match synced_timer_progress(&dir.join("synced")) {
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => None,
+        result => result?,
+    };
+    let newest_file = match create_empty(disk, &dir.join("newest")) {
+        // The store has no timer directory yet.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        result => result?,
+    };
+
+    if let Some(bytes) = synced_bytes {
+        write_all_at(disk, &newest_file, &bytes, 0)?;
+    }
+    disk.sync_data(&newest_file)
+}
+
+/// The two files that store the delivery progress. The broker resumes from the file `newest`, which
+/// survives `kill -9`. After a power cut, the store first restores `newest` from the file `synced`.
 pub struct TimerProgressFiles {
     disk: Arc<dyn Disk>,
     latest_unsynced_file: File,
@@ -204,7 +226,6 @@ impl TimerProgressFiles {
     /// if it is missing or damaged, or if Apache's broker has used the store since the progress was
     /// saved.
     ///
-    /// `power_lost` says that writes that were not synced may have been lost since the last run.
     /// `checkpoint` is the current content of `config/timercheck`, the timer checkpoint of Apache's
     /// broker.
     ///
@@ -214,26 +235,16 @@ impl TimerProgressFiles {
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        power_lost: bool,
         checkpoint: Option<&TimerCheckpoint>,
     ) -> io::Result<(Self, Option<TimerDeliveryProgress>)> {
         disk.create_dir_all(dir)?;
         let newest_path = dir.join("newest");
         let synced_path = dir.join("synced");
 
-        // The file `newest` is never synced, so only the file `synced` can be trusted after a power
-        // cut.
-        let bytes = if power_lost {
-            DoubleBufferedFile::read(&synced_path).or_else(|e| match e.kind() {
-                io::ErrorKind::InvalidData => Ok(None),
-                _ => Err(e),
-            })?
-        } else {
-            match disk.read(&newest_path) {
-                Ok(bytes) => Some(bytes),
-                Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-                Err(e) => return Err(e),
-            }
+        let bytes = match disk.read(&newest_path) {
+            Ok(bytes) => Some(bytes),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+            Err(e) => return Err(e),
         };
 
         // Each file holds the progress, followed by a copy of Apache's checkpoint from the time of

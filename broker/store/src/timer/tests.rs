@@ -205,7 +205,10 @@ fn duplicate_index_entries_of_a_record_are_delivered_once() {
 fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let open = |power_lost, checkpoint: Option<&TimerCheckpoint>| {
-        TimerProgressFiles::open(Arc::new(RealDisk), dir.path(), power_lost, checkpoint).unwrap()
+        if power_lost {
+            discard_unsynced_progress(&RealDisk, dir.path()).unwrap();
+        }
+        TimerProgressFiles::open(Arc::new(RealDisk), dir.path(), checkpoint).unwrap()
     };
     let at = |read_time_ms| TimerDeliveryProgress {
         read_time_ms,

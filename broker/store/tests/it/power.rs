@@ -10,7 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use runtime::sync::Mutex;
-use store::{Disk, FlushDiskType, LastShutdown, MessageStore, RealDisk, StoreConfig};
+use store::{
+    Disk, FlushDiskType, LastShutdown, MessageStore, RealDisk, StoreConfig, TimerDeliveryProgress,
+    TimerIndex, TimerIndexEntry, TimerProgressFiles, TimerRecordKind, timer_dir,
+};
 
 use crate::common::*;
 
@@ -192,6 +195,54 @@ fn data_left_in_the_page_cache_by_a_failed_sync_is_not_flushed_after_a_restart()
     another_boot(dir.path());
     let store = open_on(&disk, config(dir.path()));
     assert_eq!(bodies(&store, "t", 0, 0), [&b"good"[..], &[7; 6000]]);
+}
+
+#[test]
+fn unsynced_timer_progress_is_not_trusted_at_the_second_start_after_a_power_cut() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(TornDisk::default());
+    let open_progress =
+        || TimerProgressFiles::open(Arc::new(RealDisk), &timer_dir(dir.path()), None).unwrap();
+    let progress_at = |queue_offset| TimerDeliveryProgress {
+        queue_offset,
+        ..TimerDeliveryProgress::default()
+    };
+
+    let store = open_on(&disk, config(dir.path()));
+    let (mut files, _) = open_progress();
+    files.sync(&progress_at(1)).unwrap();
+    files.save(&progress_at(2)).unwrap();
+    crash(store);
+    another_boot(dir.path());
+
+    open_on(&disk, config(dir.path())).shutdown();
+    assert_eq!(open_progress().1, Some(progress_at(1)));
+}
+
+#[test]
+fn a_reopened_timer_index_syncs_the_entries_that_it_has_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(TornDisk::default());
+    let open_index = || TimerIndex::open(disk.clone(), dir.path().to_owned(), 0).unwrap();
+    let entry = TimerIndexEntry {
+        due_ms: 5,
+        phy_offset: 100,
+        size: 300,
+        topic_hash: 7,
+        kind: TimerRecordKind::Message,
+    };
+    let has_unsynced_pages = || {
+        disk.files
+            .lock()
+            .values()
+            .any(|file| !file.pages.is_empty())
+    };
+
+    open_index().add(&[entry]).unwrap();
+    assert!(has_unsynced_pages());
+
+    open_index().sync().unwrap();
+    assert!(!has_unsynced_pages());
 }
 
 /// In this test, the process dies before it learns that a write has failed.
